@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Installs the programs, the systemd units and an example configuration:
+# Installs the binaries, the systemd units and an example configuration:
 #   packaging/install.sh DIRECTORY_OF_PROGRAMS
-# DESTDIR puts everything below another root, for packages. What the operator may have changed is
-# never overwritten, and nothing is started.
+# DESTDIR sets a staging root for packaging. Never overwrites hanode.toml, and starts nothing.
 set -euo pipefail
 
 [ $# -eq 1 ] || {
@@ -14,7 +13,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 dest=${DESTDIR:-}
 
 install -D -m 0755 "$programs/hanode" "$dest/usr/bin/hanode"
-# The same program by another name.
+# hanode and hactl are one binary.
 ln -sfn hanode "$dest/usr/bin/hactl"
 manual=$(mktemp -d)
 trap 'rm -rf "$manual"' EXIT
@@ -38,7 +37,7 @@ for file in prometheus/quorate.rules.yml grafana/quorate.json; do
 done
 install -D -m 0644 "$here/etc/needrestart.conf" "$dest/etc/needrestart/conf.d/quorate.conf"
 install -d -m 0755 "$dest/etc/quorate"
-# The example is the three-node file, so that it is checked by the tests.
+# Use three-node.toml as the example, because the tests validate it.
 install -m 0644 "$here/../cluster-configs/three-node.toml" "$dest/etc/quorate/hanode.toml.example"
 if [ ! -e "$dest/etc/quorate/hanode.toml" ]; then
   install -m 0644 "$here/../cluster-configs/three-node.toml" "$dest/etc/quorate/hanode.toml"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs a command, and beside it a make target that gets only the time which the command leaves:
+# Runs a command while a make target runs in the background at the lowest priority:
 #   beside.sh TARGET COMMAND...
-# Tests of clusters wait half of their time. What the target says is shown when both have ended. Fails if either does.
+# Cluster tests are idle half of the time. Prints the target's output when both have finished. Fails if either fails.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -11,17 +11,17 @@ cd "$root"
 target=$1
 shift
 
-said=$(mktemp)
-# A session of its own: where Linux shares processors between sessions, niceness counts only within one.
+output=$(mktemp)
+# Use a new session: with Linux autogroup scheduling, niceness applies only within a session.
 # shellcheck disable=SC2016 # The inner shell expands it.
 setsid sh -c '(echo 19 >/proc/$$/autogroup) 2>/dev/null; exec nice -n 19 ionice -t -c 3 make "$1"' sh "$target" \
-  >"$said" 2>&1 </dev/null &
-beside=$!
-trap 'kill -- "-$beside" 2>/dev/null || true; rm -f "$said"' EXIT
+  >"$output" 2>&1 </dev/null &
+background_pid=$!
+trap 'kill -- "-$background_pid" 2>/dev/null || true; rm -f "$output"' EXIT
 
 status=0
 "$@" || status=$?
-say "==> make $target, which ran beside that"
-wait "$beside" || status=$?
-cat "$said"
+print_line "==> make $target, which ran beside that"
+wait "$background_pid" || status=$?
+cat "$output"
 exit "$status"

@@ -8,8 +8,8 @@ set -euo pipefail
 
 dir=$(demo_dir)
 "$root/scripts/demo-stop.sh"
-# Only a directory that the demo has made.
+# Remove only a directory that the demo created.
 if [ -e "$dir/.quorate-demo" ]; then
   rm -rf -- "$dir"
-  say "$dir is removed."
+  print_line "$dir is removed."
 fi

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Builds the Debian package out of what packaging/install.sh installs:
+# Builds the Debian package from the files that packaging/install.sh installs:
 #   deb.sh PROFILE OUTPUT_DIRECTORY [VERSION]
-# The programs of that profile have to be built already. It needs dpkg-dev, which comes with compilers.
+# The binaries of that profile must already be built. Requires dpkg-dev, which build-essential includes.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -28,31 +28,31 @@ trap 'rm -rf "$work"' EXIT
 tree=$work/debian/quorate symbols=$work/debian/quorate-dbgsym
 mkdir "$work/debian"
 DESTDIR=$tree packaging/install.sh "$programs" >/dev/null
-# A node is named by its operator: the package brings the example only.
+# The administrator must configure the node, so the package ships only the example.
 rm "$tree/etc/quorate/hanode.toml"
 install -m 0644 packaging/etc/hactl.toml "$tree/etc/quorate/hactl.toml"
-documents=$tree/usr/share/doc/quorate
-install -d -m 0755 "$documents/examples"
-install -m 0644 docs/* "$documents"
-scripts/copyright.sh >"$documents/copyright"
+doc_dir=$tree/usr/share/doc/quorate
+install -d -m 0755 "$doc_dir/examples"
+install -m 0644 docs/* "$doc_dir"
+scripts/copyright.sh >"$doc_dir/copyright"
 # The changelog is the commit history. An exported source tree has none.
 built=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
 origin="the source archive"
 if [ -e .git ] && commit=$(git rev-parse --short HEAD 2>/dev/null); then
   origin="commit $commit; changelog.gz lists the changes"
-  git log --no-merges --date=short --format='%ad %h %s' | gzip -9n >"$documents/changelog.gz"
+  git log --no-merges --date=short --format='%ad %h %s' | gzip -9n >"$doc_dir/changelog.gz"
 fi
-gzip -9n >"$documents/changelog.Debian.gz" <<END
+gzip -9n >"$doc_dir/changelog.Debian.gz" <<END
 quorate ($version) unstable; urgency=medium
 
   * Built from $origin.
 
  -- $(sed -n 's/^Maintainer: //p' packaging/control)  $(date -uR -d "@$built")
 END
-chmod 0644 "$documents"/copyright "$documents"/changelog*
-install -m 0644 cluster-configs/*.toml "$documents/examples"
+chmod 0644 "$doc_dir"/copyright "$doc_dir"/changelog*
+install -m 0644 cluster-configs/*.toml "$doc_dir/examples"
 
-# Writes the control files of a package, and packs it: pack TREE < FIELDS
+# Writes the control files of a package and builds it: pack TREE < FIELDS
 pack() {
   local files=$1/DEBIAN size
   mkdir -p "$files" "$output"
@@ -62,11 +62,11 @@ pack() {
   (cd "$1" && find . -path ./DEBIAN -prune -o -type f -printf '%P\0' | sort -z | xargs -0 md5sum) >"$files/md5sums"
   (cd "$1" && find etc -type f -printf '/%p\n' 2>/dev/null | sort) >"$files/conffiles" || true
   [ -s "$files/conffiles" ] || rm "$files/conffiles"
-  dpkg-deb --root-owner-group "${pressed[@]}" --build "$1" "$output" >/dev/null
+  dpkg-deb --root-owner-group "${compression[@]}" --build "$1" "$output" >/dev/null
 }
 
-# What is built for development is packed to be tried, not to be kept. Otherwise debug information
-# comes in a package of its own: it is larger than all the rest, and few need it.
+# Development builds are packaged only for tests. Other profiles get a separate debug symbol package, because the
+# symbols are larger than everything else and few users need them.
 program=$tree/usr/bin/hanode
 if [ "$profile" != dev ]; then
   id=$(readelf -n "$program" | awk '/Build ID:/ { print $3 }')
@@ -75,7 +75,7 @@ if [ "$profile" != dev ]; then
   install -d -m 0755 "${debug%/*}"
   objcopy --only-keep-debug --compress-debug-sections=zlib "$program" "$debug"
   chmod 0644 "$debug"
-  pressed=(-Znone)
+  compression=(-Znone)
   pack "$symbols" <<END
 Package: quorate-dbgsym
 Section: debug
@@ -86,13 +86,13 @@ Description: debug symbols for quorate
 END
 fi
 strip --strip-unneeded "$program"
-pressed=(-Zxz)
-[ "$profile" != dev ] || pressed=(-Zgzip -z1)
+compression=(-Zxz)
+[ "$profile" != dev ] || compression=(-Zgzip -z1)
 
-# It reads the name of the package there.
+# dpkg-shlibdeps reads the package name from this file.
 printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$work/debian/control"
 install -d -m 0755 "$tree/DEBIAN"
 install -m 0755 packaging/debian/* "$tree/DEBIAN"
 libraries=$(cd "$work" && dpkg-shlibdeps -O "$program")
 pack "$tree" < <(sed "/^#/d; s/@LIBRARIES@/${libraries#*=}/" packaging/control)
-say "$output/quorate_${version}_$(dpkg --print-architecture).deb"
+print_line "$output/quorate_${version}_$(dpkg --print-architecture).deb"

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Functions of the demo's scripts. Read with `.`, after lib.sh.
-# shellcheck disable=SC2034 # what is set here is used by the scripts that read this file
+# Shared functions of the demo scripts. Source this file after lib.sh.
+# shellcheck disable=SC2034 # used by the scripts that source this file
 
 # The nodes, and the gRPC port of each.
 nodes=(n1 n2 n3)
 ports=(7401 7402 7403)
 
-# Longest demo directory in bytes: "/n1/run/main.a/socket/.s.PGSQL.5501" is put behind it, and the
-# path of a Unix socket has at most 107 bytes.
+# Maximum length of the demo directory, in bytes. "/n1/run/main.a/socket/.s.PGSQL.5501" is appended to it, and a Unix
+# socket path is limited to 107 bytes.
 demo_dir_bytes_max=70
 
-# Whether every directory from $1 upwards lets all users through.
+# Succeeds if all users can traverse $1 and its ancestors.
 traversable() {
   local at=$1 mode
   while :; do
@@ -21,11 +21,11 @@ traversable() {
   done
 }
 
-# Prints the demo's directory, the same at every call:
-# - QUORATE_DEMO_DIR where it is set;
-# - demo/ in the checkout, where the paths of sockets are short enough, and where, for root, the
-#   user postgres gets there (it owns the data; /root usually is closed to it);
-# - else /var/lib/quorate-demo for root, ~/.local/state/quorate-demo for others.
+# Prints the demo directory, which is the same on every call:
+# - QUORATE_DEMO_DIR, if set;
+# - demo/ in the checkout, if socket paths are short enough and, when run as root, the postgres user
+#   can reach it (postgres owns the data and usually cannot enter /root);
+# - otherwise /var/lib/quorate-demo for root and ~/.local/state/quorate-demo for other users.
 demo_dir() {
   local dir
   if [ -n "${QUORATE_DEMO_DIR:-}" ]; then
@@ -46,36 +46,35 @@ demo_dir() {
   printf '%s\n' "$dir"
 }
 
-# Whether process $1 runs the demo's hanode. A number alone proves nothing: numbers are used again.
-is_ours() {
+# Succeeds if process $1 runs the demo's hanode. A PID alone is not enough, because PIDs are reused.
+is_demo_process() {
   local exe
   exe=$(readlink "/proc/$1/exe" 2>/dev/null) || return 1
   # shellcheck disable=SC2154 # dir is set by the script
   [ "${exe% (deleted)}" = "$dir/bin/hanode" ]
 }
 
-# Prints the process of node $1, if it lives.
+# Prints the PID of node $1, if it is running.
 daemon_pid() {
   local pid
   pid=$(cat "$dir/$1.pid" 2>/dev/null) || return 0
   case $pid in '' | *[!0-9]*) return 0 ;; esac
-  if is_ours "$pid"; then
+  if is_demo_process "$pid"; then
     printf '%s\n' "$pid"
   fi
 }
 
-# Prints every process of the demo's hanode: daemons, guards and inits.
+# Prints the PIDs of all of the demo's hanode processes: daemons, guards and init processes.
 all_pids() {
   local proc pid
   for proc in /proc/[0-9]*; do
     pid=${proc#/proc/}
-    if is_ours "$pid"; then
+    if is_demo_process "$pid"; then
       printf '%s\n' "$pid"
     fi
   done
 }
 
-# Where hactl finds the control plane of the demo.
 export HACTL_ENDPOINTS=127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
 
 hactl() { "$dir/bin/hactl" "$@"; }

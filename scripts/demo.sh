@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Starts a cluster of three nodes on this machine and returns when it is healthy. Started again, it
-# goes on with the data that is there.
+# Starts a three-node cluster on this machine and waits until it is healthy. Reuses existing data.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -10,14 +9,14 @@ set -euo pipefail
 deadline_s=${QUORATE_DEMO_DEADLINE_S:-120}
 dir=$(demo_dir)
 
-# The user postgres must get through; secrets have modes of their own.
+# The postgres user must be able to traverse the directories. Secrets get their own modes.
 umask 022
 mkdir -p "$dir/bin"
 : >"$dir/.quorate-demo"
 [ "$(id -u)" -ne 0 ] || traversable "$dir" ||
   die "user postgres cannot enter $dir; set QUORATE_DEMO_DIR to a directory that it can reach"
 
-# Copies: the demo goes on while the next build replaces the originals, and /root may be closed.
+# Copy the binaries: the next build replaces the originals, and /root may be inaccessible.
 for program in hanode hactl; do
   built=$CARGO_TARGET_DIR/debug/$program
   [ -x "$built" ] || die "$built is missing; run: make build"
@@ -25,7 +24,7 @@ for program in hanode hactl; do
 done
 "$root/scripts/secret.sh" "$dir/secret" >/dev/null
 for node in "${nodes[@]}"; do
-  # A file that was edited is kept.
+  # Keep an existing file, which may have been edited.
   [ -e "$dir/$node.toml" ] || cp "$root/cluster-configs/local/$node.toml" "$dir/$node.toml"
 done
 
@@ -43,9 +42,9 @@ for i in "${!nodes[@]}"; do
   echo $! >"$dir/$node.pid"
   started=$((started + 1))
 done
-say "$started of ${#nodes[@]} nodes started in $dir; waiting for one primary and two standbys."
+print_line "$started of ${#nodes[@]} nodes started in $dir; waiting for one primary and two standbys."
 
-# Healthy: one member is primary, two stream.
+# Succeeds if one member is primary and two are streaming.
 healthy() {
   local status
   status=$(timeout 5 "$dir/bin/hactl" status -o json 2>/dev/null |
@@ -57,7 +56,7 @@ healthy() {
 SECONDS=0
 until healthy; do
   for node in "${nodes[@]}"; do
-    # Not by daemon_pid: right after the fork the process is not yet hanode.
+    # daemon_pid would not work: right after the fork, the process is not yet hanode.
     if ! kill -0 "$(cat "$dir/$node.pid")" 2>/dev/null; then
       warn "node $node has ended; the end of $dir/$node.log:"
       tail -n 20 "$dir/$node.log" >&2

@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# Fuzzes production code: fuzz.sh [SECONDS [TARGET...]], each target for so long, guided by the code
-# that its inputs reach. Replays one input: fuzz.sh replay TARGET FILE. See docs/fuzzing.md.
+# Runs coverage-guided fuzzing for SECONDS per target: fuzz.sh [SECONDS [TARGET...]]
+# Replays one input: fuzz.sh replay TARGET FILE
+# See docs/fuzzing.md.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-# What was found grows outside the checkout; what is checked in is where it begins.
+# The generated corpus is stored outside the checkout. The checked-in corpus is the seed.
 cache=${QUORATE_FUZZ_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/quorate/fuzz}
-crate=crates/fuzz
+crate=tests/fuzz
 host=$(rustc -vV | awk '/^host: / { print $2 }')
 
-# LLVM's coverage instrumentation works with a stable compiler. With an explicit target the flags
-# are for what runs there and not for build scripts. They replace each other, so all are here.
+# LLVM's coverage instrumentation works with a stable compiler. With an explicit --target, the flags do not apply to
+# build scripts. RUSTFLAGS overrides other sources of flags, so all are listed here.
 flags=(
   -Cpasses=sancov-module
   -Cllvm-args=-sanitizer-coverage-level=4
@@ -21,11 +22,14 @@ flags=(
   -Cllvm-args=-sanitizer-coverage-trace-compares
 )
 build() {
-  say "Building the fuzzer."
+  print_line "Building the fuzzer."
   RUSTFLAGS="${flags[*]}" cargo build --locked --quiet -p quorate-fuzz --bin quorate-fuzz --features engine \
     --profile fuzz --target "$host" --target-dir "$CARGO_TARGET_DIR/fuzzing"
 }
 program=$CARGO_TARGET_DIR/fuzzing/$host/fuzz/quorate-fuzz
+
+# The fuzz targets link RocksDB.
+scripts/native.sh
 
 if [ "${1:-}" = replay ]; then
   [ $# -eq 3 ] || die "usage: scripts/fuzz.sh replay TARGET FILE"
@@ -44,34 +48,34 @@ if [ ${#targets[@]} -eq 0 ]; then
 fi
 build
 
-# One line of libFuzzer's final statistics: stat NAME LOG
+# Prints one of libFuzzer's final statistics: stat NAME LOG
 stat() { awk -v name="stat::$1:" '$1 == name { print $2 }' "$2"; }
 
 crashes=0
 printf '%-12s %12s %8s %8s %8s %8s\n' target executions per-s coverage corpus crashes
 for target in "${targets[@]}"; do
   [ -d "$crate/corpus/$target" ] || die "there is no target $target"
-  grown=$cache/corpus/$target
-  found=$cache/crashes/$target
+  corpus_dir=$cache/corpus/$target
+  crash_dir=$cache/crashes/$target
   log=$cache/$target.log
-  mkdir -p "$grown" "$found"
+  mkdir -p "$corpus_dir" "$crash_dir"
   options=(
     "-max_total_time=$seconds" -timeout=20 -rss_limit_mb=2048 -use_value_profile=1
-    "-artifact_prefix=$found/" -print_final_stats=1 -verbosity=1
+    "-artifact_prefix=$crash_dir/" -print_final_stats=1 -verbosity=1
   )
   [ ! -f "$crate/dictionary/$target" ] || options+=("-dict=$crate/dictionary/$target")
-  ended=0
+  status=0
   nice -n 19 env QUORATE_FUZZ_TARGET="$target" RUST_BACKTRACE=1 "$program" "${options[@]}" \
-    "$grown" "$crate/corpus/$target" >"$log" 2>&1 || ended=$?
+    "$corpus_dir" "$crate/corpus/$target" >"$log" 2>&1 || status=$?
   coverage=$(grep -o ' cov: [0-9]*' "$log" | tail -n 1 | awk '{ print $2 }') || true
   crashed=0
-  [ "$ended" -eq 0 ] || crashed=1
+  [ "$status" -eq 0 ] || crashed=1
   printf '%-12s %12s %8s %8s %8s %8s\n' "$target" "$(stat number_of_executed_units "$log")" \
     "$(stat average_exec_per_sec "$log")" "${coverage:-?}" \
-    "$(find "$grown" -type f | wc -l)" "$crashed"
+    "$(find "$corpus_dir" -type f | wc -l)" "$crashed"
   if [ "$crashed" -eq 1 ]; then
     crashes=$((crashes + 1))
-    warn "target $target ended with status $ended; the end of $log:"
+    warn "target $target ended with status $status; the end of $log:"
     grep -E -A 3 'panicked at|^==[0-9]+== ?ERROR|SUMMARY' "$log" | head -n 20 >&2 || tail -n 20 "$log" >&2
     input=$(sed -n 's/.*Test unit written to //p' "$log" | tail -n 1)
     if [ -n "$input" ]; then

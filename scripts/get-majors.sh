@@ -1,36 +1,36 @@
 #!/usr/bin/env bash
-# Prints the directory of the programs of other major versions of PostgreSQL, one a line, and fetches
-# what is not there: get-majors.sh MAJOR...
+# Prints the binary directory of each given PostgreSQL major version, one per line, and downloads missing versions:
+# get-majors.sh MAJOR...
 #
-# Taken is the first of: PGBIN_MAJOR (PGBIN_19=DIR, say), the machine's own in /usr/lib/postgresql,
-# what was fetched before, conda-forge by micromamba, Debian's packages by apt. Nothing is installed on
-# the machine. Ends with 3 where a version cannot be had, and says what to do.
+# Uses the first of: PGBIN_MAJOR (for example PGBIN_19=DIR), /usr/lib/postgresql, an earlier download, conda-forge
+# through micromamba, Debian's packages through apt. Nothing is installed on the machine. Exits with 3 and a hint if a
+# version is not available.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-# What the product runs, and what its tests do.
+# The binaries that Quorate and its tests run.
 programs=(postgres initdb pg_basebackup pg_rewind pg_controldata pg_ctl pg_receivewal psql pgbench)
 
 cache=$(servers_cache)/postgresql
 umask 022
 
-# Whether a directory has all of it: whole DIR
-whole() {
+# Succeeds if a directory contains all required binaries: is_complete DIR
+is_complete() {
   local program
   for program in "${programs[@]}"; do
     [ -x "$1/$program" ] || return 1
   done
 }
 
-by_conda() {
+fetch_with_conda() {
   command -v micromamba >/dev/null 2>&1 || return 1
-  # Its place is written into the programs, so it is not moved afterwards.
+  # The prefix is embedded in the binaries, so the directory cannot be moved afterwards.
   micromamba create -y -q -p "$cache/$1" -c conda-forge "postgresql=$1" >"$cache/$1.log" 2>&1
 }
 
-# Unpacked beside the machine's own: an installation would become what everybody runs.
-by_apt() {
+# Unpacks the packages without installing them, which would change the system's default version.
+fetch_with_apt() {
   local packages=("postgresql-$1" "postgresql-client-$1") package
   command -v dpkg-deb >/dev/null 2>&1 && apt-cache show "${packages[@]}" >/dev/null 2>&1 || return 1
   mkdir -p "$cache/$1/packages" && (cd "$cache/$1/packages" && apt-get download -q "${packages[@]}") \
@@ -42,28 +42,28 @@ by_apt() {
   ln -s "usr/lib/postgresql/$1/bin" "$cache/$1/bin"
 }
 
-# Prints the directory of one version: programs_of MAJOR
-programs_of() {
-  local major=$1 named=PGBIN_$1 way
-  if [ -n "${!named:-}" ]; then
-    whole "${!named}" || die "$named=${!named} lacks one of: ${programs[*]}"
-    printf '%s\n' "${!named}"
+# Prints the binary directory of one version: find_bin_dir MAJOR
+find_bin_dir() {
+  local major=$1 override_var=PGBIN_$1 method
+  if [ -n "${!override_var:-}" ]; then
+    is_complete "${!override_var}" || die "$override_var=${!override_var} lacks one of: ${programs[*]}"
+    printf '%s\n' "${!override_var}"
     return
   fi
-  if whole "/usr/lib/postgresql/$major/bin"; then
+  if is_complete "/usr/lib/postgresql/$major/bin"; then
     printf '%s\n' "/usr/lib/postgresql/$major/bin"
     return
   fi
   mkdir -p "$cache"
-  # Two at once: the second waits, and finds it there.
+  # A concurrent run waits, and then finds the download.
   exec 9>"$cache/$major.lock"
   flock 9
-  for way in there by_conda by_apt; do
-    if [ "$way" != there ]; then
+  for method in cached fetch_with_conda fetch_with_apt; do
+    if [ "$method" != cached ]; then
       rm -rf "${cache:?}/$major"
-      "$way" "$major" || continue
+      "$method" "$major" || continue
     fi
-    if whole "$cache/$major/bin" && "$cache/$major/bin/postgres" --version >/dev/null 2>&1; then
+    if is_complete "$cache/$major/bin" && "$cache/$major/bin/postgres" --version >/dev/null 2>&1; then
       exec 9>&-
       printf '%s\n' "$cache/$major/bin"
       return
@@ -72,12 +72,12 @@ programs_of() {
   rm -rf "${cache:?}/$major"
   [ ! -s "$cache/$major.log" ] || tail -n 3 "$cache/$major.log" >&2
   warn "PostgreSQL $major cannot be had here, neither by micromamba nor by apt: install it by hand, and" \
-    "set $named to the directory of its programs."
+    "set $override_var to the directory of its programs."
   exit 3
 }
 
 [ $# -gt 0 ] || die "usage: scripts/get-majors.sh MAJOR..."
 for major in "$@"; do
   [[ $major =~ ^[0-9]+$ ]] || die "$major is no major version, such as 17"
-  programs_of "$major"
+  find_bin_dir "$major"
 done

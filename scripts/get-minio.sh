@@ -14,7 +14,7 @@ is_complete() { [ -x "$1/minio" ] && [ -x "$1/mc" ]; }
 
 if [ -n "${MINIO_BIN:-}" ]; then
   is_complete "$MINIO_BIN" || die "MINIO_BIN=$MINIO_BIN does not contain both minio and mc"
-  say "$MINIO_BIN"
+  print_line "$MINIO_BIN"
   exit
 fi
 
@@ -34,4 +34,4 @@ if ! { [ -e "$prefix/complete" ] && is_complete "$prefix/bin"; }; then
   fi
   touch "$prefix/complete"
 fi
-say "$prefix/bin"
+print_line "$prefix/bin"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Makes the archive of RocksDB that all builds of this checkout link, once a machine, and tells cargo
-# where it is. Quick when it has been done. Where the archive cannot be made, the crate
-# librocksdb-sys compiles RocksDB by itself, which takes four times as long.
+# Builds the RocksDB static library once per machine and configures cargo to link it. Returns quickly if it exists. If
+# the build fails, librocksdb-sys compiles RocksDB instead, which takes four times as long.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -12,7 +11,7 @@ config=.cargo/config.toml
 
 if [ ! -s "$dir/librocksdb.a" ]; then
   mkdir -p "${dir%/*}"
-  # Two at once: the second waits, and finds it made.
+  # A concurrent run waits, and then finds the library.
   exec 9>"$dir.lock"
   flock 9
   if [ ! -s "$dir/librocksdb.a" ] && ! scripts/rocksdb.sh "$dir"; then
@@ -23,7 +22,7 @@ if [ ! -s "$dir/librocksdb.a" ]; then
   exec 9>&-
 fi
 
-# In the checkout, so that a bare `cargo build` and an editor link it as well.
+# Write the setting to the checkout, so that a plain `cargo build` and editors also use it.
 mkdir -p .cargo
 wanted=$(printf '%s\n' \
   '# Written by scripts/native.sh: the archive of RocksDB that is linked.' \

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs Node.js with the packages that tests/clients/package.json names, in a folder of their own outside the checkout,
-# which is made where it is missing or older than that list:
+# Runs Node.js with the packages in tests/clients/package.json. Installs them outside the checkout if they are missing
+# or the list has changed:
 #   node.sh SCRIPT [ARGUMENT...]
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -11,7 +11,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/quorate
 packages=$cache/node
 if ! cmp -s "$wanted" "$packages/made.json"; then
   mkdir -p "$cache"
-  # Two at once: the second waits, and finds it made.
+  # A concurrent run waits, and then finds the packages.
   exec 9>"$cache/node.lock"
   flock 9
   if ! cmp -s "$wanted" "$packages/made.json"; then

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Prints the directory of Debian's prometheus and promtool, which are fetched where they are missing:
+# Prints the directory of Debian's prometheus and promtool, and downloads them if necessary:
 #   prometheus.sh
-# They are unpacked outside the checkout, and not installed: the package would start a server.
+# They are unpacked outside the checkout, because installing the package would start a server.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -11,7 +11,7 @@ if command -v prometheus >/dev/null 2>&1; then
   exit
 fi
 
-# Where the lists of packages were never read, or are old, they are read first.
+# Updates the package lists and retries if the download fails.
 fetch() {
   apt-get download -q prometheus >&2 && return
   if [ "$(id -u)" -eq 0 ]; then apt-get update -q >&2; else sudo apt-get update -q >&2; fi
@@ -19,19 +19,19 @@ fetch() {
 }
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/quorate
-place=$cache/prometheus
-if [ ! -x "$place/usr/bin/prometheus" ]; then
+prefix=$cache/prometheus
+if [ ! -x "$prefix/usr/bin/prometheus" ]; then
   mkdir -p "$cache"
-  # Two at once: the second waits, and finds it there.
+  # A concurrent run waits, and then finds the download.
   exec 9>"$cache/prometheus.lock"
   flock 9
-  if [ ! -x "$place/usr/bin/prometheus" ]; then
-    warn "Fetching Prometheus into $place."
+  if [ ! -x "$prefix/usr/bin/prometheus" ]; then
+    warn "Fetching Prometheus into $prefix."
     new=$(mktemp -d "$cache/prometheus.XXXXXX")
     (cd "$new" && fetch && dpkg-deb -x prometheus_*.deb .)
-    rm -rf "$place" "$new"/prometheus_*.deb
-    mv "$new" "$place"
+    rm -rf "$prefix" "$new"/prometheus_*.deb
+    mv "$new" "$prefix"
   fi
   exec 9>&-
 fi
-say "$place/usr/bin"
+print_line "$prefix/usr/bin"

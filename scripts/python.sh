@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs Python with what examples/python and the tests need, in an environment of its own outside the
-# checkout, which is made where it is missing or older than the lists of requirements:
+# Runs Python in a virtual environment with the requirements of examples/python and the tests. Creates it outside the
+# checkout if it is missing or the requirements have changed:
 #   python.sh SCRIPT [ARGUMENT...]
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -9,16 +9,16 @@ set -euo pipefail
 wanted=$(cat "$root/examples/python/requirements.txt" "$root/tests/it/requirements.txt")
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/quorate
 environment=$cache/python
-is_made() { [ "$(cat "$environment/requirements.txt" 2>/dev/null)" = "$wanted" ]; }
-if ! is_made; then
+is_up_to_date() { [ "$(cat "$environment/requirements.txt" 2>/dev/null)" = "$wanted" ]; }
+if ! is_up_to_date; then
   mkdir -p "$cache"
-  # Two at once: the second waits, and finds it made.
+  # A concurrent run waits, and then finds the environment.
   exec 9>"$cache/python.lock"
   flock 9
-  if ! is_made; then
+  if ! is_up_to_date; then
     warn "Making an environment of Python in $environment."
     rm -rf "$environment"
-    # Debian's own, if it is there: another may lack the module ensurepip.
+    # Prefer the system Python: others may lack the ensurepip module.
     python=/usr/bin/python3
     [ -x "$python" ] || python=python3
     "$python" -m venv "$environment"

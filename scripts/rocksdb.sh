@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Compiles the sources of RocksDB that the locked crate librocksdb-sys brings into one archive, which
-# every profile links: rocksdb.sh DIRECTORY. Several sources are compiled as one unit, since most of
-# the time goes into headers that all of them include: a quarter of the time of the crate's own build.
-# Ends with status 3 where this machine is not one it knows; the crate then builds for itself.
+# Compiles the RocksDB sources of the locked librocksdb-sys into one static library for all profiles:
+#   rocksdb.sh DIRECTORY
+# This is a unity build. Most compile time goes into shared headers, so it takes a quarter of the time of the crate's
+# build. Exits with 3 on an unsupported platform; the crate then builds RocksDB.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -10,12 +10,12 @@ cd "$root"
 
 [ $# -eq 1 ] || die "usage: scripts/rocksdb.sh DIRECTORY"
 target=$1
-files_a_unit=25
+files_per_unit=25
 
 case "$(uname -s)-$(uname -m)" in
-  # What rustc's default processor has, as the crate passes it on.
-  Linux-x86_64) processor=(-msse2) ;;
-  Linux-aarch64) processor=() ;;
+  # The features of rustc's default target CPU, as the crate passes them.
+  Linux-x86_64) cpu_flags=(-msse2) ;;
+  Linux-aarch64) cpu_flags=() ;;
   *) exit 3 ;;
 esac
 
@@ -27,17 +27,17 @@ source=${source%/Cargo.toml}
 work=$target.work
 rm -rf "$work"
 mkdir -p "$work"
-# The crate has a version of its own of this one.
+# The crate provides its own build_version.cc.
 grep -v '^util/build_version.cc$' "$source/rocksdb_lib_sources.txt" | grep . >"$work/sources"
-split -l "$files_a_unit" -d --additional-suffix=.list "$work/sources" "$work/unit-"
+split -l "$files_per_unit" -d --additional-suffix=.list "$work/sources" "$work/unit-"
 for list in "$work"/unit-*.list; do
   sed 's|.*|#include "rocksdb/&"|' "$list" >"${list%.list}.cc"
 done
 cp "$source/build_version.cc" "$work/unit-version.cc"
 
-# The definitions and options of the crate's build script, for the features that are in use here. For size,
-# unlike there: it is a third smaller, and a write waits for the disk either way.
-options=("${processor[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
+# The defines and options of the crate's build script for the features in use, except for -Os: the library is a third
+# smaller, and writes are disk-bound anyway.
+options=("${cpu_flags[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
   -include cstdint -fno-omit-frame-pointer
   -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX
   -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
@@ -45,7 +45,7 @@ options=("${processor[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c+
   "-I$source/rocksdb/include" "-I$source/rocksdb" "-I$source")
 
 units=("$work"/unit-*.cc)
-say "Compiling RocksDB in ${#units[@]} units, once a machine."
+print_line "Compiling RocksDB in ${#units[@]} units, once a machine."
 export total=${#units[@]} work
 # shellcheck disable=SC2016 # expanded by the shell that xargs starts
 printf '%s\0' "${units[@]}" | xargs -0 -P "$(nproc)" -I '{}' bash -c '
@@ -57,7 +57,7 @@ printf '%s\0' "${units[@]}" | xargs -0 -P "$(nproc)" -I '{}' bash -c '
 rm -f "$work/librocksdb.a"
 ar crs "$work/librocksdb.a" "$work"/unit-*.o
 
-# Complete: whatever one part of RocksDB uses of another is there, and so is all of its C interface.
+# Check that the library defines every RocksDB symbol that it references, and the whole C API.
 missing=$(
   {
     nm -g "$work/librocksdb.a" 2>/dev/null

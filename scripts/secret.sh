@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes the secret that all nodes of a control plane share: secret.sh FILE
-# Leaves a file that is there alone. Copy the same file to every node.
+# Generates the secret shared by all nodes of a control plane: secret.sh FILE
+# Does not overwrite an existing file. Copy the same file to every node.
 set -euo pipefail
 
 [ $# -eq 1 ] || {
@@ -12,7 +12,7 @@ if [ -e "$1" ]; then
   exit 0
 fi
 umask 077
-# 32 random bytes as 64 hexadecimal digits. Through a new name, so that no reader sees a half.
+# 32 random bytes as 64 hexadecimal digits. The rename keeps readers from seeing a partial file.
 od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >"$1.new"
 echo >>"$1.new"
 mv "$1.new" "$1"

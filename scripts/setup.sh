@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Installs what is missing on this machine for what is asked for, and changes nothing where all is
-# there: setup.sh [build] [run] [test] [bench] [compare] [package]
+# Installs the missing dependencies of the given tasks:
+#   setup.sh [build] [run] [test] [bench] [compare] [package]
 #   build    compilers
 #   run      a PostgreSQL server
-#   test     both, and what the tests call
-#   bench    what `make bench` measures beside Quorate
-#   compare  what the hosts of `make compare` need; scripts/peers.sh fetches the other systems
-#   package  what makes the Debian package, which comes with compilers
-# Without a word it is all of it.
-# Debian and its relatives, by apt, as root or through sudo.
+#   test     both, and the tools that the tests run
+#   bench    the systems that `make bench` compares with Quorate
+#   compare  host tools for `make compare`; scripts/peers.sh fetches the other systems
+#   package  Debian packaging tools, which come with the compilers
+# The default is test. Requires Debian or a derivative with apt, and root or sudo.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -52,15 +51,15 @@ installed() { dpkg-query -W -f '${Status}' "$1" 2>/dev/null | grep -q '^install 
 packages=()
 [ -z "$build" ] || packages+=(build-essential libclang-dev)
 [ -z "$run" ] || packages+=(iproute2)
-# Tests adopt a server of pg_createcluster, which is in postgresql-common, have HAProxy and PgBouncer lead to
-# servers, and look at the page in a browser. The one without windows is half as large. pgBackRest backs a cluster up.
+# Tests adopt a server created by pg_createcluster (postgresql-common), route through HAProxy and PgBouncer, back up
+# with pgBackRest, and open the web UI in Chromium, whose headless build is half the size.
 [ -z "$test" ] || packages+=(iptables xz-utils python3 python3-venv postgresql-common haproxy pgbouncer
   chromium-headless-shell libfaketime pgbackrest)
 # Tests freeze an ext4 file system, and the package test counts processes.
 [ -z "$test" ] || packages+=(e2fsprogs procps)
 [ -z "$bench" ] || packages+=(iptables haproxy pgbouncer pgpool2 pgbackrest python3-venv)
 [ -z "$compare" ] || packages+=(iproute2 iptables python3-venv)
-# Drivers of other languages. Node.js and Java are not always Debian's, and large: what is there will do.
+# Client drivers. Node.js and Java are large and may come from elsewhere, so any existing installation is used.
 if [ -n "$test" ]; then
   packages+=(libpostgresql-jdbc-java libhikaricp-java)
   command -v npm >/dev/null 2>&1 || packages+=(nodejs npm)
@@ -72,8 +71,8 @@ for name in "${packages[@]}"; do
 done
 [ ${#missing[@]} -eq 0 ] || apt_install "${missing[@]}"
 
-# The server. Debian's package makes and starts a cluster of its own on port 5432 unless told not
-# to, so it is told before its first installation. An installation that is there is not touched.
+# Debian's package creates and starts a cluster on port 5432 by default, so disable that before the first
+# installation. An existing installation is not changed.
 if [ -n "$run" ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null &&
   ! command -v postgres >/dev/null 2>&1; then
   apt_install postgresql-common
@@ -84,21 +83,21 @@ if [ -n "$run" ] && ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null
   apt_install postgresql
 fi
 
-# Rust. Debian's own is taken where it is new enough.
+# Uses Debian's Rust toolchain if it is recent enough.
 install_rust() {
-  local wanted have candidate
-  wanted=$(awk -F'"' '/^rust-version/ { print $2; exit }' "$root/Cargo.toml")
+  local wanted current candidate
+  wanted=$(awk -F'"' '/^rust-version =/ { print $2; exit }' "$root/Cargo.toml")
   new_enough() { [ "$(printf '%s\n%s\n' "$wanted" "$1" | sort -V | head -n 1)" = "$wanted" ]; }
-  have=$(cargo --version 2>/dev/null | awk '{ print $2 }') || have=
-  if [ -z "$have" ]; then
+  current=$(cargo --version 2>/dev/null | awk '{ print $2 }') || current=
+  if [ -z "$current" ]; then
     candidate=$(apt-cache policy cargo 2>/dev/null | awk '$1 == "Candidate:" { print $2 }') || candidate=
     if [ -n "$candidate" ] && [ "$candidate" != "(none)" ] && new_enough "$candidate"; then
       apt_install cargo rustc rust-clippy rustfmt
-      have=$(cargo --version | awk '{ print $2 }')
+      current=$(cargo --version | awk '{ print $2 }')
     fi
   fi
-  if [ -z "$have" ] || ! new_enough "$have"; then
-    warn "Rust $wanted or newer is needed; ${have:-none} is there, and Debian's is too old."
+  if [ -z "$current" ] || ! new_enough "$current"; then
+    warn "Rust $wanted or newer is needed; ${current:-none} is there, and Debian's is too old."
     if command -v rustup >/dev/null 2>&1; then
       die "run: rustup toolchain install stable --component clippy,rustfmt && rustup default stable"
     fi
@@ -108,10 +107,10 @@ install_rust() {
 [ -z "$build" ] || install_rust
 
 if [ -n "$test" ] && ! cargo nextest --version >/dev/null 2>&1; then
-  say "Installing cargo-nextest, the test runner."
+  print_line "Installing cargo-nextest, the test runner."
   env -u CARGO_TARGET_DIR cargo install cargo-nextest --locked
 fi
-# What the clients in Python need, and who reads metrics.
+# Python and Node.js client packages, and Prometheus.
 [ -z "$test" ] || "$root/scripts/python.sh"
 [ -z "$test" ] || "$root/scripts/node.sh"
 [ -z "$test" ] || "$root/scripts/prometheus.sh" >/dev/null

@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# Runs the tests that start servers against other major versions of PostgreSQL than the machine's own:
+# Runs the tests that start servers against PostgreSQL major versions other than the installed one:
 #   test-majors.sh [--short] [MAJOR|DIRECTORY]...
-# Without a version it is every one that the product supports, and with --short the newest and the
-# oldest that can be had. --short: a few tests that go through everything once, in two minutes each.
-# A version that cannot be had is named, and is no failure: see get-majors.sh.
+# The default is every supported version. --short runs a few broad tests, about two minutes per version, and defaults
+# to the newest and oldest available versions. An unavailable version is reported but is not a failure; see
+# get-majors.sh.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-# One number of src/postgres/binaries.rs: bound MAJOR_MIN
-bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/binaries.rs; }
+# Prints a constant from src/postgres/binaries.rs: version_bound MAJOR_MIN
+version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/binaries.rs; }
 
-# Everything that starts a server.
+# All tests that start a server.
 tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_leaving|pool_logins)::/)'
 conformance=yes
 if [ "${1:-}" = --short ]; then
   shift
   conformance=
-  # Bootstrap, switchover, failover with a rewind, copies, settings, and the proxy's catalog queries.
+  # Bootstrap, switchover, failover with a rewind, re-cloning, settings, and the proxy's catalog queries.
   tests='test(=cluster::bootstrap::a_new_cluster_is_complete)
     or test(=cluster::switchovers::there_and_back_under_load)
     or test(=cluster::takeovers::a_diverged_primary_is_rewound)
@@ -30,43 +30,43 @@ if [ "${1:-}" = --short ]; then
   short=yes
 fi
 
-# The machine's own version is what all other test runs are about.
-own=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -n | tail -n 1) || own=
-mapfile -t all < <(seq "$(bound MAJOR_MIN)" "$(bound MAJOR_MAX)" | grep -vx "${own:-none}")
+# All other test runs cover the installed version.
+installed=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -n | tail -n 1) || installed=
+mapfile -t all < <(seq "$(version_bound MAJOR_MIN)" "$(version_bound MAJOR_MAX)" | grep -vx "${installed:-none}")
 
 missing=() found=()
-# Looks for the programs of a version: have MAJOR
-have() {
+# Adds a version to `found` or `missing`: locate_version MAJOR
+locate_version() {
   local dir
   if dir=$(scripts/get-majors.sh "$1"); then found+=("$dir"); else missing+=("$1") && return 1; fi
 }
 if [ $# -gt 0 ]; then
   for wanted in "$@"; do
-    if [ -d "$wanted" ]; then found+=("$(realpath "$wanted")"); else have "$wanted" || true; fi
+    if [ -d "$wanted" ]; then found+=("$(realpath "$wanted")"); else locate_version "$wanted" || true; fi
   done
 elif [ -n "${short:-}" ]; then
-  # From each end inwards, as far as it takes.
-  for major in $(printf '%s\n' "${all[@]}" | sort -rn); do have "$major" && break; done
+  # Find the newest available version, then the oldest.
+  for major in $(printf '%s\n' "${all[@]}" | sort -rn); do locate_version "$major" && break; done
   newest=${major:-}
   for major in "${all[@]}"; do
     [ "$major" != "$newest" ] || break
-    ! have "$major" || break
+    ! locate_version "$major" || break
   done
 else
-  for major in "${all[@]}"; do have "$major" || true; done
+  for major in "${all[@]}"; do locate_version "$major" || true; done
 fi
 
 failed=()
 for dir in "${found[@]}"; do
   version=$("$dir/postgres" --version)
-  say "==> $version in $dir"
+  print_line "==> $version in $dir"
   export PGBIN=$dir
-  # The packages of `make test`: with fewer, cargo would compile them again.
+  # Select the same packages as `make test`, so that cargo compiles nothing again.
   cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" --workspace \
-    --exclude quorate-model --exclude quorate-sim --exclude quorate-world --test it --test real -E "$tests" ||
+    --test it --test real -E "$tests" ||
     failed+=("$version")
   [ -z "$conformance" ] || cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
-    -p quorate-world --test conformance -E 'test(/^real::/)' || failed+=("$version, as a twin of the simulated one")
+    --workspace --test conformance -E 'test(/^real::/)' || failed+=("$version, as a twin of the simulated one")
 done
 [ ${#missing[@]} -eq 0 ] || warn "NOT TESTED, since they cannot be had here: PostgreSQL ${missing[*]}"
 [ ${#failed[@]} -eq 0 ] || die "failed with: $(printf '%s; ' "${failed[@]}")"

@@ -26,7 +26,7 @@ DEADLINE_S = 5
 
 
 class Node:
-    """A node, and what it says about its own API."""
+    """A connection to a node, and the API description that it serves."""
 
     def __init__(self, endpoint):
         self.channel = grpc.insecure_channel(endpoint)
@@ -34,14 +34,14 @@ class Node:
         self.pool = DescriptorPool(self.database)
 
     def method(self, name):
-        """The named call of the service, and the class of its request."""
+        """Returns the callable for an RPC and its request class."""
         service = self.pool.FindServiceByName(SERVICE)
         method = service.FindMethodByName(name)
         request = GetMessageClass(method.input_type)
-        answer = GetMessageClass(method.output_type)
+        response = GetMessageClass(method.output_type)
         make = self.channel.unary_stream if method.server_streaming else self.channel.unary_unary
         call = make(f"/{SERVICE}/{name}", request_serializer=request.SerializeToString,
-                    response_deserializer=answer.FromString)
+                    response_deserializer=response.FromString)
         return call, request
 
     def call(self, name, deadline_s=DEADLINE_S, **fields):
@@ -49,8 +49,8 @@ class Node:
         return call(request(**fields), timeout=deadline_s)
 
 
-def leaders(endpoint):
-    """The node that leads: the one that was asked, or the one that it names."""
+def connect_to_leader(endpoint):
+    """Connects to the leader, following a redirect from the given node if necessary."""
     node = Node(endpoint)
     try:
         node.call("GetStatus", linearizable=True)
@@ -63,7 +63,7 @@ def leaders(endpoint):
 
 
 def show(message):
-    """Any message as text, whatever its fields are."""
+    """Prints any message as JSON."""
     print(json_format.MessageToJson(message, preserving_proto_field_name=True), flush=True)
 
 
@@ -77,12 +77,12 @@ def services(args):
 
 
 def status(args):
-    show(leaders(args.endpoint).call("GetStatus", linearizable=True))
+    show(connect_to_leader(args.endpoint).call("GetStatus", linearizable=True))
 
 
 def watch(args):
-    stream = leaders(args.endpoint).call("WatchStatus", deadline_s=None, from_leader=True,
-                                         heartbeat_ms=1000)
+    stream = connect_to_leader(args.endpoint).call("WatchStatus", deadline_s=None, from_leader=True,
+                                                   heartbeat_ms=1000)
     for seen, message in enumerate(stream, start=1):
         show(message)
         if seen == args.count:
@@ -91,10 +91,10 @@ def watch(args):
 
 
 def switchover(args):
-    answer = leaders(args.endpoint).call("Switchover", cluster=args.cluster, target=args.to,
-                                         dry_run=True)
-    show(answer)
-    sys.exit(1 if answer.problems else 0)
+    response = connect_to_leader(args.endpoint).call("Switchover", cluster=args.cluster, target=args.to,
+                                                   dry_run=True)
+    show(response)
+    sys.exit(1 if response.problems else 0)
 
 
 def main():

@@ -5,9 +5,9 @@
     stubs.py [--endpoint HOST:PORT]... watch [--count N]
     stubs.py [--endpoint HOST:PORT]... switchover CLUSTER [--to MEMBER] [--really]
 
-Every node answers, but only the leader of the control plane knows how the members are doing and
-takes changes. Elsewhere such a call fails with UNAVAILABLE, and names the leader's address in the
-metadata `quorate-leader`: `to_leader` follows it.
+Every node answers, but only the leader of the control plane knows the members' health and accepts
+changes. On other nodes such a call fails with UNAVAILABLE and returns the leader's address in the
+metadata `quorate-leader`: `call_leader` follows it.
 """
 
 import argparse
@@ -41,25 +41,25 @@ pb, rpc, status_pb = generate()
 
 
 def leader_of(error):
-    """The leader's address, where the error names it."""
+    """Returns the leader's address if the error contains it."""
     metadata = dict(error.trailing_metadata() or ())
     return metadata.get("quorate-leader") if error.code() == grpc.StatusCode.UNAVAILABLE else None
 
 
-def to_leader(endpoints, call):
-    """Calls the first endpoint that answers, and the leader where that names it."""
-    left, error = list(reversed(endpoints)), None
+def call_leader(endpoints, call):
+    """Calls the first endpoint that responds, following redirects to the leader."""
+    remaining, error = list(reversed(endpoints)), None
     for _ in range(2 * len(endpoints) + 2):
-        if not left:
+        if not remaining:
             break
-        endpoint = left.pop()
+        endpoint = remaining.pop()
         with grpc.insecure_channel(endpoint) as channel:
             try:
                 return call(rpc.ControlPlaneStub(channel))
             except grpc.RpcError as e:
                 error, leader = e, leader_of(e)
                 if leader:
-                    left.append(leader)
+                    remaining.append(leader)
                 elif e.code() != grpc.StatusCode.UNAVAILABLE:
                     break
     sys.exit(f"{error.code().name}: {error.details()}" if error else "no endpoint")
@@ -71,7 +71,7 @@ def show(status):
     for cluster in status.clusters:
         print(f"{cluster.name}: epoch {cluster.epoch}, primary {cluster.primary or 'NONE'}")
         for member in cluster.members:
-            # A field that may be absent is asked for: 0 bytes and unknown are not the same.
+            # Check whether the optional field is set: unknown lag is not the same as 0 bytes.
             lag = f"{member.lag_bytes} bytes" if member.HasField("lag_bytes") else "-"
             name = role(member.role).removeprefix("MEMBER_ROLE_").lower()
             print(f"  {member.name:12} {name:10} lag {lag}")
@@ -79,12 +79,12 @@ def show(status):
 
 def status(args):
     request = pb.GetStatusRequest(linearizable=True)
-    answer = to_leader(args.endpoint, lambda c: c.GetStatus(request, timeout=DEADLINE_S))
-    show(answer.status)
+    response = call_leader(args.endpoint, lambda c: c.GetStatus(request, timeout=DEADLINE_S))
+    show(response.status)
 
 
 def watch(args):
-    """Shows each change: the stream sends whole statuses, and a heartbeat where nothing changed."""
+    """Shows each change: the stream sends whole statuses, and a heartbeat if nothing changed."""
     def follow(client):
         seen = 0
         for message in client.WatchStatus(pb.WatchStatusRequest(from_leader=True, heartbeat_ms=1000)):
@@ -94,18 +94,18 @@ def watch(args):
             seen += 1
             if seen == args.count:
                 break
-    to_leader(args.endpoint, follow)
+    call_leader(args.endpoint, follow)
 
 
 def switchover(args):
     request = pb.SwitchoverRequest(cluster=args.cluster, target=args.to, dry_run=not args.really,
                                    wait=True, requested_by="examples/python/stubs.py")
-    answer = to_leader(args.endpoint, lambda c: c.Switchover(request, timeout=90))
-    for problem in answer.problems:
+    response = call_leader(args.endpoint, lambda c: c.Switchover(request, timeout=90))
+    for problem in response.problems:
         print(f"{problem.message} (rule {problem.rule})")
-    if answer.problems:
+    if response.problems:
         sys.exit(1)
-    if answer.HasField("operation"):
+    if response.HasField("operation"):
         print(f"operation {answer.operation.id}: {answer.operation.primary} is primary")
     else:
         print(f"nothing stands against it: {answer.target} would be promoted")

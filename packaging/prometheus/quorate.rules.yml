@@ -1,5 +1,5 @@
-# Alerts for Prometheus on the metrics of Quorate: docs/monitoring.md explains them.
-# Load it with rule_files, and scrape every node under the job name "quorate".
+# Prometheus alerting rules for Quorate. See docs/monitoring.md.
+# Load this file with rule_files, and scrape every node under the job name "quorate".
 groups:
   - name: quorate
     rules:
@@ -12,7 +12,7 @@ groups:
           description: "Run `hactl explain` to see what a takeover waits for."
 
       - alert: QuorateTwoPrimaries
-        # Nodes are not scraped at the same moment: a switchover may show two for one scrape.
+        # Nodes are scraped at different times, so a switchover may show two primaries for one scrape.
         expr: sum by (scope) (patroni_primary) > 1
         for: 30s
         labels: { severity: critical }
@@ -144,7 +144,7 @@ groups:
           summary: "{{ $labels.cluster }}/{{ $labels.member }}: {{ $value | humanizePercentage }} of the {{ $labels.volume }} volume is free"
 
       - alert: QuorateBackupBehind
-        # The window counts, and not whether the last backup has succeeded.
+        # Based on the recovery window, not on whether the last backup succeeded.
         expr: max by (cluster) (quorate_backup_behind_seconds) > 300
         for: 5m
         labels: { severity: critical }
@@ -152,7 +152,7 @@ groups:
           summary: "Cluster {{ $labels.cluster }}: what was committed in the last {{ $value | humanizeDuration }} cannot be restored"
 
       - alert: QuorateAlarm
-        # Everything that `hactl status` shows as an alarm, by its code.
+        # Every alarm that `hactl status` shows, by code.
         # A pending restart has its own rule, which waits longer.
         expr: quorate_alarm{code!="pending-restart"} > 0
         for: 2m

@@ -3,12 +3,12 @@ import java.sql.DriverManager;
 import java.sql.ResultSet;
 
 /**
- * PostgreSQL's JDBC driver without a proxy: {@code Hosts.java host:port,host:port}.
+ * Tests the JDBC driver without a proxy: {@code Hosts.java host:port,host:port}.
  *
- * <p>Says which of them it takes for the primary, and whether the one that it takes for a standby is in recovery.
+ * <p>Prints the host that the driver selects as primary, and whether the standby that it selects is in recovery.
  */
 class Hosts {
-  static String ask(String hosts, String type, String sql) throws Exception {
+  static String query(String hosts, String type, String sql) throws Exception {
     String url = "jdbc:postgresql://" + hosts + "/postgres?targetServerType=" + type;
     try (Connection connection = DriverManager.getConnection(url, System.getenv("PGUSER"), System.getenv("PGPASSWORD"));
         ResultSet rows = connection.createStatement().executeQuery(sql)) {
@@ -18,7 +18,7 @@ class Hosts {
   }
 
   public static void main(String[] arguments) throws Exception {
-    System.out.println(ask(arguments[0], "primary", "SELECT host(inet_server_addr())"));
-    System.out.println(ask(arguments[0], "secondary", "SELECT pg_is_in_recovery()"));
+    System.out.println(query(arguments[0], "primary", "SELECT host(inet_server_addr())"));
+    System.out.println(query(arguments[0], "secondary", "SELECT pg_is_in_recovery()"));
   }
 }

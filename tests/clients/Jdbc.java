@@ -26,25 +26,25 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import org.postgresql.PGConnection;
 
 /**
- * PostgreSQL's JDBC driver with HikariCP, by the ports that are named: {@code Jdbc.java rw=6432 pool=6434 auto=6435}.
+ * PostgreSQL's JDBC driver with HikariCP, on the given ports: {@code Jdbc.java rw=6432 pool=6434 auto=6435}.
  *
- * <p>First each port has to do all that the driver can ask for. Then this says "ready", and goes on with transactions
- * until its input ends: none of them may fail, whatever happens to the servers meanwhile.
+ * <p>Checks the driver's features on each port, prints "ready", then runs transactions until standard input
+ * closes. No transaction may fail, whatever happens to the servers.
  */
 class Jdbc {
-  interface Act {
+  interface Action {
     void run() throws Exception;
   }
 
-  static void same(Object wanted, Object found) {
-    if (!wanted.equals(found)) {
-      throw new AssertionError("wanted " + wanted + ", found " + found);
+  static void assertEqual(Object expected, Object actual) {
+    if (!expected.equals(actual)) {
+      throw new AssertionError("wanted " + expected + ", found " + actual);
     }
   }
 
-  static void refused(String state, Act act) throws Exception {
+  static void assertSqlState(String state, Action action) throws Exception {
     try {
-      act.run();
+      action.run();
     } catch (SQLException error) {
       if (!state.equals(error.getSQLState())) {
         throw error;
@@ -54,12 +54,12 @@ class Jdbc {
     throw new AssertionError(state + " was to come");
   }
 
-  static String url(int port, String more) {
-    return "jdbc:postgresql://" + System.getenv("PGHOST") + ":" + port + "/" + System.getenv("PGDATABASE") + more;
+  static String url(int port, String params) {
+    return "jdbc:postgresql://" + System.getenv("PGHOST") + ":" + port + "/" + System.getenv("PGDATABASE") + params;
   }
 
-  static Connection connect(int port, String more) throws SQLException {
-    return DriverManager.getConnection(url(port, more), System.getenv("PGUSER"), System.getenv("PGPASSWORD"));
+  static Connection connect(int port, String params) throws SQLException {
+    return DriverManager.getConnection(url(port, params), System.getenv("PGUSER"), System.getenv("PGPASSWORD"));
   }
 
   static void run(Connection connection, String sql) throws SQLException {
@@ -68,7 +68,7 @@ class Jdbc {
     }
   }
 
-  static int number(Connection connection, String sql) throws SQLException {
+  static int queryInt(Connection connection, String sql) throws SQLException {
     try (Statement statement = connection.createStatement(); ResultSet rows = statement.executeQuery(sql)) {
       rows.next();
       return rows.getInt(1);
@@ -80,7 +80,7 @@ class Jdbc {
     UUID id = new UUID(0, 7);
     String sql = "SELECT ?::int, ?::bigint, ?::numeric, ?::text, ?::bytea, ?::timestamptz, ?::uuid, ?::int[], ?::text";
     try (PreparedStatement statement = connection.prepareStatement(sql)) {
-      // Later ones come in binary form.
+      // Later executions use the binary format.
       for (int n = 0; n < 12; n++) {
         statement.setInt(1, n);
         statement.setLong(2, 1L << 40);
@@ -93,15 +93,15 @@ class Jdbc {
         statement.setNull(9, Types.VARCHAR);
         try (ResultSet row = statement.executeQuery()) {
           row.next();
-          same(n, row.getInt(1));
-          same(1L << 40, row.getLong(2));
-          same(new BigDecimal("12.50"), row.getBigDecimal(3));
-          same("zwölf", row.getString(4));
-          same(true, Arrays.equals(new byte[] {0, -1}, row.getBytes(5)));
-          same(at.toInstant(), row.getObject(6, OffsetDateTime.class).toInstant());
-          same(id, row.getObject(7));
-          same(List.of(1, 2), Arrays.asList((Integer[]) row.getArray(8).getArray()));
-          same(true, row.getString(9) == null);
+          assertEqual(n, row.getInt(1));
+          assertEqual(1L << 40, row.getLong(2));
+          assertEqual(new BigDecimal("12.50"), row.getBigDecimal(3));
+          assertEqual("zwölf", row.getString(4));
+          assertEqual(true, Arrays.equals(new byte[] {0, -1}, row.getBytes(5)));
+          assertEqual(at.toInstant(), row.getObject(6, OffsetDateTime.class).toInstant());
+          assertEqual(id, row.getObject(7));
+          assertEqual(List.of(1, 2), Arrays.asList((Integer[]) row.getArray(8).getArray()));
+          assertEqual(true, row.getString(9) == null);
         }
       }
     }
@@ -110,21 +110,21 @@ class Jdbc {
   static void transactions(Connection connection, String table) throws Exception {
     String insert = "INSERT INTO " + table + " VALUES (1, 'one')";
     run(connection, insert);
-    refused("23505", () -> run(connection, insert));
+    assertSqlState("23505", () -> run(connection, insert));
     connection.setAutoCommit(false);
     run(connection, "INSERT INTO " + table + " VALUES (2, 'two')");
     Savepoint here = connection.setSavepoint();
-    refused("22012", () -> run(connection, "SELECT 1 / 0"));
-    refused("25P02", () -> run(connection, "SELECT 1"));
+    assertSqlState("22012", () -> run(connection, "SELECT 1 / 0"));
+    assertSqlState("25P02", () -> run(connection, "SELECT 1"));
     connection.rollback(here);
     connection.commit();
     connection.setReadOnly(true);
-    same(2, number(connection, "SELECT count(*) FROM " + table));
-    refused("25006", () -> run(connection, "DELETE FROM " + table));
+    assertEqual(2, queryInt(connection, "SELECT count(*) FROM " + table));
+    assertSqlState("25006", () -> run(connection, "DELETE FROM " + table));
     connection.rollback();
     connection.setReadOnly(false);
     connection.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
-    same(2, number(connection, "SELECT count(*) FROM " + table));
+    assertEqual(2, queryInt(connection, "SELECT count(*) FROM " + table));
     connection.commit();
     connection.setTransactionIsolation(Connection.TRANSACTION_READ_COMMITTED);
     connection.setAutoCommit(true);
@@ -139,19 +139,19 @@ class Jdbc {
           statement.setString(2, "some text");
           statement.addBatch();
         }
-        same(100, statement.executeBatch().length);
+        assertEqual(100, statement.executeBatch().length);
         ResultSet keys = statement.getGeneratedKeys();
         keys.next();
-        same(100 + 100 * batch, keys.getInt(1));
+        assertEqual(100 + 100 * batch, keys.getInt(1));
       }
       for (int n : new int[] {0, 100, 900}) {
         statement.setInt(1, n);
         statement.setString(2, "one of them is there");
         statement.addBatch();
       }
-      refused("23505", statement::executeBatch);
+      assertSqlState("23505", statement::executeBatch);
     }
-    same(0, number(connection, "SELECT count(*) FROM " + table + " WHERE n IN (0, 900)"));
+    assertEqual(0, queryInt(connection, "SELECT count(*) FROM " + table + " WHERE n IN (0, 900)"));
     connection.setAutoCommit(false);
     try (PreparedStatement statement = connection.prepareStatement("SELECT n FROM " + table + " WHERE n >= 100")) {
       for (int again = 0; again < 7; again++) {
@@ -162,7 +162,7 @@ class Jdbc {
             read++;
           }
         }
-        same(800, read);
+        assertEqual(800, read);
       }
     }
     connection.commit();
@@ -175,20 +175,20 @@ class Jdbc {
       rows.append(n).append("\tsome text\n");
     }
     var copy = connection.unwrap(PGConnection.class).getCopyAPI();
-    same(20000L, copy.copyIn("COPY " + table + " FROM STDIN", new StringReader(rows.toString())));
+    assertEqual(20000L, copy.copyIn("COPY " + table + " FROM STDIN", new StringReader(rows.toString())));
     StringWriter read = new StringWriter();
     copy.copyOut("COPY (SELECT * FROM " + table + " WHERE n >= 1000 ORDER BY n) TO STDOUT", read);
-    same(rows.toString(), read.toString());
-    refused("22P02", () -> copy.copyIn("COPY " + table + " FROM STDIN", new StringReader("no row\n")));
+    assertEqual(rows.toString(), read.toString());
+    assertSqlState("22P02", () -> copy.copyIn("COPY " + table + " FROM STDIN", new StringReader("no row\n")));
   }
 
-  static void ends(Connection connection) throws Exception {
+  static void cancellation(Connection connection) throws Exception {
     try (Statement statement = connection.createStatement()) {
       statement.setQueryTimeout(1);
-      refused("57014", () -> statement.execute("SELECT pg_sleep(60)"));
+      assertSqlState("57014", () -> statement.execute("SELECT pg_sleep(60)"));
     }
-    same(true, connection.isValid(5));
-    same(1, number(connection, "SELECT 1"));
+    assertEqual(true, connection.isValid(5));
+    assertEqual(1, queryInt(connection, "SELECT 1"));
   }
 
   static void check(String name, int port) throws Exception {
@@ -199,36 +199,36 @@ class Jdbc {
       transactions(connection, table);
       batches(connection, table);
       copies(connection, table);
-      ends(connection);
+      cancellation(connection);
     }
-    // What many an application sets: batches as one statement, everything prepared at once, the primary alone.
-    String more = "?reWriteBatchedInserts=true&prepareThreshold=-1&targetServerType=primary&autosave=always";
-    try (Connection connection = connect(port, more)) {
+    // Common application settings: rewritten batches, immediate prepare, primary only.
+    String params = "?reWriteBatchedInserts=true&prepareThreshold=-1&targetServerType=primary&autosave=always";
+    try (Connection connection = connect(port, params)) {
       run(connection, "TRUNCATE " + table);
       batches(connection, table);
     }
   }
 
-  /** Goes on until it is stopped; how many transactions were acknowledged. */
-  static int work(HikariDataSource pool, String table, int who, AtomicBoolean stopped) throws SQLException {
+  /** Runs transactions until stopped, and returns how many were acknowledged. */
+  static int work(HikariDataSource pool, String table, int workerId, AtomicBoolean stopped) throws SQLException {
     int n = 0;
     while (!stopped.get()) {
       try (Connection connection = pool.getConnection()) {
         n++;
         connection.setAutoCommit(false);
         try (PreparedStatement insert = connection.prepareStatement("INSERT INTO " + table + " VALUES (?, ?)")) {
-          insert.setInt(1, who);
+          insert.setInt(1, workerId);
           insert.setInt(2, n);
           insert.executeUpdate();
         }
         connection.commit();
         connection.setAutoCommit(true);
-        // Its own last row, also where another server reads.
+        // Read-your-writes must hold even if another server handles the read.
         try (PreparedStatement last = connection.prepareStatement("SELECT max(n) FROM " + table + " WHERE who = ?")) {
-          last.setInt(1, who);
+          last.setInt(1, workerId);
           try (ResultSet rows = last.executeQuery()) {
             rows.next();
-            same(n, rows.getInt(1));
+            assertEqual(n, rows.getInt(1));
           }
         }
       }
@@ -262,8 +262,8 @@ class Jdbc {
       }
       List<Future<Integer>> workers = new ArrayList<>();
       for (int worker = 0; worker < 2; worker++) {
-        int who = worker;
-        Callable<Integer> work = () -> work(pool, table, who, stopped);
+        int workerId = worker;
+        Callable<Integer> work = () -> work(pool, table, workerId, stopped);
         workers.add(threads.submit(work));
       }
       pools.put(port.getKey(), pool);
@@ -278,7 +278,7 @@ class Jdbc {
         sum += worker.get();
       }
       try (HikariDataSource pool = pools.get(name); Connection connection = pool.getConnection()) {
-        same(sum, number(connection, "SELECT count(*) FROM java_" + name + "_work"));
+        assertEqual(sum, queryInt(connection, "SELECT count(*) FROM java_" + name + "_work"));
       }
       System.out.println(name + ": " + sum + " transactions");
     }

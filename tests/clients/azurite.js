@@ -1,5 +1,5 @@
-// Azurite, Microsoft's emulator of its store, in memory on the loopback port that is given, with the container `bucket`.
-// Prints the account and its key, and ends with its standard input.
+// Runs Azurite, the Azure Storage emulator, in memory on the given loopback port, with the container `bucket`. Prints
+// the account name and key, and exits when standard input closes.
 
 const { createHmac, randomBytes } = require("node:crypto");
 const { spawn } = require("node:child_process");
@@ -16,7 +16,7 @@ process.on("exit", () => azurite.kill("SIGKILL"));
 process.stdin.on("end", () => process.exit(0)).resume();
 
 // "Authorize with Shared Key" in the manual of Azure Storage.
-function makeContainer() {
+function createContainer() {
   const headers = { "x-ms-date": new Date().toUTCString(), "x-ms-version": "2023-11-03" };
   const named = Object.entries(headers).map(([name, value]) => `${name}:${value}\n`);
   const signed = `PUT${"\n".repeat(12)}${named.join("")}/${account}/${account}/bucket\nrestype:container`;
@@ -26,9 +26,9 @@ function makeContainer() {
 
 (async () => {
   for (const end = Date.now() + 60_000; Date.now() < end; await sleep(100)) {
-    const answer = await makeContainer().catch(() => null);
-    if (answer?.ok) return console.log(account, key.toString("base64"));
-    if (answer) throw new Error(await answer.text());
+    const response = await createContainer().catch(() => null);
+    if (response?.ok) return console.log(account, key.toString("base64"));
+    if (response) throw new Error(await response.text());
   }
   throw new Error("Azurite does not answer");
 })();

@@ -1,7 +1,7 @@
-// node-postgres with its pool, by the ports that are named: `node-postgres.js rw=6432 pool=6434 auto=6435`.
+// Tests node-postgres and its pool on the given ports: `node-postgres.js rw=6432 pool=6434 auto=6435`.
 //
-// First each port has to do all that the driver can ask for. Then this says "ready", and goes on with transactions
-// until its input ends: none of them may fail, whatever happens to the servers meanwhile.
+// Checks the driver's features on each port, prints "ready", then runs transactions until standard input closes. No
+// transaction may fail, whatever happens to the servers.
 
 const assert = require('node:assert/strict')
 const { pipeline } = require('node:stream/promises')
@@ -10,8 +10,8 @@ const { Client, Pool } = require('pg')
 const Cursor = require('pg-cursor')
 const copy = require('pg-copy-streams')
 
-async function connected(port, more = {}) {
-  const client = new Client({ port, ...more })
+async function connected(port, options = {}) {
+  const client = new Client({ port, ...options })
   await client.connect()
   return client
 }
@@ -30,7 +30,7 @@ async function prepared(client) {
     const { rows } = await client.query({ name: 'next', text: 'SELECT $1::int + 1 AS n', values: [n] })
     assert.deepEqual(rows, [{ n: n + 1 }])
   }
-  // A statement that was refused can be prepared anew under its name.
+  // A statement that failed to prepare can be prepared again under the same name.
   const broken = { name: 'broken', text: 'SELECT * FROM node_later' }
   await assert.rejects(client.query(broken), { code: '42P01' })
   await client.query('BEGIN; CREATE TABLE node_later (n int)')
@@ -56,12 +56,12 @@ async function transactions(client, table) {
 
 async function pipelines(port) {
   const client = await connected(port, { pipeline: true })
-  const asked = Array.from({ length: 300 }, (_, n) => {
+  const pending = Array.from({ length: 300 }, (_, n) => {
     const text = n % 50 === 7 ? 'SELECT 1 / $1::int AS n' : 'SELECT 2 * $1::int AS n'
     return client.query({ name: `q${n % 50}`, text, values: [n % 50 === 7 ? 0 : n] })
   })
-  const answers = await Promise.allSettled(asked)
-  answers.forEach(({ value, reason }, n) => {
+  const results = await Promise.allSettled(pending)
+  results.forEach(({ value, reason }, n) => {
     if (n % 50 === 7) assert.equal(reason.code, '22012')
     else assert.equal(value?.rows[0].n, 2 * n, reason)
   })
@@ -87,16 +87,16 @@ async function cursors(client) {
   assert.equal(read, 950)
   await cursor.close()
   await client.query('COMMIT')
-  // One that is left in the middle, without a transaction.
+  // Close a partially read cursor outside a transaction.
   const left = client.query(new Cursor('SELECT generate_series(1, 1000) AS n'))
   assert.equal((await left.read(10)).length, 10)
   await left.close()
 }
 
-async function ends(port, client) {
-  const patient = await connected(port, { statement_timeout: 50 })
-  await assert.rejects(patient.query('SELECT pg_sleep(60)'), { code: '57014' })
-  await patient.end()
+async function cancellation(port, client) {
+  const withTimeout = await connected(port, { statement_timeout: 50 })
+  await assert.rejects(withTimeout.query('SELECT pg_sleep(60)'), { code: '57014' })
+  await withTimeout.end()
   const sleeps = client.query('SELECT pg_sleep(60)')
   const cancels = setInterval(() => {
     const { processID, secretKey } = client
@@ -109,13 +109,13 @@ async function ends(port, client) {
   clearInterval(cancels)
 }
 
-async function news(port, client) {
-  const hears = await connected(port)
-  const heard = new Promise((resolve) => hears.on('notification', resolve))
-  await hears.query('LISTEN node_news')
+async function notifications(port, client) {
+  const listener = await connected(port)
+  const notification = new Promise((resolve) => listener.on('notification', resolve))
+  await listener.query('LISTEN node_news')
   await client.query("SELECT pg_notify('node_news', 'there is some')")
-  assert.equal((await heard).payload, 'there is some')
-  await hears.end()
+  assert.equal((await notification).payload, 'there is some')
+  await listener.end()
 }
 
 async function check(name, port) {
@@ -128,23 +128,23 @@ async function check(name, port) {
   await pipelines(port)
   await copies(client, table)
   await cursors(client)
-  await news(port, client)
-  await ends(port, client)
+  await notifications(port, client)
+  await cancellation(port, client)
   await client.end()
 }
 
-/** Goes on until `state.stopped`; how many transactions were acknowledged. */
-async function work(pool, table, who, state) {
+/** Runs transactions until `state.stopped`, and returns how many were acknowledged. */
+async function work(pool, table, workerId, state) {
   let n = 0
   while (!state.stopped) {
     const client = await pool.connect()
     n += 1
     await client.query('BEGIN')
-    await client.query({ name: `insert ${table}`, text: `INSERT INTO ${table} VALUES ($1, $2)`, values: [who, n] })
+    await client.query({ name: `insert ${table}`, text: `INSERT INTO ${table} VALUES ($1, $2)`, values: [workerId, n] })
     await client.query('COMMIT')
-    // Its own last row, also where another server reads.
+    // Read-your-writes must hold even if another server handles the read.
     const last = `SELECT max(n) AS n FROM ${table} WHERE who = $1`
-    assert.deepEqual((await client.query({ name: `last ${table}`, text: last, values: [who] })).rows, [{ n }])
+    assert.deepEqual((await client.query({ name: `last ${table}`, text: last, values: [workerId] })).rows, [{ n }])
     client.release()
   }
   return n
@@ -161,12 +161,12 @@ async function main() {
         throw error
       })
       await pool.query(`CREATE TABLE ${table} (who int, n int, PRIMARY KEY (who, n))`)
-      return { name, table, pool, done: Promise.all([0, 1].map((who) => work(pool, table, who, state))) }
+      return { name, table, pool, done: Promise.all([0, 1].map((workerId) => work(pool, table, workerId, state))) }
     }),
   )
   console.log('ready')
-  const asked = new Promise((resolve) => process.stdin.on('end', resolve).resume())
-  await Promise.race([asked, ...pools.map(({ done }) => done)])
+  const pending = new Promise((resolve) => process.stdin.on('end', resolve).resume())
+  await Promise.race([pending, ...pools.map(({ done }) => done)])
   state.stopped = true
   for (const { name, table, pool, done } of pools) {
     const sum = (await done).reduce((a, b) => a + b)

@@ -1,7 +1,7 @@
-"""psycopg 3 with its pool, by the ports that are named: `psycopg3.py rw=6432 pool=6434 auto=6435`.
+"""psycopg 3 with its pool, on the given ports: `psycopg3.py rw=6432 pool=6434 auto=6435`.
 
-First each port has to do all that the driver can ask for. Then this says "ready", and goes on with transactions until
-its input ends: none of them may fail, whatever happens to the servers meanwhile.
+Checks the driver's features on each port, prints "ready", then runs transactions until standard input
+closes. No transaction may fail, whatever happens to the servers.
 """
 
 import datetime
@@ -16,9 +16,9 @@ from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
 
-def refused(error, act):
+def assert_raises(error, action):
     try:
-        act()
+        action()
     except error:
         return
     raise AssertionError(f"{error.__name__} was to come")
@@ -31,21 +31,21 @@ def types(conn):
         datetime.date(2024, 2, 29), datetime.datetime(2024, 2, 29, 12, tzinfo=utc), datetime.timedelta(hours=3),
         uuid.UUID(int=7), [1, 2, None], Jsonb({"a": [1, None]}),
     ]
-    wanted = [value.obj if isinstance(value, Jsonb) else value for value in values]
-    question = "SELECT " + ", ".join(["%s"] * len(values))
+    expected = [value.obj if isinstance(value, Jsonb) else value for value in values]
+    query = "SELECT " + ", ".join(["%s"] * len(values))
     for binary in (False, True):
-        row = conn.cursor(binary=binary).execute(question, values).fetchone()
-        assert list(row) == wanted, row
+        row = conn.cursor(binary=binary).execute(query, values).fetchone()
+        assert list(row) == expected, row
 
 
 def prepared(conn, port):
-    # The driver prepares by itself what comes for the sixth time.
+    # The driver automatically prepares a statement on its sixth execution.
     for n in range(12):
         assert conn.execute("SELECT %s::int + 1", [n]).fetchone() == (n + 1,)
     known = "SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE '%::int + 1'"
     assert conn.execute(known).fetchone() == (1,)
     conn.commit()
-    # And gives up the oldest where there are too many.
+    # It deallocates the oldest statement when its cache is full.
     with psycopg.connect(port=port, prepare_threshold=0, autocommit=True) as eager:
         eager.prepared_max = 2
         for n in list(range(6)) * 3:
@@ -56,8 +56,8 @@ def transactions(conn, table):
     insert = f"INSERT INTO {table} VALUES (%s, %s)"
     conn.execute(insert, [1, "one"])
     conn.commit()
-    refused(errors.UniqueViolation, lambda: conn.execute(insert, [1, "again"]))
-    refused(errors.InFailedSqlTransaction, lambda: conn.execute("SELECT 1"))
+    assert_raises(errors.UniqueViolation, lambda: conn.execute(insert, [1, "again"]))
+    assert_raises(errors.InFailedSqlTransaction, lambda: conn.execute("SELECT 1"))
     conn.rollback()
     with conn.transaction():
         conn.execute(insert, [2, "two"])
@@ -68,16 +68,16 @@ def transactions(conn, table):
     conn.commit()
     conn.read_only = True
     assert conn.execute(f"SELECT count(*) FROM {table}").fetchone() == (2,)
-    refused(errors.ReadOnlySqlTransaction, lambda: conn.execute(insert, [4, "four"]))
+    assert_raises(errors.ReadOnlySqlTransaction, lambda: conn.execute(insert, [4, "four"]))
     conn.rollback()
     conn.read_only = None
 
 
 def pipelines(conn, table):
     with conn.pipeline() as pipeline:
-        asked = [conn.execute("SELECT %s::int * 2", [n]) for n in range(300)]
+        cursors = [conn.execute("SELECT %s::int * 2", [n]) for n in range(300)]
         pipeline.sync()
-        assert [cursor.fetchone()[0] for cursor in asked] == [2 * n for n in range(300)]
+        assert [cursor.fetchone()[0] for cursor in cursors] == [2 * n for n in range(300)]
     conn.commit()
 
     def broken():
@@ -86,7 +86,7 @@ def pipelines(conn, table):
             conn.execute("SELECT 1 / 0")
             conn.execute("SELECT 2")
 
-    refused(errors.DivisionByZero, broken)
+    assert_raises(errors.DivisionByZero, broken)
     conn.rollback()
     with conn.cursor() as cursor:
         rows = [(n, str(n)) for n in range(100, 600)]
@@ -112,12 +112,12 @@ def copies(conn, table):
                 assert list(copy.rows()) == rows
             conn.rollback()
 
-        def given_up():
+        def aborted_copy():
             with cursor.copy(f"COPY {table} FROM STDIN") as copy:
                 copy.write_row((0, "zero"))
                 raise KeyError
 
-        refused(KeyError, given_up)
+        assert_raises(KeyError, aborted_copy)
         conn.rollback()
         assert conn.execute(f"SELECT count(*) FROM {table} WHERE n = 0").fetchone() == (0,)
         conn.commit()
@@ -134,25 +134,25 @@ def results(conn):
     conn.commit()
 
 
-def ends(conn):
+def cancellation(conn):
     timer = threading.Timer(0.3, conn.cancel_safe)
     timer.start()
-    refused(errors.QueryCanceled, lambda: conn.execute("SELECT pg_sleep(60)"))
+    assert_raises(errors.QueryCanceled, lambda: conn.execute("SELECT pg_sleep(60)"))
     timer.join()
     conn.rollback()
     conn.execute("SET LOCAL statement_timeout = 50")
-    refused(errors.QueryCanceled, lambda: conn.execute("SELECT pg_sleep(60)"))
+    assert_raises(errors.QueryCanceled, lambda: conn.execute("SELECT pg_sleep(60)"))
     conn.rollback()
     assert conn.execute("SELECT 1").fetchone() == (1,)
     conn.commit()
 
 
-def news(port):
-    with psycopg.connect(port=port, autocommit=True) as hears, psycopg.connect(port=port, autocommit=True) as says:
-        hears.execute("LISTEN news")
-        says.execute("SELECT pg_notify('news', 'there is some')")
-        heard = [notice.payload for notice in hears.notifies(timeout=20, stop_after=1)]
-        assert heard == ["there is some"], heard
+def notifications(port):
+    with psycopg.connect(port=port, autocommit=True) as listener, psycopg.connect(port=port, autocommit=True) as notifier:
+        listener.execute("LISTEN news")
+        notifier.execute("SELECT pg_notify('news', 'there is some')")
+        payloads = [notice.payload for notice in listener.notifies(timeout=20, stop_after=1)]
+        assert payloads == ["there is some"], payloads
 
 
 def check(name, port):
@@ -169,19 +169,19 @@ def check(name, port):
         pipelines(conn, table)
         copies(conn, table)
         results(conn)
-        ends(conn)
-    news(port)
+        cancellation(conn)
+    notifications(port)
 
 
-def work(name, pool, who, stopped, done):
+def work(name, pool, worker_id, stopped, done):
     n = 0
     while not stopped.is_set():
         with pool.connection() as conn:
             n += 1
             with conn.transaction():
-                conn.execute(f"INSERT INTO python_{name}_work VALUES (%s, %s)", [who, n])
-            # Its own last row, also where another server reads.
-            last = conn.execute(f"SELECT max(n) FROM python_{name}_work WHERE who = %s", [who]).fetchone()
+                conn.execute(f"INSERT INTO python_{name}_work VALUES (%s, %s)", [worker_id, n])
+            # Read-your-writes must hold even if another server handles the read.
+            last = conn.execute(f"SELECT max(n) FROM python_{name}_work WHERE who = %s", [worker_id]).fetchone()
             assert last == (n,), (last, n)
     done.append(n)
 
@@ -196,7 +196,7 @@ def main():
         with pool.connection() as conn:
             conn.execute(f"CREATE TABLE python_{name}_work (who int, n int, PRIMARY KEY (who, n))")
         done = []
-        workers = [threading.Thread(target=work, args=(name, pool, who, stopped, done)) for who in range(2)]
+        workers = [threading.Thread(target=work, args=(name, pool, worker_id, stopped, done)) for worker_id in range(2)]
         for worker in workers:
             worker.start()
         pools.append((name, pool, done))

@@ -1,4 +1,4 @@
-# What packaging/prometheus/quorate.rules.yml makes of metrics, for `promtool test rules`.
+# Unit tests of packaging/prometheus/quorate.rules.yml, for `promtool test rules`.
 rule_files: [rules.yml]
 evaluation_interval: 1m
 tests:
@@ -44,7 +44,7 @@ tests:
       - { series: 'patroni_pending_restart{scope="main", name="a"}', values: '1x60' }
       - { series: 'patroni_dcs_last_seen{scope="main", name="a"}', values: '0x60' }
       - { series: 'patroni_failsafe_mode_is_active{scope="main", name="a"}', values: '1x60' }
-      # The leader has changed: what the one before it said is old.
+      # The leader has changed, so the previous leader's metrics are stale.
       - { series: 'quorate_members{cluster="main", instance="n1"}', values: '3x20 stale' }
       - { series: 'quorate_standbys_streaming{cluster="main", instance="n1"}', values: '2x20 stale' }
       - { series: 'quorate_members{cluster="main", instance="n2"}', values: '_x20 3x40' }
@@ -63,7 +63,7 @@ tests:
       - { series: 'quorate_alarm{cluster="main", member="a", code="space-low"}', values: '2x60' }
     promql_expr_test:
       - eval_time: 50m
-        # Each of the rules, once.
+        # Each rule fires once.
         expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         exp_samples: [{ value: 21 }]
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The life of the Debian package, in a root of its own (see root.sh): installed, configured,
-# started, upgraded over a running cluster, removed, installed again, purged.
+# Tests the Debian package in an isolated root (see root.sh): install, configure, start, upgrade a
+# running cluster, remove, reinstall and purge.
 set -Eeuo pipefail
 
 old=/tmp/test/old.deb new=/tmp/test/new.deb
@@ -20,7 +20,7 @@ fail() {
 # In a command substitution, the caller reports the failure.
 trap '[ "$BASH_SUBSHELL" -gt 0 ] || fail "line $LINENO: $BASH_COMMAND"' ERR
 
-# Tries a command again until it succeeds: until_true WHAT COMMAND...
+# Retries a command until it succeeds: until_true WHAT COMMAND...
 until_true() {
   local what=$1 end=$((SECONDS + 90))
   shift
@@ -29,8 +29,8 @@ until_true() {
     sleep 0.1
   done
 }
-gone() { if [ -e "$1" ] || [ -L "$1" ]; then fail "$1 is still there"; fi; }
-there() { [ -e "$1" ] || fail "$1 is not there"; }
+assert_absent() { if [ -e "$1" ] || [ -L "$1" ]; then fail "$1 is still there"; fi; }
+assert_exists() { [ -e "$1" ] || fail "$1 is not there"; }
 # Counts the processes of this name, except zombies, which only wait for PID 1 to reap them.
 count() { pgrep -xc --runstates R,S,D,T,t "$1" || true; }
 daemons() { count hanode; }
@@ -42,13 +42,13 @@ open_for_writes() {
 }
 # Lists a directory on one line.
 entries() { find "$1" -mindepth 1 -maxdepth 1 -printf '%f\n' | LC_ALL=C sort | paste -sd ' '; }
-# The processes of the server: guard and first process of the namespace with their starts, and the
-# postmaster's number inside.
-tree() {
+# Prints the PIDs and start times of the guard and the namespace's init process, and the postmaster's
+# PID inside the namespace.
+server_processes() {
   grep -oE '"(guard|init)_(pid|starttime)": *[0-9]+' /run/quorate/main.a.guard/guard.json
   head -n 1 "$pgdata/postmaster.pid"
 }
-state_of_control_file() {
+control_file_state() {
   "$(compgen -G '/usr/lib/postgresql/*/bin' | sort -V | tail -n 1)/pg_controldata" "$pgdata" |
     sed -n 's/^Database cluster state: *//p'
 }
@@ -65,10 +65,10 @@ for file in /usr/bin/hanode /usr/bin/hactl /usr/lib/systemd/system/quorate.servi
   /usr/share/zsh/vendor-completions/_hactl /usr/share/fish/vendor_completions.d/hactl.fish \
   /etc/quorate/hactl.toml /etc/quorate/hanode.toml.example; do
   # Minimal systems tell dpkg to leave manual pages out.
-  case $file in /usr/share/man/*) grep -q "$file" /tmp/test/contents ;; *) there "$file" ;; esac
+  case $file in /usr/share/man/*) grep -q "$file" /tmp/test/contents ;; *) assert_exists "$file" ;; esac
 done
 bash -n /usr/share/bash-completion/completions/hactl
-gone "$config"
+assert_absent "$config"
 grep -q /etc/quorate/hactl.toml <(dpkg-query -W -f '${Conffiles}' quorate)
 for dependency in libc6 ca-certificates; do
   grep -q "$dependency" <(dpkg-query -W -f '${Depends}' quorate)
@@ -94,7 +94,7 @@ head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >/etc/quorate/secret
 secret=$(cat /etc/quorate/secret)
 install -m 0600 /dev/null /etc/quorate/superuser
 echo superuser-of-the-test >/etc/quorate/superuser
-# The times are long, so that a slow machine is no reason for a takeover.
+# Long timeouts keep a slow machine from causing a failover.
 cat >"$config" <<'TOML'
 control_plane = "test"
 secret_file = "secret"
@@ -153,7 +153,7 @@ more_than() { [ "$(written)" -gt "$1" ]; }
 until_true "rows are written" more_than 10
 
 step "upgraded: another daemon, the same PostgreSQL, no write was refused"
-tree >/tmp/test/tree
+server_processes >/tmp/test/tree
 chmod 0751 /etc/quorate /var/lib/quorate /var/log/quorate
 pid=$(cat /run/fake-systemd/quorate.service.pid)
 dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)"
@@ -161,7 +161,7 @@ dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)
 [ "$(dpkg-query -W -f '${Version}' quorate)" = "$(dpkg-deb -f "$new" Version)" ]
 until_true "rows are written after the upgrade" more_than $(($(written) + 20))
 until_true "the same epoch goes on" bash -c "hactl status | grep -q 'epoch $epoch, primary a, lease renewed'"
-tree | diff - /tmp/test/tree
+server_processes | diff - /tmp/test/tree
 [ "$(stat -c %a /etc/quorate /var/lib/quorate /var/log/quorate | sort -u)" = 751 ] || fail "the upgrade reset a mode"
 grep -q '^cluster = "main"' /etc/quorate/hactl.toml || fail "the operator's file was overwritten"
 if grep -q 'quorate-members' /run/fake-systemd/calls && grep -qE '^(re)?start.*members' <(tail -n 3 /run/fake-systemd/calls); then
@@ -176,7 +176,7 @@ dpkg -i "$new" >/tmp/test/refused.log 2>&1 || fail "$(cat /tmp/test/refused.log)
 grep -q 'the old version goes on' /tmp/test/refused.log
 grep -q nonsense /tmp/test/refused.log
 [ "$(cat /run/fake-systemd/quorate.service.pid)" = "$pid" ]
-there "/proc/$pid"
+assert_exists "/proc/$pid"
 cp /tmp/test/good.toml "$config"
 until_true "rows are written still" more_than $(($(written) + 10))
 touch /tmp/test/enough
@@ -196,10 +196,10 @@ step "removed: PostgreSQL was shut down cleanly; configuration and state stay"
 dpkg --remove quorate >/tmp/test/remove.log 2>&1 || fail "$(cat /tmp/test/remove.log)"
 [ "$(daemons)" = 0 ] || fail "$(pgrep -xa hanode)"
 [ "$(count postgres)" = 0 ] || fail "$(pgrep -xa postgres)"
-[ "$(state_of_control_file)" = "shut down" ] || fail "$(state_of_control_file)"
-gone /usr/bin/hanode
+[ "$(control_file_state)" = "shut down" ] || fail "$(control_file_state)"
+assert_absent /usr/bin/hanode
 for file in "$config" /etc/quorate/secret /etc/quorate/hactl.toml /var/lib/quorate/raft; do
-  there "$file"
+  assert_exists "$file"
 done
 
 step "installed again: the same data comes back"
@@ -210,7 +210,7 @@ until_true "the cluster opens for writes again" open_for_writes
 
 step "purged while it runs: shut down cleanly, everything of the package is gone, PGDATA stays"
 state=/var/lib/quorate
-there "$state/secret.json"
+assert_exists "$state/secret.json"
 # Kept: data of other kinds, and files that are not the daemon's.
 mkdir -p "$state"/{other/a,tablespace/PG_15_202209061,wal/archive_status,archive,dumps,volume} \
   "$state/backups/main/7300000000000000001/pack" "$state/member/main.a/adopted"
@@ -227,17 +227,17 @@ chown -R postgres "$state/log/main.a"
 dpkg --purge quorate >/tmp/test/purge.log 2>&1 || fail "$(cat /tmp/test/purge.log)"
 for file in /usr/bin/hanode /usr/bin/hactl /usr/lib/systemd/system/quorate.service /etc/quorate \
   /var/log/quorate /run/quorate /run/quorate.stopped-units; do
-  gone "$file"
+  assert_absent "$file"
 done
 # Files named main.* belong to the data directory.
 left=$(entries "$state" | sed 's/ main\.[^ ]*//g')
 [ "$left" = "archive backups dumps link main member other tablespace volume wal" ] || fail "the purge left: $left"
 [ "$(entries "$state/member/main.a")" = adopted ] || fail "the purge left: $(entries "$state/member/main.a")"
 for file in "$pgdata/PG_VERSION" "$state"/{main.incomplete,other/a/PG_VERSION,volume/file}; do
-  there "$file"
+  assert_exists "$file"
 done
 if grep -rlF "$secret" "$state"; then fail "the secret is still on disk"; fi
-[ "$(state_of_control_file)" = "shut down" ] || fail "$(state_of_control_file)"
+[ "$(control_file_state)" = "shut down" ] || fail "$(control_file_state)"
 [ "$(count postgres)" = 0 ] || fail "$(pgrep -xa postgres)"
 grep -q 'never removed' /tmp/test/purge.log
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs lifecycle.sh in a root of its own: this machine's file system with a layer above it that is
-# thrown away, and its own processes, network and /run. The machine itself is not changed.
+# Runs lifecycle.sh in an isolated root: a temporary overlay on this machine's file system, with its
+# own PID and network namespaces and /run. The machine itself is not changed.
 #   root.sh OLD_PACKAGE NEW_PACKAGE
 # Needs root.
 set -euo pipefail
@@ -8,10 +8,10 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 old=$(readlink -f "$1") new=$(readlink -f "$2")
 work=$(mktemp -d)
-# The mounts end with their namespace.
+# The mounts disappear with their namespace.
 trap 'rmdir "$work"' EXIT
 
-# The end of this process ends the first of the namespace, and with it everything inside.
+# If this process exits, --kill-child kills the namespace's init process and everything in it.
 unshare --mount --net --pid --fork --kill-child --propagation private \
   bash -euo pipefail -s "$work" "$here" "$old" "$new" <<'OUTER'
 work=$1 here=$2 old=$3 new=$4
@@ -29,11 +29,11 @@ done
 chmod 755 "$root/run"
 ip link set lo up
 
-# What a machine that has the package already would bring along is not there.
+# Hide the files of an existing installation on the host.
 rm -rf "$root"/etc/quorate "$root"/var/lib/quorate "$root"/var/log/quorate
-# Its index of all manual pages would be made anew by every step.
+# Otherwise man-db would rebuild its index in every step.
 rm -f "$root/var/lib/man-db/auto-update"
-# An image of a container forbids packages to start services; a host does not.
+# Container images forbid packages to start services; real hosts do not.
 rm -f "$root/usr/sbin/policy-rc.d"
 install -D -m 0755 "$here/systemctl" "$root/usr/local/sbin/systemctl"
 mkdir -p "$root/run/systemd/system" "$root/tmp/test"
@@ -44,7 +44,7 @@ mkdir "$root/mnt/old"
 cd "$root"
 pivot_root . mnt/old
 umount -l /mnt/old
-# A first process that takes the dead of the namespace; it ends with the test.
+# This shell is PID 1: it reaps orphans, and exits when the test finishes.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C.UTF-8
 bash /tmp/test/lifecycle.sh
 OUTER

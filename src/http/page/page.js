@@ -1,24 +1,24 @@
-// Follows the state: from this node, and from the next one when this has gone.
+// Streams the state from this node, and switches to another node if it becomes unreachable.
 
-import { counted, fill, h, list, one, sentence, standing } from '/page/draw.js';
-import { acting, key, mayAct, signOut, told } from '/page/act.js';
+import { pluralize, patchChildren, h, clusterList, clusterView, summary, health } from '/page/draw.js';
+import { sessionControls, apiToken, mayAct, signOut, setSession } from '/page/act.js';
 
-/** So long after the last word what is shown is called old, in milliseconds. */
-const OLD = 7000;
-/** So long a node may say nothing: it tells the state every second. */
-const PATIENCE = 4000;
-const SILENT = 'silent';
-/** Pauses before it is asked again: short at first, since a takeover is over soon. */
-const PAUSES = [150, 400, 1000, 2000, 4000];
+/** Time since the last event after which the display is marked stale, in milliseconds. */
+const STALE_AFTER_MS = 7000;
+/** Timeout between events, in milliseconds. A node sends the state every second. */
+const STREAM_TIMEOUT_MS = 4000;
+const TIMED_OUT = 'silent';
+/** Reconnect delays. The first are short, because a failover completes quickly. */
+const RETRY_BACKOFF_MS = [150, 400, 1000, 2000, 4000];
 
-const at = (id) => document.getElementById(id);
+const byId = (id) => document.getElementById(id);
 let state = null;
 let hello = null;
-let heard = performance.now();
+let lastEventAt = performance.now();
 let version = null;
-let stop = null;
+let abortController = null;
 
-/** Events of a stream, as { event: data }. */
+/** Parses server-sent events into { event, data }. */
 async function* events(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let text = '';
@@ -35,74 +35,74 @@ async function* events(response) {
   }
 }
 
-/** Follows one node until its stream ends. Whether it is as it should be. */
-async function follow(origin) {
+/** Streams from one node until the stream closes. Returns false if the node failed. */
+async function streamFrom(origin) {
   const own = origin === location.origin;
-  // A key goes to other nodes over encrypted connections only.
-  const shown = own || origin.startsWith('https:') ? key() : null;
-  stop = new AbortController();
-  const { signal } = stop;
-  // A node that says nothing is as good as gone.
-  const silent = () => stop.abort(SILENT);
-  let patience = setTimeout(silent, PATIENCE);
-  // Its own node is where somebody can act: the page goes back as soon as that answers.
-  const back = own ? 0 : setInterval(() => answers().then((here) => here && stop.abort()), 5000);
-  let said = false;
+  // Send the API token to other nodes only over HTTPS.
+  const token = own || origin.startsWith('https:') ? apiToken() : null;
+  abortController = new AbortController();
+  const { signal } = abortController;
+  // Treat an unresponsive node as down.
+  const onTimeout = () => abortController.abort(TIMED_OUT);
+  let timeout = setTimeout(onTimeout, STREAM_TIMEOUT_MS);
+  // Actions work only on the page's own node, so switch back as soon as it responds.
+  const probeTimer = own ? 0 : setInterval(() => isOwnNodeUp().then((here) => here && abortController.abort()), 5000);
+  let received = false;
   try {
-    const headers = shown ? { authorization: `Bearer ${shown}` } : {};
+    const headers = token ? { authorization: `Bearer ${token}` } : {};
     const response = await fetch(`${origin}/page/stream`, { headers, signal, cache: 'no-store' });
     if (own && (response.status === 401 || response.status === 403)) {
-      clearTimeout(patience);
-      await turnedAway(await response.json(), shown);
+      clearTimeout(timeout);
+      await waitForSignIn(await response.json(), token);
       return true;
     }
     if (!response.ok) return false;
     for await (const { event, data } of events(response)) {
-      clearTimeout(patience);
-      patience = setTimeout(silent, PATIENCE);
-      heard = performance.now();
-      said = true;
+      clearTimeout(timeout);
+      timeout = setTimeout(onTimeout, STREAM_TIMEOUT_MS);
+      lastEventAt = performance.now();
+      received = true;
       if (event === 'hello') {
         hello = data;
-        // After an upgrade of the node its page is another one, too.
+        // An upgraded node serves a new version of the web UI.
         if (own && version !== null && version !== data.version) location.reload();
         if (own) version = data.version;
-        told(hello, own ? null : origin);
+        setSession(hello, own ? null : origin);
       } else {
         state = data;
       }
       draw();
     }
   } catch {
-    // It has gone, or this page is not looked at.
-    return signal.aborted && signal.reason !== SILENT;
+    // The node is unreachable, or the tab is hidden.
+    return signal.aborted && signal.reason !== TIMED_OUT;
   } finally {
-    clearTimeout(patience);
-    clearInterval(back);
+    clearTimeout(timeout);
+    clearInterval(probeTimer);
   }
-  return said;
+  return received;
 }
 
-/** Whether the node of this page is there. */
-const answers = () => fetch('/page/icon.svg', { cache: 'no-store', signal: AbortSignal.timeout(3000) }).then(({ ok }) => ok, () => false);
+/** Checks whether the node that served this page responds. */
+const isOwnNodeUp = () => fetch('/page/icon.svg', { cache: 'no-store', signal: AbortSignal.timeout(3000) }).then(({ ok }) => ok, () => false);
 
-/** Only holders of keys may read: waits until somebody has signed in. */
-async function turnedAway({ error, private: isPrivate }, shown) {
-  told({ private: isPrivate });
-  if (shown) signOut();
+/** Waits for sign-in when reading requires an API token. */
+async function waitForSignIn({ error, private: isPrivate }, token) {
+  setSession({ private: isPrivate });
+  if (token) signOut();
   state = null;
-  at('list').hidden = true;
-  fill(at('head'), [h('strong', null, 'Quorate')]);
-  fill(at('one'), [h('div.said', null, h('h1', null, 'Sign in to see this')), h('p.quiet', null, shown ? `The key was not taken: ${error}.` : 'This control plane is closed: it shows itself to holders of a key.'),
+  byId('list').hidden = true;
+  patchChildren(byId('head'), [h('strong', null, 'Quorate')]);
+  patchChildren(byId('one'), [h('div.said', null, h('h1', null, 'Sign in to see this')), h('p.quiet', null, token ? `The key was not taken: ${error}.` : 'This control plane is closed: it shows itself to holders of a key.'),
     h('p', null, h('button.main', { type: 'button', 'data-act': 'sign-in' }, 'Sign in'))]);
-  await new Promise((over) => {
-    addEventListener('signed', over, { once: true });
-    setTimeout(over, 10000);
+  await new Promise((resolve) => {
+    addEventListener('signed', resolve, { once: true });
+    setTimeout(resolve, 10000);
   });
 }
 
 /** The page's own node first, then the others. */
-function places() {
+function origins() {
   const port = location.port || (location.protocol === 'https:' ? '443' : '80');
   const others = (state?.hosts ?? []).map((host) => `${location.protocol}//${host}:${hello?.port ?? port}`);
   return [location.origin, ...others.filter((other) => other !== location.origin)];
@@ -112,26 +112,26 @@ async function watch() {
   let failed = 0;
   for (;;) {
     if (document.hidden) {
-      await new Promise((seen) => document.addEventListener('visibilitychange', seen, { once: true }));
+      await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true }));
       continue;
     }
-    const all = places();
+    const all = origins();
     const origin = all[failed % all.length];
-    failed = (await follow(origin)) ? 0 : failed + 1;
+    failed = (await streamFrom(origin)) ? 0 : failed + 1;
     const rounds = Math.floor(failed / all.length);
-    await new Promise((over) => setTimeout(over, failed ? PAUSES[Math.min(rounds, PAUSES.length - 1)] : 50));
+    await new Promise((resolve) => setTimeout(resolve, failed ? RETRY_BACKOFF_MS[Math.min(rounds, RETRY_BACKOFF_MS.length - 1)] : 50));
   }
 }
 
-/** By the clock of the leader. */
-const now = () => (state?.status.at_unix_ms ?? 0) + performance.now() - heard;
+/** The current time on the leader's clock. */
+const now = () => (state?.status.at_unix_ms ?? 0) + performance.now() - lastEventAt;
 
-function chosen(clusters) {
+function selectCluster(clusters) {
   const name = decodeURIComponent(location.hash.slice(1));
   return clusters.find((cluster) => cluster.name === name) ?? clusters[0];
 }
 
-// What is drawn anew between the press of a button and its release would take the click with it.
+// Rendering between the press and release of a button would lose the click.
 let pressed = false;
 addEventListener('pointerdown', () => { pressed = true; }, true);
 for (const end of ['pointerup', 'pointercancel']) {
@@ -145,21 +145,21 @@ function draw() {
   if (!state || pressed) return;
   const { status } = state;
   const { clusters } = status;
-  const cluster = chosen(clusters);
-  const wanted = at('filter').value.trim().toLowerCase();
-  at('list').hidden = clusters.length < 2;
-  fill(at('clusters'), list(clusters.filter((c) => c.name.includes(wanted)), cluster?.name));
+  const cluster = selectCluster(clusters);
+  const wanted = byId('filter').value.trim().toLowerCase();
+  byId('list').hidden = clusters.length < 2;
+  patchChildren(byId('clusters'), clusterList(clusters.filter((c) => c.name.includes(wanted)), cluster?.name));
   if (cluster) {
-    fill(at('one'), one(status, cluster, now(), mayAct()));
-    // Said aloud where it is another state, and not with every tenth of a second.
-    const news = `${cluster.name}: ${sentence(cluster)}`;
-    if (at('news').dataset.of !== news.replace(/[\d.]+/g, '')) {
-      at('news').dataset.of = news.replace(/[\d.]+/g, '');
-      at('news').textContent = news;
+    patchChildren(byId('one'), clusterView(status, cluster, now(), mayAct()));
+    // Notify screen readers only when the state changes, not when a number does.
+    const announcement = `${cluster.name}: ${summary(cluster)}`;
+    if (byId('news').dataset.of !== announcement.replace(/[\d.]+/g, '')) {
+      byId('news').dataset.of = announcement.replace(/[\d.]+/g, '');
+      byId('news').textContent = announcement;
     }
-    document.title = `${{ well: '●', weak: '◐', changing: '◆', stopped: '■' }[standing(cluster)] ?? '○'} ${cluster.name} – Quorate`;
+    document.title = `${{ well: '●', weak: '◐', changing: '◆', stopped: '■' }[health(cluster)] ?? '○'} ${cluster.name} – Quorate`;
   } else {
-    fill(at('one'), [h('div.said', null, h('h1', null, 'No cluster yet')), h('p.quiet', null, 'One appears as soon as a node with a [[member]] has registered.')]);
+    patchChildren(byId('one'), [h('div.said', null, h('h1', null, 'No cluster yet')), h('p.quiet', null, 'One appears as soon as a node with a [[member]] has registered.')]);
   }
   head();
 }
@@ -167,55 +167,55 @@ function draw() {
 function head() {
   const { status } = state;
   const leader = status.raft?.leader;
-  const troubled = status.clusters.filter((c) => standing(c) !== 'well').length;
-  const age = performance.now() - heard;
-  fill(at('head'), [
+  const unhealthy = status.clusters.filter((c) => health(c) !== 'well').length;
+  const age = performance.now() - lastEventAt;
+  patchChildren(byId('head'), [
     h('strong', null, status.control_plane),
     h('span', null, status.from_leader && leader ? `${leader} leads` : 'nobody leads'),
-    status.clusters.length > 1 && h('span', null, `${counted(status.clusters.length, 'cluster')}, ${troubled ? `${troubled} to look at` : 'all well'}`),
+    status.clusters.length > 1 && h('span', null, `${pluralize(status.clusters.length, 'cluster')}, ${unhealthy ? `${unhealthy} to look at` : 'all well'}`),
     h('span.end', null,
-      h('span', null, age > OLD ? 'not live' : `live from ${hello?.node ?? ''}`),
-      acting()),
+      h('span', null, age > STALE_AFTER_MS ? 'not live' : `live from ${hello?.node ?? ''}`),
+      sessionControls()),
   ].filter(Boolean));
-  const old = at('old');
-  old.hidden = age <= OLD;
-  document.body.classList.toggle('old', age > OLD);
-  if (age > OLD) {
-    const links = places().slice(1).map((place) => h('a', { href: `${place}/page` }, place.replace(/^https?:\/\//, '')));
-    fill(old, [document.createTextNode(`What you see is ${Math.round(age / 1000)} s old: no node answers this page.`), ...links]);
+  const old = byId('old');
+  old.hidden = age <= STALE_AFTER_MS;
+  document.body.classList.toggle('old', age > STALE_AFTER_MS);
+  if (age > STALE_AFTER_MS) {
+    const links = origins().slice(1).map((origin) => h('a', { href: `${origin}/page` }, origin.replace(/^https?:\/\//, '')));
+    patchChildren(old, [document.createTextNode(`What you see is ${Math.round(age / 1000)} s old: no node answers this page.`), ...links]);
   }
 }
 
-// What is under way grows on its own; else a look a second tells whether this is old.
+// Animate a running failover or switchover. Otherwise check for staleness once a second.
 let slow = 0;
 setInterval(() => {
   if (document.hidden || !state) return;
   slow = (slow + 1) % 10;
-  const cluster = chosen(state.status.clusters);
-  const under = cluster?.glance?.takeovers?.[0]?.active_ms === null && performance.now() - heard <= OLD;
-  if (under) draw();
+  const cluster = selectCluster(state.status.clusters);
+  const inProgress = cluster?.glance?.takeovers?.[0]?.active_ms === null && performance.now() - lastEventAt <= STALE_AFTER_MS;
+  if (inProgress) draw();
   else if (slow === 0) head();
 }, 100);
 
 addEventListener('hashchange', draw);
-at('filter').addEventListener('input', draw);
+byId('filter').addEventListener('input', draw);
 addEventListener('keydown', (event) => {
   const typing = event.target instanceof HTMLInputElement;
-  if (event.key === '/' && !typing && !at('list').hidden) {
+  if (event.key === '/' && !typing && !byId('list').hidden) {
     event.preventDefault();
-    at('filter').focus();
-  } else if (event.key === 'Escape' && event.target === at('filter')) {
-    at('filter').value = '';
+    byId('filter').focus();
+  } else if (event.key === 'Escape' && event.target === byId('filter')) {
+    byId('filter').value = '';
     draw();
   }
 });
-document.addEventListener('visibilitychange', () => document.hidden && stop?.abort());
+document.addEventListener('visibilitychange', () => document.hidden && abortController?.abort());
 addEventListener('signed', () => {
-  stop?.abort();
+  abortController?.abort();
   if (state) draw();
 });
 
-/** The cluster that somebody acts on: the one that he sees. */
-export const seen = () => state && chosen(state.status.clusters);
+/** The displayed cluster, which actions apply to. */
+export const selectedCluster = () => state && selectCluster(state.status.clusters);
 
 watch();
