@@ -5,7 +5,7 @@
 #   run      a PostgreSQL server
 #   test     both, and the tools that the tests run
 #   bench    the systems that `make bench` compares with Quorate
-#   compare  host tools for `make compare`; scripts/peers.sh fetches the other systems
+#   compare  host tools for `make compare`; scripts/get-ha-systems.sh fetches the other systems
 #   package  Debian packaging tools, which come with the compilers
 # The default is test. Requires Debian or a derivative with apt, and root or sudo.
 set -euo pipefail
@@ -111,6 +111,6 @@ if [ -n "$test" ] && ! cargo nextest --version >/dev/null 2>&1; then
   env -u CARGO_TARGET_DIR cargo install cargo-nextest --locked
 fi
 # Python and Node.js client packages, and Prometheus.
-[ -z "$test" ] || "$root/scripts/python.sh"
-[ -z "$test" ] || "$root/scripts/node.sh"
-[ -z "$test" ] || "$root/scripts/prometheus.sh" >/dev/null
+[ -z "$test" ] || "$root/scripts/run-python.sh"
+[ -z "$test" ] || "$root/scripts/run-nodejs.sh"
+[ -z "$test" ] || "$root/scripts/get-prometheus.sh" >/dev/null

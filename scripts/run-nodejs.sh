@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs Node.js with the packages in tests/clients/package.json. Installs them outside the checkout if they are missing
 # or the list has changed:
-#   node.sh SCRIPT [ARGUMENT...]
+#   run-nodejs.sh SCRIPT [ARGUMENT...]
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs Python in a virtual environment with the requirements of examples/python and the tests. Creates it outside the
 # checkout if it is missing or the requirements have changed:
-#   python.sh SCRIPT [ARGUMENT...]
+#   run-python.sh SCRIPT [ARGUMENT...]
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"

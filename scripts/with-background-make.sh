@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Runs a command while a make target runs in the background at the lowest priority:
-#   beside.sh TARGET COMMAND...
+#   with-background-make.sh TARGET COMMAND...
 # Cluster tests are idle half of the time. Prints the target's output when both have finished. Fails if either fails.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-[ $# -ge 2 ] || die "usage: scripts/beside.sh TARGET COMMAND..."
+[ $# -ge 2 ] || die "usage: scripts/with-background-make.sh TARGET COMMAND..."
 target=$1
 shift
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints the directory of Debian's prometheus and promtool, and downloads them if necessary:
-#   prometheus.sh
+#   get-prometheus.sh
 # They are unpacked outside the checkout, because installing the package would start a server.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
