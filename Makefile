@@ -66,10 +66,10 @@ check: native lint ## the quick loop: format, clippy, and every test that starts
 test: export PROPTEST_RNG_SEED ?= 1
 test: ## everything a change has to pass: installs what is missing, then lints and all tests
 	scripts/setup.sh build
-	scripts/beside.sh native scripts/setup.sh
+	scripts/with-background-make.sh native scripts/setup.sh
 	$(MAKE) verify
 	cargo nextest run $(ALL) --no-run
-	scripts/beside.sh test-simulated cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE)
+	scripts/with-background-make.sh test-simulated cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE)
 	cargo test $(ALL) --doc
 
 # Uses the programs that the test build produced: `cargo run` would compile them again with other features.
@@ -121,7 +121,7 @@ fix: ## apply rustfmt and clippy's automatic fixes
 chaos: SEED := $(shell date +%s)
 chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for MINUTES=10; NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
 	mkdir -p $(CARGO_TARGET_DIR)/chaos/$(SEED)
-	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
+	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/build-released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
 		QUORATE_CHAOS_FAULTS="$(FAULTS)" QUORATE_CHAOS_SEED=$(SEED) QUORATE_CHAOS_SECONDS=$$(($(or $(MINUTES),10) * 60)) \
 		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test $(ALL) --test it -- \
 		--exact cluster::chaos::it_survives_and_heals --nocapture
@@ -169,7 +169,7 @@ fuzz: setup ## fuzz the parsers, messages and stores: TIME=60 seconds per target
 bench: ## run the optimized benchmarks, and install the tools they are compared with
 	scripts/setup.sh build run bench
 	scripts/native.sh
-	barman=$$(scripts/barman.sh) && PATH=$$PATH:$$barman cargo bench --locked
+	barman=$$(scripts/get-barman.sh) && PATH=$$PATH:$$barman cargo bench --locked
 	ulimit -n 20000 && cargo bench --locked -p quorate-proxy -- --idle 10000
 
 compare: ## measure Quorate beside Patroni, pg_auto_failover and repmgr: ROUNDS=3, ONLY="quorate patroni"

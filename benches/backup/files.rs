@@ -10,7 +10,7 @@
 //!
 //! `--relations 100000` adds that many one-page relation files.
 //!
-//! `scripts/barman.sh` prints what to add to `PATH` for Barman.
+//! `scripts/get-barman.sh` prints what to add to `PATH` for Barman.
 
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]

@@ -56,7 +56,7 @@ struct RunningHost {
 }
 
 impl VirtualHosts {
-    /// Starts one host per network namespace. `programs` is the directory that `scripts/peers.sh`
+    /// Starts one host per network namespace. `programs` is the directory that `scripts/get-ha-systems.sh`
     /// prints.
     pub fn start(network: PrivateNetwork, programs: PathBuf) -> VirtualHosts {
         let dir = create_server_dir();

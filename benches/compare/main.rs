@@ -178,7 +178,7 @@ fn compare_with_etcd(etcd: PathBuf) {
 
 /// Returns the directory with the other systems' programs, downloading them if necessary.
 fn programs() -> PathBuf {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/peers.sh");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/get-ha-systems.sh");
     let output =
         Command::new(script).stderr(std::process::Stdio::inherit()).output().expect(script);
     assert!(output.status.success(), "{script}: {}", output.status);

@@ -11,7 +11,7 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, until};
 async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (script, args) = args.split_once(' ').expect("a verb");
-    let mut command = Command::new(root.join("scripts/python.sh"));
+    let mut command = Command::new(root.join("scripts/run-python.sh"));
     command.arg(root.join("examples/python").join(script));
     command.args(["--endpoint", endpoint]).args(args.split(' '));
     // Do not write bytecode into the checkout.

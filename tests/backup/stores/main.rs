@@ -124,7 +124,7 @@ async fn gcs_supports_all_operations() {
 async fn azurite_supports_all_operations() {
     let (root, port) =
         (Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), quorate_testkit::port::free_port());
-    let mut node = Command::new(root.join("scripts/node.sh"));
+    let mut node = Command::new(root.join("scripts/run-nodejs.sh"));
     node.arg(root.join("tests/clients/azurite.js")).arg(port.to_string());
     let mut node = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let line =

@@ -92,7 +92,7 @@ async fn check_patroni(nodes: &[&Node], arguments: &str) -> (bool, String) {
 }
 
 async fn python(arguments: &[&str]) -> (bool, String) {
-    let mut command = Command::new(root().join("scripts/python.sh"));
+    let mut command = Command::new(root().join("scripts/run-python.sh"));
     command.args(arguments);
     let run = tokio::task::spawn_blocking(move || command.output().expect("python.sh"));
     let output = run.await.expect("no panic");
@@ -118,7 +118,7 @@ fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildProcess {
 
 /// Returns a command for a Prometheus binary.
 fn prometheus_command(program: &str) -> Command {
-    let found = Command::new(root().join("scripts/prometheus.sh")).output().expect("prometheus.sh");
+    let found = Command::new(root().join("scripts/get-prometheus.sh")).output().expect("prometheus.sh");
     let dir = String::from_utf8(found.stdout).expect("a path");
     Command::new(Path::new(dir.trim()).join(program))
 }

@@ -25,8 +25,8 @@ impl DriverProgram {
                 java.args(["-Xshare:auto", "-XX:TieredStopAtLevel=1", "-cp", &jars.join(":")]);
                 java
             }
-            Some((_, "js")) => Command::new(root.join("scripts/node.sh")),
-            _ => Command::new(root.join("scripts/python.sh")),
+            Some((_, "js")) => Command::new(root.join("scripts/run-nodejs.sh")),
+            _ => Command::new(root.join("scripts/run-python.sh")),
         };
         let user = [("PGUSER", USER), ("PGPASSWORD", PASSWORD), ("PGDATABASE", "postgres")];
         command.arg(root.join("tests/clients").join(name)).args(ports);
