@@ -121,7 +121,7 @@ fix: ## apply rustfmt and clippy's automatic fixes
 chaos: SEED := $(shell date +%s)
 chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for MINUTES=10; NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
 	mkdir -p $(CARGO_TARGET_DIR)/chaos/$(SEED)
-	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/build-released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
+	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
 		QUORATE_CHAOS_FAULTS="$(FAULTS)" QUORATE_CHAOS_SEED=$(SEED) QUORATE_CHAOS_SECONDS=$$(($(or $(MINUTES),10) * 60)) \
 		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test $(ALL) --test it -- \
 		--exact cluster::chaos::it_survives_and_heals --nocapture

@@ -19,8 +19,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use quorate_bench::figures::{Series, Table};
 use quorate_bench::load::{self, BackgroundLoad};
+use quorate_bench::stats::{Series, Table};
 use quorate_bench::{log_progress, ms, pause_for, pgbench, runtime};
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Proc, restored, until};
 

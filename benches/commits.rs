@@ -34,9 +34,9 @@
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-use quorate_bench::figures::{Series, Table, write_json};
-use quorate_bench::pair::{ClusterPair, Side};
+use quorate_bench::cluster_pair::{ClusterPair, Side};
 use quorate_bench::pgbench::{self, PgbenchResult};
+use quorate_bench::stats::{Series, Table, write_json};
 use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Conn, Proc};
 use serde_json::{Value, json};

@@ -14,7 +14,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::figures::{Table, verdict, write_json};
+use quorate_bench::stats::{Table, verdict, write_json};
 use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Cluster, Node, Options, Proc};
 use serde_json::{Value, json};

@@ -14,8 +14,8 @@
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::calls::{LATENCY_COLUMNS, latency_row, print_results, quantiles_json};
-use quorate_bench::figures::{Series, Table, write_json};
+use quorate_bench::latency::{LATENCY_COLUMNS, latency_row, print_results, quantiles_json};
+use quorate_bench::stats::{Series, Table, write_json};
 use quorate_bench::{isolated, log_progress, machine, runtime, since_ms};
 use quorate_client::Client;
 use quorate_harness::{Cluster, Options};

@@ -14,10 +14,10 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::figures::{Series, Table, seconds, verdict, write_json};
-use quorate_bench::floor::BaselineCluster;
+use quorate_bench::baseline::BaselineCluster;
 use quorate_bench::load::{self, BackgroundLoad};
 use quorate_bench::probe::{self, WriteProbe};
+use quorate_bench::stats::{Series, Table, seconds, verdict, write_json};
 use quorate_bench::{isolated, log_progress, machine, ms, pause_for, runtime};
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, STEP_TIMEOUT, Status};
 use serde_json::json;

@@ -28,9 +28,9 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::figures::{Series, Table, seconds, write_json};
-use quorate_bench::floor::streaming_sql;
-use quorate_bench::pair::{ClusterPair, Side};
+use quorate_bench::baseline::streaming_sql;
+use quorate_bench::cluster_pair::{ClusterPair, Side};
+use quorate_bench::stats::{Series, Table, seconds, write_json};
 use quorate_bench::{isolated, log_progress, machine, pause_for, pgbench, runtime, since_ms};
 use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Node, Proc, until};
 use serde_json::json;

@@ -9,7 +9,7 @@ cd "$root"
 releases=${RELEASED:-28092b2 b3ad1af}
 [ -z "${QUORATE_RELEASED_BIN:-}" ] || releases=given
 for release in $releases; do
-  programs=$(RELEASED=$release scripts/build-released.sh)
+  programs=$(RELEASED=$release scripts/released.sh)
   print_line "==> upgrade from $programs"
   QUORATE_RELEASED_BIN=$programs cargo nextest run --locked --workspace --test it --run-ignored all \
     -E 'test(/^cluster::upgrade::/) + test(/^released::programs::/)'

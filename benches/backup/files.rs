@@ -136,7 +136,7 @@ impl Bench {
 
     fn back_up_to(&self, config: RepositoryConfig) {
         let job = base::BackupJob {
-            user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+            user: quorate_postgres::process::os_user::OsUser::resolve(None).unwrap(),
             data: self.server.data.clone(),
             label: "bench".to_owned(),
             fast: true,

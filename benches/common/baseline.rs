@@ -20,9 +20,9 @@ use tokio_postgres::Config;
 use crate::settings::ServerSettings;
 use crate::{PREPARE_SQL, create_server_dir, machine, server_user, since_ms};
 
-mod returns;
+mod rejoin;
 
-pub use returns::streaming_sql;
+pub use rejoin::streaming_sql;
 
 const NAMES: [&str; 3] = ["f0", "f1", "f2"];
 

@@ -2,7 +2,7 @@
 
 use quorate_harness::{Cluster, Conn, Endpoint, HEAL_TIMEOUT, Options, until};
 
-use crate::floor::BaselineCluster;
+use crate::baseline::BaselineCluster;
 use crate::pgbench;
 use crate::settings::ServerSettings;
 

@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use quorate_domain::command::{Change, Grant, GrantBasis};
-use quorate_domain::desired::desired;
 use quorate_domain::fixture::{self, SYSTEM};
-use quorate_domain::lease::LeaderLedger;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{
+use quorate_domain::member::desired::desired;
+use quorate_domain::plan::plan;
+use quorate_domain::protocol::lease::LeaderLedger;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::command::{Change, Grant, GrantBasis};
+use quorate_domain::state::observation::{
     ConfirmedSync, MemberCondition, MemberReport, Observations, PrimaryView, PromotionProgress,
     ReportSequence, SealedState, StandbyProgress, StandbyView,
 };
-use quorate_domain::plan::plan;
-use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
-use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, apply, invariants};
+use quorate_domain::state::{ClusterSpec, invariants};
+use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, apply};
 use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, WallMillis};
 use serde_json::{Value, json};
 
-use crate::figures::Table;
+use crate::stats::Table;
 
 const TERM: u64 = 1;
 const WALL: WallMillis = WallMillis(1_700_000_000_000);
@@ -193,7 +193,7 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
 /// Returns the median duration of `round` in microseconds, timing each call separately.
 fn time_us(mut round: impl FnMut()) -> f64 {
     let started = Instant::now();
-    let mut rounds = crate::figures::Series::default();
+    let mut rounds = crate::stats::Series::default();
     while started.elapsed() < MEASURE_DURATION || rounds.count() < 10 {
         let start = Instant::now();
         round();

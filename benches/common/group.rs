@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::pending;
-use quorate_domain::command::Change;
+use quorate_domain::state::command::Change;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_host::clock::BootClock;
@@ -16,7 +16,7 @@ use quorate_store::kv_rocks::KvRocks;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 use tonic::service::Routes;
 
-use crate::calls::{self, CallStats};
+use crate::latency::{self, CallStats};
 use crate::since_ms;
 
 type Rt = BootRuntime;
@@ -116,7 +116,8 @@ async fn run(leader: &RaftHandle<Rt>, calls: usize) -> Vec<CallStats> {
         propose_ms(leader.clone()).await;
     }
     let mut all =
-        calls::measure(&format!("propose {PAYLOAD_BYTES} bytes"), leader, calls, propose_ms).await;
-    all.extend(calls::measure("read barrier", leader, calls, barrier_ms).await);
+        latency::measure(&format!("propose {PAYLOAD_BYTES} bytes"), leader, calls, propose_ms)
+            .await;
+    all.extend(latency::measure("read barrier", leader, calls, barrier_ms).await);
     all
 }

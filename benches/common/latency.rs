@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::figures::{Series, Table};
+use crate::stats::{Series, Table};
 
 /// Number of callers in the concurrent case. That case makes more calls in total, so that it runs
 /// long enough.

@@ -4,19 +4,19 @@
 //! Managed clusters come from the integration tests' support code, which uses only the interfaces
 //! available to an operator.
 
-pub mod calls;
+pub mod baseline;
+pub mod cluster_pair;
 pub mod domain;
-pub mod figures;
-pub mod floor;
 pub mod group;
+pub mod latency;
 pub mod load;
 pub mod machine;
 pub mod outcome;
-pub mod pair;
 pub mod pgbench;
 pub mod plot;
 pub mod probe;
 pub mod settings;
+pub mod stats;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;

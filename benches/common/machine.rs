@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use quorate_harness::{hactl_bin, hanode_bin};
 use serde_json::{Value, json};
 
-use crate::figures::Series;
 use crate::since_ms;
+use crate::stats::Series;
 
 /// Returns the directory of the PostgreSQL binaries: `PGBIN` if set, else the newest Debian
 /// installation, else the one from `pg_config`.

@@ -3,8 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::figures::Series;
 use serde::{Deserialize, Serialize};
+
+use crate::stats::Series;
 
 /// A row that a server acknowledged.
 #[derive(Debug, Clone, Copy)]

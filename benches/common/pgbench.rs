@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 
 use quorate_harness::Endpoint;
 
-use crate::figures::Series;
 use crate::load;
+use crate::stats::Series;
 
 /// Results of one `pgbench` run.
 #[derive(Debug, Clone, Copy)]

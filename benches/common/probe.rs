@@ -89,9 +89,9 @@ impl WriteProbe {
     }
 
     /// Returns the latencies of acknowledged inserts in milliseconds, including connection time.
-    pub fn latencies(&self) -> crate::figures::Series {
+    pub fn latencies(&self) -> crate::stats::Series {
         let took = |r: &AcknowledgedRow| crate::ms(r.ended - r.started);
-        crate::figures::Series(self.rows().iter().map(took).collect())
+        crate::stats::Series(self.rows().iter().map(took).collect())
     }
 
     /// Waits until inserts started after `since` are acknowledged at the normal rate.

@@ -4,8 +4,8 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_bench::calls::{self, CallStats};
 use quorate_bench::group::{self, PAYLOAD_BYTES};
+use quorate_bench::latency::{self, CallStats};
 use quorate_bench::{runtime, since_ms};
 use quorate_harness::until;
 use serde_json::{Value, json};
@@ -28,12 +28,12 @@ impl Drop for EtcdProcess {
 /// Measures both systems, prints a table for each and returns the results as JSON.
 pub fn measure(etcd: &std::path::Path) -> Value {
     let ours = group::measure(CALLS, true);
-    let ours = calls::print_results(
+    let ours = latency::print_results(
         "Quorate: three nodes, gRPC encrypted, synced; asked by the leader itself",
         &ours,
     );
     let theirs = runtime().block_on(measure_etcd(etcd));
-    let theirs = calls::print_results(
+    let theirs = latency::print_results(
         "etcd: three members, gRPC in clear text, synced; asked by a client",
         &theirs,
     );
@@ -64,10 +64,11 @@ async fn measure_etcd(program: &std::path::Path) -> Vec<CallStats> {
     for _ in 0..50 {
         put(leader.clone()).await;
     }
-    let mut all = calls::measure(&format!("put {PAYLOAD_BYTES} bytes"), &leader, CALLS, put).await;
-    all.extend(calls::measure("read, confirmed", &leader, CALLS, linearizable_read).await);
+    let mut all =
+        latency::measure(&format!("put {PAYLOAD_BYTES} bytes"), &leader, CALLS, put).await;
+    all.extend(latency::measure("read, confirmed", &leader, CALLS, linearizable_read).await);
     // Shows the cost of the client's round trip alone.
-    all.extend(calls::measure("read, unconfirmed", &leader, CALLS, serializable_read).await);
+    all.extend(latency::measure("read, unconfirmed", &leader, CALLS, serializable_read).await);
     all
 }
 

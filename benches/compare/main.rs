@@ -11,10 +11,10 @@
 #![allow(clippy::disallowed_methods)]
 
 mod auto_failover;
-mod control;
+mod control_plane;
 mod etcd;
 mod hosts;
-mod inside;
+mod local_writers;
 mod patroni;
 mod quorate;
 mod repmgr;
@@ -29,8 +29,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
-use quorate_bench::figures::{output_dir, write_json};
 use quorate_bench::outcome::FaultOutcome;
+use quorate_bench::stats::{output_dir, write_json};
 use quorate_bench::{isolated, log_progress, machine};
 use quorate_harness::{PrivateNetwork, hanode_bin};
 
@@ -171,7 +171,7 @@ fn main() {
 fn compare_with_etcd(etcd: PathBuf) {
     PrivateNetwork::run(1, |_| async move {
         // Both measurements create their own runtimes.
-        let measured = tokio::task::spawn_blocking(move || control::measure(&etcd));
+        let measured = tokio::task::spawn_blocking(move || control_plane::measure(&etcd));
         write_json("control", &measured.await.expect("no panic"));
     });
 }

@@ -8,7 +8,7 @@ use quorate_bench::probe::{self, WriteProbe};
 use quorate_bench::{PREPARE_SQL, log_progress, ms, pause_for};
 use quorate_harness::{Conn, STEP_TIMEOUT};
 
-use crate::inside::LocalWriters;
+use crate::local_writers::LocalWriters;
 use crate::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, wait_until_stable};
 
 /// Faults injected on the primary's host, in injection order.

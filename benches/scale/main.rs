@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::figures::{Series, Table, write_json};
+use quorate_bench::stats::{Series, Table, write_json};
 use quorate_bench::{log_progress, machine, ms, pause_for, runtime};
 use quorate_harness::poll_until;
 use serde_json::{Value, json};

@@ -1,10 +1,10 @@
 //! Simulated member without PostgreSQL, which reaches its desired state instantly and reports it.
 
 use quorate_agent_rpc::wire::LeaseClaim;
-use quorate_domain::desired::{DesiredState, PrimaryDuty, StandbyDuty, desired};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{
+use quorate_domain::member::desired::{DesiredState, PrimaryDuty, StandbyDuty, desired};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::{
     ConfirmedSync, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
     PromotionProgress, ReportSequence, SealedState, StandbyProgress, StandbyView,
 };

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use quorate_agent_rpc::RpcClient;
 use quorate_agent_rpc::wire::{PollRequest, RegisterRequest, RenewRequest, Renewal, ReportRequest};
-use quorate_bench::figures::Series;
 use quorate_bench::since_ms;
+use quorate_bench::stats::Series;
 use quorate_domain::ClusterState;
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 use quorate_domain::state::{ClusterSpec, TenureStage};
 use quorate_net::{DialOptions, NodeIdentity};
 use quorate_node::rpc::agent_client::GrpcTransport;

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::failsafe::PromiseRequest;
-use quorate_domain::generation::Generation;
-use quorate_domain::lookout::ProbeResult;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::failsafe::PromiseRequest;
+use quorate_domain::protocol::primary_probe::ProbeResult;
+use quorate_domain::state::generation::Generation;
 use quorate_host::watch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::crowd::Pacing;
 use crate::forwarding;
+use crate::pacing::Pacing;
 use crate::wire::{
     CatalogReply, CatalogRequest, ControllerInfo, DrainReply, DrainRequest, Method, PollReply,
     PollRequest, PromiseReply, RegisterReply, RegisterRequest, RenewReply, RenewRequest,

@@ -9,8 +9,8 @@
 //! cannot reach any controller asks its peers to promise not to take part in a grant.
 
 pub mod client;
-pub mod crowd;
 pub mod forwarding;
+pub mod pacing;
 pub mod pipeline;
 pub mod wire;
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_agent_rpc::{RpcClient, Transport};
-use quorate_domain::connectivity::BlockedReplication;
-use quorate_domain::lookout::ProbeResult;
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::connectivity::BlockedReplication;
+use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::ClusterPhase;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
-use quorate_types::space::{DiskSpace, Disks, SpaceLevel};
+use quorate_types::disk_space::{DiskSpace, Disks, SpaceLevel};
 
 use crate::driver::{Database, DiskUsage};
 use crate::shared::MemberContext;

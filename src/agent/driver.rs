@@ -9,25 +9,27 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::adoption::AdoptableData;
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::archive::ArchiveProgress;
-use quorate_domain::backup::BackupCoverage;
-use quorate_domain::catalogue::SettingsCatalog;
-use quorate_domain::desired::{StandbyDuty, Upstream};
-use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{ClientSlot, DataDirState, Fencing, StandbyProgress};
-use quorate_domain::own::ServerDetails;
-use quorate_domain::place::{ExternalVolume, VolumeIdentity};
-use quorate_domain::readiness::{CheckResult, ReadinessCheck};
-use quorate_domain::record::MemberRecord;
-use quorate_domain::specification::SettingsReport;
+use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
+use quorate_domain::member::health::{
+    HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
+};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::spec::SettingsReport;
+use quorate_domain::spec::settings_catalog::SettingsCatalog;
+use quorate_domain::state::adoption::AdoptableData;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::state::archive::ArchiveProgress;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::{ClientSlot, DataDirState, Fencing, StandbyProgress};
 use quorate_domain::state::{ClusterSpec, ClusterState};
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::status::local_member::ServerDetails;
 use quorate_host::watch;
-use quorate_types::space::{Disks, SetAsideDir};
+use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 

@@ -13,22 +13,22 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::PromiseReply;
 use quorate_agent_rpc::{RpcClient, Transport};
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::failsafe::{
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::failsafe::{
     PromiseDenial, PromiseRequest, RETRY_BACKOFF, check_request, extendable_tenure,
     next_request_time,
 };
-use quorate_domain::lease::{HolderLease, LeaseTiming};
-use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{Boxed, Runtime};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName};
 use tracing::{debug, warn};
 
 use crate::driver::{Database, ServerStatus};
-use crate::renew::arm;
+use crate::lease_renewal::arm;
 use crate::shared::{MemberContext, MemberRuntime};
 
 /// Interval between checks for a lease to extend.

@@ -6,14 +6,14 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::candidate::crash_limit_exceeded;
-use quorate_domain::health::{
+use quorate_domain::member::health::{
     HEALTH_ALARMS, HealthLimits, HealthMonitor, HealthProbe, HealthProbeResult, HealthVerdict,
 };
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::protocol::candidate::crash_limit_exceeded;
 use quorate_domain::state::Member;
+use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::GuardId;

@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::lease::HolderLease;
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::plan::PROMOTION_DEADLINE;
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::{BootTime, Epoch};
@@ -271,7 +271,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::lease::LeaseTiming;
+    use quorate_domain::protocol::lease::LeaseTiming;
 
     use super::*;
 

@@ -9,16 +9,16 @@ use std::time::Duration;
 use quorate_agent_rpc::pipeline::{CompletedCall, Pipeline};
 use quorate_agent_rpc::wire::{LeaseClaim, RenewReply, RenewRequest, Renewal};
 use quorate_agent_rpc::{Method, RpcClient, Transport};
-use quorate_domain::lease::{HolderLease, LeaseTiming};
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::{BootTime, GuardId, NodeName};
 use tracing::{debug, warn};
 
 use crate::driver::Database;
-use crate::poll::StateCache;
 use crate::shared::MemberContext;
+use crate::state_poll::StateCache;
 
 /// Delay after which the next controller is tried as well. The first request stays open.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);

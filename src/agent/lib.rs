@@ -19,23 +19,23 @@
 //! - the *reporter* reports to the leader, and a separate task sends the *settings catalog*;
 //! - *hooks* run the operator's programs, if any are configured.
 
-mod catalogue;
+mod catalog;
 mod connectivity;
+mod disk_usage;
 pub mod driver;
 mod failsafe;
 mod fence;
 mod health;
 pub mod hooks;
-mod life;
-mod lookout;
+mod lease_renewal;
 mod observe;
-mod poll;
+mod primary_probe;
 mod readiness;
-mod renew;
 mod report;
+mod scoped_state;
 mod shared;
+mod state_poll;
 pub mod steps;
-mod survey;
 mod upstream;
 mod worker;
 
@@ -43,18 +43,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::{PromiseHandler, RpcClient, Transport};
-use quorate_domain::alarm::Alarm;
-use quorate_domain::own::LocalMember;
+use quorate_domain::state::alarm::Alarm;
 use quorate_domain::state::{ClusterSpec, Tags};
-pub use quorate_domain::view::AgentSnapshot;
+use quorate_domain::status::local_member::LocalMember;
+pub use quorate_domain::status::view::AgentSnapshot;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
 use quorate_types::{ClusterName, MemberName, NodeName};
 
 use driver::Database;
-use poll::StateCache;
 use shared::MemberContext;
+use state_poll::StateCache;
 
 /// Configuration of one member that this node runs.
 #[derive(Debug, Clone)]
@@ -179,9 +179,9 @@ where
     let mut workers = Vec::new();
     let mut tasks: Vec<quorate_host::runtime::Boxed<'static, ()>> = Vec::new();
     let clusters = all.iter().map(|s| s.member.cluster.clone()).collect();
-    tasks.push(Box::pin(poll::run::<RT, T>(client.clone(), clusters, state_cache.clone())));
-    tasks.push(Box::pin(poll::retry_unreachable::<RT, T>(client.clone())));
-    tasks.push(Box::pin(renew::run::<RT, T, D, C>(
+    tasks.push(Box::pin(state_poll::run::<RT, T>(client.clone(), clusters, state_cache.clone())));
+    tasks.push(Box::pin(state_poll::retry_unreachable::<RT, T>(client.clone())));
+    tasks.push(Box::pin(lease_renewal::run::<RT, T, D, C>(
         options.node.clone(),
         all.clone(),
         client.clone(),
@@ -196,12 +196,12 @@ where
             stop.clone(),
         )));
         tasks.push(Box::pin(failsafe::run::<RT, T, D, C>(shared.clone(), client.clone())));
-        tasks.push(Box::pin(lookout::run::<RT, T, D, C>(shared.clone(), client.clone())));
+        tasks.push(Box::pin(primary_probe::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(connectivity::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(fence::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(observe::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(health::run::<RT, D, C>(shared.clone())));
-        tasks.push(Box::pin(survey::run::<RT, D, C>(shared.clone())));
+        tasks.push(Box::pin(disk_usage::run::<RT, D, C>(shared.clone())));
         if shared.options.checks_readiness {
             tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
         }
@@ -209,7 +209,7 @@ where
         if shared.has_hooks() {
             tasks.push(Box::pin(hooks::run::<RT, D, C>(shared.clone())));
         }
-        tasks.push(Box::pin(catalogue::run::<RT, T, D, C>(shared.clone(), client.clone())));
+        tasks.push(Box::pin(catalog::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(report::run::<RT, T, D, C>(shared, client.clone())));
     }
     // Spawn each task separately, so that none waits for another to yield.

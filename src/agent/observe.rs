@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 
@@ -138,7 +138,8 @@ fn is_steady<D: Database, C: Clock>(shared: &MemberContext<D, C>, status: &Serve
     match (&inner.process, status) {
         (ProcessState::Sealed { position: Some(_), .. }, ServerStatus::Standby { .. }) => true,
         (ProcessState::Following { .. }, ServerStatus::Standby { streaming, .. }) => {
-            let unproven = inner.record.data != quorate_domain::record::DataMark::Intact;
+            let unproven =
+                inner.record.data != quorate_domain::member::member_record::DataMark::Intact;
             streaming.is_some() && !unproven
         }
         (

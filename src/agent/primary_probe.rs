@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::{RpcClient, Transport};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::lookout::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeResult};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::primary_probe::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeResult};
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;

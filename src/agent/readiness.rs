@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::health::HEALTH_ALARMS;
-use quorate_domain::readiness::{
+use quorate_domain::member::health::HEALTH_ALARMS;
+use quorate_domain::member::readiness::{
     CheckResult, INSTALLATION_SUBJECT, RECHECK_DELAY, ReadinessCheck, ReadinessSchedule,
 };
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;

@@ -1,14 +1,14 @@
 //! In-memory member state, grouped by lifetime: per server run, per data directory and per cluster.
 //! Each group is reset as a whole.
 
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::lease::HolderLease;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{
+use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::spec::SettingsReport;
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::state::observation::{
     AbandonedCopy, ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData,
 };
-use quorate_domain::place::DurableLsn;
-use quorate_domain::specification::SettingsReport;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn};
 
 use crate::driver::ServerStatus;

@@ -4,32 +4,32 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
-use quorate_domain::cascade;
-use quorate_domain::connectivity::{BlockedReplication, Connectivity};
-use quorate_domain::failsafe::Abstention;
-use quorate_domain::generation::Generation;
-use quorate_domain::lease::HolderLease;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::lookout::PrimaryProbe;
-use quorate_domain::observation::{
+use quorate_domain::member::cascade;
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
+use quorate_domain::member::reconcile::{LocalState, ProcessState};
+use quorate_domain::protocol::connectivity::{BlockedReplication, Connectivity};
+use quorate_domain::protocol::failsafe::Abstention;
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::protocol::primary_probe::PrimaryProbe;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::observation::{
     ClientAvailability, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
     PromotionProgress, ReportSequence, RestoredData, StandbyView,
 };
-use quorate_domain::own::LocalMember;
-use quorate_domain::reconcile::{LocalState, ProcessState};
-use quorate_domain::record::{DataMark, MemberRecord};
 use quorate_domain::state::{ClusterPhase, ClusterState};
+use quorate_domain::status::local_member::LocalMember;
 use quorate_host::clock::Clock;
 use quorate_host::watch;
-use quorate_types::space::{Disks, SetAsideDir};
+use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 use tokio::sync::Notify;
 
 use crate::driver::{Database, ProcessTree, ServerStatus};
 use crate::hooks::final_role;
-use crate::life::{DataFindings, EpochMemory, POSTMASTER_PROBLEM_KEYS, PostmasterState};
-use crate::poll::StateCache;
+use crate::scoped_state::{DataFindings, EpochMemory, POSTMASTER_PROBLEM_KEYS, PostmasterState};
+use crate::state_poll::StateCache;
 use crate::{ManagedMember, Options};
 
 /// Context shared by the tasks of one member.

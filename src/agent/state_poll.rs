@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::{PollReply, PollRequest};
 use quorate_agent_rpc::{RpcClient, RpcError, RpcFailure, Transport};
-use quorate_domain::generation::Generation;
-pub use quorate_domain::view::AgentSnapshot;
+use quorate_domain::state::generation::Generation;
+pub use quorate_domain::status::view::AgentSnapshot;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
 use quorate_types::ClusterName;

@@ -25,8 +25,8 @@ pub mod barrier;
 pub mod confirm;
 pub mod following;
 pub mod open;
+pub mod pre_checkpoint;
 pub mod promote;
-pub mod ready;
 pub mod seal;
 mod settings;
 pub mod slots;
@@ -38,14 +38,14 @@ use std::future::Future;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quorate_domain::lineage::Lineage;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::clock::Clock;
-use quorate_types::shown::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_types::pg_status::{PrimaryStatus, StandbyStatus, Walsender};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 
 use crate::driver::Error;
-pub use ready::{CheckpointSample, PreCheckpoint};
+pub use pre_checkpoint::{CheckpointSample, PreCheckpoint};
 pub use settings::EffectiveSettings;
 pub use walsenders::{NAMES_CHANGED, WalsenderState};
 

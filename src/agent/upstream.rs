@@ -6,18 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::desired::{DesiredState, StandbyDuty, Upstream, desired_on};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::desired::{DesiredState, StandbyDuty, Upstream, desired_on};
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Timeline};
 use tracing::{debug, info, warn};
 
 use crate::driver::{Database, ServerStatus};
-use crate::poll::StateCache;
 use crate::shared::MemberContext;
+use crate::state_poll::StateCache;
 
 /// Interval between checks that this member is streaming.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

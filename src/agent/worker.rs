@@ -4,27 +4,27 @@ mod adopt;
 mod archive;
 mod catch_up;
 mod copy_failures;
-mod course;
+mod crashes;
+mod data_check;
 mod disk_space;
 #[cfg(test)]
 mod fixture;
 mod generation;
 mod hooks;
 mod interrupt;
-mod judge;
-mod lead;
-mod ready;
+mod maintenance;
+mod persist;
+mod pre_shutdown;
+mod preconditions;
+mod primary;
 mod reattach;
 mod register;
-mod remember;
-mod replace;
+mod replace_data;
 mod restore;
 mod retire;
 mod settings;
 mod shutdown;
-mod sight;
 mod standby;
-mod upkeep;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -33,13 +33,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::{RpcClient, Transport};
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::{DesiredState, desired_on};
-use quorate_domain::generation::Generation;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
-use quorate_domain::reconcile::{Action, EndReason, ProcessState, reconcile};
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::desired::{DesiredState, desired_on};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
+use quorate_domain::member::reconcile::{Action, EndReason, ProcessState, reconcile};
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::observation::DataDirState;
 use quorate_domain::state::{ClusterPhase, ClusterState, TenureStage};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
@@ -49,9 +49,9 @@ use tracing::{debug, error, info, warn};
 
 use crate::ManagedMember;
 use crate::driver::{Database, Error, ProcessTree, RunRole, RunState, StartMode};
-use crate::poll::{AgentSnapshot, StateCache};
 use crate::shared::MemberContext;
-use course::Precondition;
+use crate::state_poll::{AgentSnapshot, StateCache};
+use preconditions::Precondition;
 use standby::StreamOptions;
 
 /// Interval between steps when nothing wakes the worker.
@@ -126,7 +126,7 @@ struct Worker<RT, T, D, C> {
     running: RunningServer,
     /// Earliest time of the next standby restart that a settings change requires.
     restart_at: BootTime,
-    crashes: judge::CrashHistory,
+    crashes: crashes::CrashHistory,
     /// The current or most recent action.
     current_action: Option<Action>,
     /// Standbys used as a base backup source since the last verified copy, with the time of use.
@@ -153,7 +153,7 @@ struct Worker<RT, T, D, C> {
     persist_lsn_at: BootTime,
     persist_dirs_at: BootTime,
     /// The record's state before an interrupted rewind, kept until the rewind's progress is known.
-    before_rewind: Option<sight::PreRewindState>,
+    before_rewind: Option<data_check::PreRewindState>,
     stop: watch::Receiver<bool>,
     runtime: PhantomData<fn() -> RT>,
 }
@@ -243,7 +243,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             failures: 0,
             running: RunningServer::default(),
             restart_at: BootTime::default(),
-            crashes: judge::CrashHistory::default(),
+            crashes: crashes::CrashHistory::default(),
             current_action: None,
             used_sources: BTreeMap::new(),
             copy_failures: copy_failures::CopyFailures::default(),

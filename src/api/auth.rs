@@ -14,10 +14,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use quorate_domain::access::{AccessState, ApiTokenError, Caller, CallerAuth, Role};
 use quorate_domain::rule;
 use quorate_domain::rule::Rule;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::access::{AccessState, ApiTokenError, Caller, CallerAuth, Role};
+use quorate_domain::status::view::NodeView;
 use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 use quorate_types::{KeyName, WallMillis};
 use serde::{Deserialize, Serialize};
@@ -363,7 +363,7 @@ mod tests {
 
     use prost::Message as _;
     use quorate_domain::ControlState;
-    use quorate_domain::access::ApiTokenRecord;
+    use quorate_domain::state::access::ApiTokenRecord;
     use quorate_pb::DESCRIPTORS;
 
     use super::*;

@@ -5,7 +5,6 @@
 
 mod access;
 mod connection;
-mod glance;
 mod hba;
 mod history;
 mod membership;
@@ -13,22 +12,23 @@ mod operation;
 mod rescue;
 mod spec;
 mod status;
+mod summary;
 
 use std::time::Duration;
 
-use quorate_domain::alarm::Alarm;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::alarm::Alarm;
 use quorate_pb::v1;
 use quorate_types::Lsn;
 
 pub use access::access;
 pub use connection::hosts;
-pub use glance::{committed_summary, diagnosis, live_summary, sort_by_urgency};
 pub use history::event;
 pub use membership::{cluster_summary, removed_cluster};
 pub use operation::{find_operation, latest_operation, operations};
 pub use spec::{member_settings, spec, spec_change, spec_from, spec_revision};
 pub use status::{LeaderView, cluster, committed_status_text, status_text};
+pub use summary::{committed_summary, diagnosis, live_summary, sort_by_urgency};
 
 /// Returns `d` in milliseconds, saturating at `u64::MAX`.
 pub fn millis(d: Duration) -> u64 {

@@ -1,10 +1,10 @@
 //! API errors and their conversion to gRPC statuses, which happens nowhere else.
 
-use quorate_domain::alarm::bounded;
 use quorate_domain::plan::OperationProblem;
 use quorate_domain::rule::Rule;
-use quorate_domain::specification::ConfigProblem;
-use quorate_domain::view::ControllerInfo;
+use quorate_domain::spec::ConfigProblem;
+use quorate_domain::state::alarm::bounded;
+use quorate_domain::status::view::ControllerInfo;
 use quorate_domain::{Rejection, rule};
 use quorate_pb::{details, v1};
 use quorate_types::ClusterName;
@@ -12,9 +12,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::LEADER_HEADER;
-use crate::access::AccessError;
-use crate::gate::AuthError;
-use crate::nodes::NodeError;
+use crate::auth::AuthError;
+use crate::handlers::access::AccessError;
+use crate::handlers::nodes::NodeError;
 use crate::source::ProposeError;
 
 /// Maximum number of characters of a request value that an error echoes.
@@ -239,8 +239,8 @@ fn join(problems: &[OperationProblem]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::membership::MembershipRefusal;
-    use quorate_domain::nodes::NodesRejection;
+    use quorate_domain::state::membership::MembershipRefusal;
+    use quorate_domain::state::nodes::NodesRejection;
     use quorate_types::{Epoch, MemberName};
 
     use super::*;

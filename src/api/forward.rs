@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::plan::OperationProblem;
-use quorate_domain::view::NodeView;
+use quorate_domain::status::view::NodeView;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_types::{ClusterName, MemberName};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Request, Response, Status};
 
+use crate::auth;
 use crate::error::Error;
-use crate::gate;
-use crate::nodes::NodeError;
+use crate::handlers::nodes::NodeError;
+use crate::handlers::status::find_cluster;
 use crate::source::NodeSource;
-use crate::status::find_cluster;
 use crate::timer::with_timeout;
 
 /// Metadata key that marks a forwarded call, which is never forwarded again.
@@ -92,7 +92,7 @@ where
     let channel =
         source.connection(address).map_err(|error| unreachable_error(error.to_string()))?;
     let mut request = Request::new(request);
-    gate::attach_caller(&mut request);
+    auth::attach_caller(&mut request);
     request.metadata_mut().insert(FORWARDED_HEADER, AsciiMetadataValue::from_static("yes"));
     match with_timeout(FORWARD_TIMEOUT, call(ControlPlaneClient::new(channel), request)).await {
         None => Err(unreachable_error("no answer in time".to_owned())),
@@ -110,7 +110,7 @@ where
 mod tests {
     use quorate_domain::ControlState;
     use quorate_domain::state::{ClusterSpec, ClusterState, Member};
-    use quorate_domain::view::ControllerInfo;
+    use quorate_domain::status::view::ControllerInfo;
     use quorate_types::NodeName;
 
     use super::*;

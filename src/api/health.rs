@@ -13,8 +13,8 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_server};
 
 use crate::WATCHES_MAX;
 use crate::error::Error;
+use crate::handlers::watch::{ResponseStream, await_shutdown};
 use crate::service::Api;
-use crate::watch::{ResponseStream, await_shutdown};
 
 /// Health of the process. A watch ends after it has reported the shutdown, so that it does not
 /// delay it.

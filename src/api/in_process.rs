@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use quorate_domain::access::Role;
+use quorate_domain::state::access::Role;
 use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 use quorate_pb::details;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
@@ -20,8 +20,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Response, Status};
 
+use crate::auth::{self, AuthError, AuthLayer};
 use crate::error::Error;
-use crate::gate::{self, AuthError, AuthLayer};
 use crate::service::Api;
 use crate::source::NodeSource;
 use crate::{LEADER_HEADER, REQUEST_BYTES_MAX};
@@ -67,7 +67,7 @@ impl InProcessClient {
     /// # Errors
     /// The token is unknown or has expired.
     pub fn token_holder(&self, key: &str) -> Result<(String, Role), AuthError> {
-        gate::token_holder(&self.source.view().state.access, key, self.source.wall())
+        auth::token_holder(&self.source.view().state.access, key, self.source.wall())
     }
 
     /// Returns a gRPC client for this node.

@@ -3,7 +3,7 @@
 //! Contains the service `quorate.v1.ControlPlane`, its errors, and the health and reflection
 //! services. It makes no decisions: it validates requests, runs the domain's checks, proposes
 //! commands and reports state. Responses are a function of the node's
-//! [`View`](quorate_domain::view::View). Everything else that it needs from the node comes through
+//! [`View`](quorate_domain::status::view::View). Everything else that it needs from the node comes through
 //! [`NodeSource`].
 //!
 //! ```text
@@ -12,32 +12,18 @@
 //!        error  <- refusal ---+--- response -> convert
 //! ```
 
-mod access;
-mod clients;
+mod auth;
 pub mod convert;
-mod doctor;
-mod elsewhere;
 mod error;
-mod gate;
+mod forward;
+mod handlers;
 mod health;
-mod jobs;
-mod logs;
-mod machine;
-mod membership;
-mod nodes;
-mod operate;
-mod pool_metrics;
-mod proxy_broker;
-mod proxy_commands;
+mod in_process;
+mod proxy;
 mod request;
 mod service;
 mod source;
-mod spec;
-mod spec_presence;
-mod status;
 mod timer;
-mod watch;
-mod within;
 
 use std::sync::Arc;
 
@@ -47,16 +33,16 @@ use tokio::sync::watch::Receiver;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-pub use clients::ProxyRegistry;
+use auth::AuthLayer;
+pub use auth::caller;
 pub use error::Error;
-use gate::AuthLayer;
-pub use gate::caller;
+pub use handlers::clients::ProxyRegistry;
+pub use in_process::InProcessClient;
 pub use service::Api;
 pub use source::{
     FileSystemUsage, JoinSettings, LogBatch, LogFilter, LogReader, LoggedLine, NodeDescription,
     NodeSource, ProposeError,
 };
-pub use within::InProcessClient;
 
 /// Maximum request size in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_domain::operation::{DEADLINE_MS_MAX, SCHEDULE_AHEAD_MS_MAX};
-use quorate_domain::token::RequestToken;
+use quorate_domain::state::operation::{DEADLINE_MS_MAX, SCHEDULE_AHEAD_MS_MAX};
+use quorate_domain::state::request_token::RequestToken;
 use quorate_domain::{ClusterState, Rejection};
 use quorate_types::{ClusterName, Epoch, MemberName, ParseError, WallMillis};
 

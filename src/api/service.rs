@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
-use quorate_domain::explain;
+use quorate_domain::status::explain;
 use quorate_pb::v1;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status};
 use v1::control_plane_server::ControlPlane;
 
-use crate::doctor::{self, DoctorSnapshot};
 use crate::error::Error;
-use crate::operate::Operations;
+use crate::handlers::doctor::{self, DoctorSnapshot};
+use crate::handlers::operations::Operations;
+use crate::handlers::status::{find_cluster, status};
+use crate::handlers::watch::{self, ResponseStream, StatusQuery, StreamContext};
+use crate::handlers::{describe_node, logs};
 use crate::source::NodeSource;
-use crate::status::{find_cluster, status};
-use crate::watch::{self, ResponseStream, StatusQuery, StreamContext};
-use crate::{WATCHES_MAX, convert, logs, machine, request};
+use crate::{WATCHES_MAX, convert, request};
 
 /// The service `quorate.v1.ControlPlane`.
 pub struct Api {
@@ -341,7 +342,7 @@ impl ControlPlane for Api {
         &self,
         mut request: Request<v1::UpdateSpecRequest>,
     ) -> Result<Response<v1::UpdateSpecResponse>, Status> {
-        crate::spec_presence::restore_omitted_flags(&mut request);
+        crate::handlers::spec_presence::restore_omitted_flags(&mut request);
         Ok(Response::new(self.operations.update_spec(request.into_inner()).await?))
     }
 
@@ -365,7 +366,7 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::DescribeNodeRequest>,
     ) -> Result<Response<v1::DescribeNodeResponse>, Status> {
-        Ok(Response::new(machine::describe(&self.source, request).await?))
+        Ok(Response::new(describe_node::describe(&self.source, request).await?))
     }
 
     async fn list_clients(

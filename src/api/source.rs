@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_domain::access::AccessCommand;
-use quorate_domain::nodes::NodesCommand;
-use quorate_domain::view::{ControllerInfo, NodeView};
+use quorate_domain::state::access::AccessCommand;
+use quorate_domain::state::nodes::NodesCommand;
+use quorate_domain::status::view::{ControllerInfo, NodeView};
 use quorate_domain::{Command, CommandReply};
 use quorate_host::watch::Receiver;
 use quorate_types::{ClusterName, MemberName, NodeId, WallMillis};
@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http;
 
-use crate::clients::ProxyRegistry;
+use crate::handlers::clients::ProxyRegistry;
 
 /// The node as the API sees it. Object-safe, because the API holds it as a trait object.
 #[tonic::async_trait]

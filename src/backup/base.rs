@@ -7,18 +7,18 @@
 //! Blocks and their lists are stored in packs. The manifest lists the whole backup and is written
 //! last.
 
-mod bytes;
-mod index;
-pub(crate) mod known;
+pub(crate) mod dedup;
+mod file_index;
 pub(crate) mod manifest;
-pub(crate) mod pace;
 pub(crate) mod pack;
 mod page;
 pub(crate) mod part;
 mod read;
 pub(crate) mod scan;
-mod server;
-mod work;
+mod session;
+pub(crate) mod throttle;
+mod varint;
+mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -26,21 +26,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 use quorate_types::{Lsn, WallMillis, calendar};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_postgres::Client;
 
-use self::known::{DedupIndex, PackTable};
+use self::dedup::{DedupIndex, PackTable};
 pub use self::manifest::{BackupList, BackupSummary, find_missing_object, required_objects};
 use self::manifest::{EntryKind, FileList, FilePath, Manifest, ManifestEntry, Pack, PackSlot};
-pub use self::pace::Progress;
-use self::pace::RateLimiter;
 use self::part::PART_BYTES;
 use self::scan::{DataDirListing, ReadError};
-use self::server::BackupSession;
-use self::work::{BackupRun, WorkerOutput};
+use self::session::BackupSession;
+pub use self::throttle::Progress;
+use self::throttle::RateLimiter;
+use self::worker::{BackupRun, WorkerOutput};
 use crate::{Cipher, Repositories};
 
 /// Interval between checks that the backup session is alive and the server's role is unchanged.
@@ -152,7 +152,7 @@ pub async fn take_backup(
         progress: Arc::clone(progress),
         dedup: Arc::new(dedup),
         packs: Arc::new(Mutex::new(packs)),
-        pack_cache: known::PackCache::default(),
+        pack_cache: dedup::PackCache::default(),
         checksum_failures: Mutex::default(),
         next: AtomicUsize::new(0),
         stop: Arc::clone(&stop.0),

@@ -17,10 +17,10 @@ pub use self::report::{BadCopy, CheckReport, CopyProblem, RepositoryReport, Time
 pub(crate) use self::retained::RetainedObjects;
 use self::scan::Scan;
 use crate::base::{self, BackupList, Progress};
-use crate::keep::{Catalog, KnownDamage, OpenRepository, RangeEnd};
-use crate::log::{WalChunk, now};
 use crate::restore::{RecoveryTarget, select_backup_in_ranges};
-use crate::trial::Verification;
+use crate::scheduler::{Catalog, KnownDamage, OpenRepository, RangeEnd};
+use crate::test_restore::Verification;
+use crate::wal::{WalChunk, now};
 use crate::{Error, Repositories};
 
 /// Options of a repository check.

@@ -4,7 +4,7 @@
 //! version regardless of clocks, and a deposed primary cannot supersede it. Versions are small and
 //! never expire.
 
-use quorate_domain::specification::StoredSpec;
+use quorate_domain::spec::StoredSpec;
 use quorate_types::Epoch;
 
 use crate::{Cipher, Error, Repositories};

@@ -8,12 +8,11 @@
 // This module only uses real servers and files, so it is not simulated.
 #![allow(clippy::disallowed_methods)]
 
-mod beside;
 mod command;
 pub mod configuration;
 pub mod copy;
+mod external_restore;
 pub mod fetch;
-pub mod follow;
 mod hot_standby;
 mod limits;
 pub mod paused;
@@ -23,9 +22,10 @@ pub mod recover;
 mod replay_state;
 pub mod signals;
 pub mod spool;
-mod stream;
-mod tool;
-pub mod trial;
+pub mod standby_cluster;
+mod streaming;
+pub mod test_restore;
+mod work_dir;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,18 +33,18 @@ use std::time::Duration;
 
 use quorate_client::SOCKET;
 use quorate_config::{Config, ConfigProblem, PasswordRole, Secret, known_secrets};
-use quorate_host::small_file;
-use quorate_postgres::access::{DEFAULT_DATABASE, LoginFallback};
-use quorate_postgres::binaries::data_major_version;
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::os_user::{self, OsUser};
+use quorate_host::atomic_file;
+use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
+use quorate_postgres::process::binaries::data_major_version;
+use quorate_postgres::process::os_user::{self, OsUser};
+use quorate_postgres::sql::connection::LocalTarget;
 
 use crate::Repositories;
-use crate::keep::{self, BackupMember, BackupPolicy};
 use crate::retention::RetentionCounts;
+use crate::scheduler::{self, BackupMember, BackupPolicy};
 use command::CommandJob;
-use follow::StandbyClusterTask;
+use standby_cluster::StandbyClusterTask;
 
 /// Fallback user for connecting to members if the passwordless login is rejected.
 const SUPERUSER: &str = "postgres";
@@ -64,7 +64,7 @@ pub enum Error {
     Key { file: PathBuf, reason: String },
     /// A password is invalid.
     #[error(transparent)]
-    Password(#[from] quorate_postgres::credentials::Error),
+    Password(#[from] quorate_postgres::auth::credentials::Error),
     /// The OS user of a member's server is invalid.
     #[error(transparent)]
     User(#[from] os_user::Error),
@@ -87,7 +87,7 @@ pub fn open_repositories(backup: &quorate_config::BackupConfig) -> Result<Reposi
 /// The file is missing or cannot be read.
 pub fn read_key_file(file: &Path) -> Result<String, Error> {
     let error = |reason: String| Error::Key { file: file.to_owned(), reason };
-    let text = small_file::read(file).map_err(|e| error(e.to_string()))?;
+    let text = atomic_file::read(file).map_err(|e| error(e.to_string()))?;
     text.ok_or_else(|| error("there is no such file".to_owned()))
 }
 
@@ -103,7 +103,7 @@ pub fn endpoints(config: &Config) -> Vec<String> {
 /// Builds the backup schedule, retention and limits from the configuration.
 pub fn backup_policy(backup: &quorate_config::BackupConfig) -> BackupPolicy {
     BackupPolicy {
-        intervals: keep::Intervals::new(backup.archive_interval),
+        intervals: scheduler::Intervals::new(backup.archive_interval),
         backup_interval: backup.every_hours.map(|hours| Duration::from_secs(hours * 3600)),
         window: Duration::from_secs(backup.keep_days * 86_400),
         retention_counts: RetentionCounts {
@@ -141,7 +141,7 @@ fn backup_member(
     let password = Password::new(password.expose()).or_else(|| Password::new("none"));
     let Some(password) = password else { unreachable!("a word is a password") };
     let node = config.clone();
-    let secret_source = keep::SecretSource(Arc::new(move || current_secrets(&node).ok()));
+    let secret_source = scheduler::SecretSource(Arc::new(move || current_secrets(&node).ok()));
     Ok(BackupMember {
         name: member.name.to_string(),
         cluster: member.cluster.to_string(),
@@ -188,7 +188,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
         backup.key_file.as_deref().map(read_key_file).transpose()?;
         for (member, settings) in members(config)?.into_iter().zip(&config.members) {
             if settings.follow {
-                tokio::spawn(follow::run(StandbyClusterTask {
+                tokio::spawn(standby_cluster::run(StandbyClusterTask {
                     member: member.clone(),
                     settings: settings.clone(),
                     threads: backup.threads,
@@ -207,12 +207,12 @@ pub async fn run(config: &Config) -> Result<(), Error> {
                 endpoints(config),
                 initial,
             ));
-            let env = trial::TestRestoreEnv::new(settings, config, backup);
-            tokio::spawn(trial::free_space_when_low(env.clone()));
-            let test_restore = trial::scheduler_callback(env);
-            let demote = follow::on_remote_promotion(endpoints(config), settings.follow);
+            let env = test_restore::TestRestoreEnv::new(settings, config, backup);
+            tokio::spawn(test_restore::free_space_when_low(env.clone()));
+            let test_restore = test_restore::scheduler_callback(env);
+            let demote = standby_cluster::on_remote_promotion(endpoints(config), settings.follow);
             let signals = schedulers.signals(&member.cluster, endpoints(config));
-            schedulers.tasks.spawn(keep::run_scheduler(
+            schedulers.tasks.spawn(scheduler::run_scheduler(
                 member,
                 repositories.clone(),
                 policy.clone(),
@@ -225,7 +225,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
         for member in &config.members {
             // Stop retaining WAL for repositories that are no longer configured.
             drop(std::fs::remove_file(config.backup_status_path(member)));
-            trial::remove_leftovers(member).await;
+            test_restore::remove_leftovers(member).await;
         }
     }
     schedulers.run().await;
@@ -236,9 +236,9 @@ pub async fn run(config: &Config) -> Result<(), Error> {
 ///
 /// # Errors
 /// Fails if `secret_file` is unusable.
-fn current_secrets(config: &Config) -> Result<crate::keep::Secrets, ConfigProblem> {
+fn current_secrets(config: &Config) -> Result<crate::scheduler::Secrets, ConfigProblem> {
     let secrets = quorate_config::NodeSecrets::load(config)?;
     let text = |secret: &Secret| secret.expose().to_owned();
     let accepted = secrets.accepted().into_iter().map(text).collect();
-    Ok(crate::keep::Secrets { accepted, former: secrets.former.as_ref().map(text) })
+    Ok(crate::scheduler::Secrets { accepted, former: secrets.former.as_ref().map(text) })
 }

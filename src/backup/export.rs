@@ -35,7 +35,7 @@ pub enum Error {
     },
     /// The backup's configuration files cannot be converted.
     #[error(transparent)]
-    Configuration(#[from] quorate_postgres::standalone::Error),
+    Configuration(#[from] quorate_postgres::data_dir::standalone::Error),
     #[error("cannot write the export: {0}")]
     Output(#[source] io::Error),
 }

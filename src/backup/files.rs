@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::fcntl::{self, AT_FDCWD, OFlag, OpenHow, ResolveFlag};
 use nix::sys::stat::Mode;
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 
 /// Opens a regular file for reading, as `user`. Never blocks on a FIFO or a device.
 ///

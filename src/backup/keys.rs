@@ -4,9 +4,9 @@
 //! control plane, and can be printed in case all nodes and the secret are lost. This module decides
 //! which objects belong under `key/`; `Repositories` reads and writes them.
 
-pub(crate) mod control;
 pub(crate) mod material;
-mod paper;
+mod printed;
+pub(crate) mod signature;
 pub(crate) mod wrapping;
 
 use std::collections::BTreeSet;
@@ -83,7 +83,7 @@ impl Keys {
     }
 
     /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for the first secret. It
-    /// checks neither owner nor identity: members use [`crate::keep::Place::open_existing`].
+    /// checks neither owner nor identity: members use [`crate::scheduler::Place::open_existing`].
     ///
     /// # Errors
     /// The repositories have keys that none of these secrets unwraps.
@@ -122,7 +122,7 @@ impl Keys {
 
     /// Creates a reader's key set from printed keys and secrets, without contacting a repository.
     pub(crate) fn for_reader(printed: Option<&str>, secrets: &[&[u8]]) -> Result<Self, Error> {
-        let parsed = printed.map(paper::parse_keys).transpose();
+        let parsed = printed.map(printed::parse_keys).transpose();
         let parsed =
             parsed.map_err(|reason| Error::Refused(format!("the key is mistyped: {reason}")))?;
         let keys = Self::new(&parsed.unwrap_or_default(), BTreeSet::new());
@@ -249,7 +249,7 @@ impl Keys {
                 Err(error) => return Err(error),
             }
         }
-        Ok(keys.iter().map(paper::format_key).collect::<Vec<_>>().join("\n\n"))
+        Ok(keys.iter().map(printed::format_key).collect::<Vec<_>>().join("\n\n"))
     }
 
     /// Checks whether all keys have been printed. Until then, losing all nodes means losing the
@@ -398,7 +398,7 @@ impl Keys {
             // From now on signatures are required. Existing objects are listed instead of rewritten, which also works
             // for a repository that is unreachable now.
             unsigned.extend(repositories.id_digests().await?);
-            unsigned.extend(crate::log::history_digests(&repositories.skip_unreachable()).await?);
+            unsigned.extend(crate::wal::history_digests(&repositories.skip_unreachable()).await?);
         }
         let mut state = self.state();
         state.unsigned.extend(unsigned);

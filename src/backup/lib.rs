@@ -27,26 +27,26 @@
 
 pub mod base;
 pub mod check;
+mod cipher;
 pub mod configuration;
 pub mod daemon;
 mod error;
 pub mod export;
 pub mod files;
-pub mod keep;
 mod keys;
-pub mod log;
 mod member_state;
 mod mutant;
+mod repositories;
 pub mod restore;
 pub mod retention;
-mod seal;
-mod sites;
-pub mod trial;
+pub mod scheduler;
+pub mod test_restore;
+pub mod wal;
 
+pub use cipher::Cipher;
 pub use error::Error;
 pub use keys::Keys;
-pub use seal::Cipher;
-pub use sites::{
+pub use repositories::{
     ObjectInfo, Repositories, RepositoryConfig, RepositoryHealth, RepositoryOwner, RequestCounts,
     problems,
 };

@@ -11,16 +11,16 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
-use quorate_domain::backup::BackupStatus;
-use quorate_host::small_file;
+use quorate_domain::state::backup::BackupStatus;
+use quorate_host::atomic_file;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::files;
-use crate::keep::{BackupMember, Secrets};
 use crate::keys::material::{hex, unhex};
 use crate::keys::wrapping::secret_fingerprint;
 use crate::keys::{Keys, SecretPolicy};
+use crate::scheduler::{BackupMember, Secrets};
 
 const STATE_FILE: &str = "repositories.json";
 /// The file in PGDATA. Base backups leave it out.
@@ -88,7 +88,7 @@ fn read_inherited(member: &BackupMember) -> Option<InheritedState> {
 /// Checks the status file for archived WAL, the only trace of a repository that versions without a
 /// state file leave.
 fn has_archived(member: &BackupMember) -> bool {
-    let status = small_file::read(&member.status_file).ok().flatten();
+    let status = atomic_file::read(&member.status_file).ok().flatten();
     let status = status.and_then(|text| serde_json::from_str::<BackupStatus>(&text).ok());
     status.is_some_and(|status| status.log_until.is_some())
 }
@@ -99,7 +99,8 @@ impl MemberState {
         let path = state_path(member);
         let parse = |text: String| serde_json::from_str::<Self>(&text).map_err(io::Error::from);
         let unknown = |has_unknown_repository| Self { has_unknown_repository, ..Self::default() };
-        let mut state = match small_file::read(&path).and_then(|text| text.map(parse).transpose()) {
+        let mut state = match atomic_file::read(&path).and_then(|text| text.map(parse).transpose())
+        {
             Ok(Some(state)) if system.is_none_or(|system| system == state.system) => state,
             Ok(Some(_)) => Self::default(),
             Ok(None) => unknown(has_archived(member)),
@@ -126,8 +127,8 @@ impl MemberState {
     /// Writes the files that differ. Blocks.
     pub(crate) fn save(&self, member: &BackupMember) -> io::Result<()> {
         let (path, text) = (state_path(member), serde_json::to_string(self)?);
-        if small_file::read(&path).ok().flatten().is_none_or(|old| old != text) {
-            small_file::write(&path, &text, 0o600)?;
+        if atomic_file::read(&path).ok().flatten().is_none_or(|old| old != text) {
+            atomic_file::write(&path, &text, 0o600)?;
         }
         let inherited = InheritedState {
             control_plane: member.control_plane.clone(),

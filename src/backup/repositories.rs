@@ -8,14 +8,14 @@
 // This module uses real stores and real time, which the simulator lacks.
 #![allow(clippy::disallowed_methods)]
 
-mod heal;
 mod owner;
+mod repository;
 mod selection;
 #[cfg(test)]
 mod simulation;
-mod site;
 mod store;
-mod trouble;
+mod store_error;
+mod sync;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -35,11 +35,11 @@ use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error};
 use owner::OwnershipClaim;
 pub use owner::RepositoryOwner;
-pub use quorate_config::place::{RepositoryConfig, problems};
+pub use quorate_config::repository::{RepositoryConfig, problems};
+use repository::Repository;
+pub use repository::requests::RequestCounts;
 use selection::SharedObservations;
-use site::Repository;
-pub use site::requests::RequestCounts;
-use trouble::{FailureKind, StoreError};
+use store_error::{FailureKind, StoreError};
 
 /// Time for which a failed request is retried if no other repository can serve it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);

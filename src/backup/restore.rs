@@ -4,11 +4,11 @@
 //! fetched. The directory has no control file until everything in it is synced, so PostgreSQL
 //! cannot start from a partial restore.
 
-mod choice;
+mod backup_selection;
 pub(crate) mod fetch;
-mod fill;
-mod place;
 mod recovery;
+mod target_dir;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,16 +16,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 
-pub use self::choice::{
+pub use self::backup_selection::{
     BackupChoice, RecoveryWindow, SelectionError, recovery_windows, select_backup,
     select_backup_in_ranges,
 };
-pub use self::place::{is_unfinished, running_data_dirs, server_in};
 pub use self::recovery::{RecoverySettings, RecoveryTarget, TargetAction, WallMicros};
+pub use self::target_dir::{is_unfinished, running_data_dirs, server_in};
 use crate::base::manifest::{BackupSummary, Manifest};
-use crate::base::pace::Progress;
+use crate::base::throttle::Progress;
 use crate::{Cipher, Repositories};
 
 /// A failed restore.
@@ -120,18 +120,18 @@ pub async fn restore(
         (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
     let begin = move || {
         if task_job.user.is_some() && task_job.owner.is_some() {
-            place::create_top_directories(&task_job, &task_manifest)?;
+            target_dir::create_top_directories(&task_job, &task_manifest)?;
         }
         run_as_user(task_job.user.as_ref(), &task_job.data, || {
-            place::prepare(&task_job, &task_manifest, &task_progress)
+            target_dir::prepare(&task_job, &task_manifest, &task_progress)
         })
     };
     let target_dir = tokio::task::spawn_blocking(begin);
     let target_dir = Arc::new(target_dir.await.map_err(|_| Error::Canceled)??);
-    fill::write_files(job, &target_dir, &manifest, repositories, cipher, progress).await?;
+    writer::write_files(job, &target_dir, &manifest, repositories, cipher, progress).await?;
     let (task_manifest, task_job, task_progress) =
         (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
-    let end = move || place::finalize(&task_job, &task_manifest, &target_dir, &task_progress);
+    let end = move || target_dir::finalize(&task_job, &task_manifest, &target_dir, &task_progress);
     let (user, data) = (job.user.clone(), job.data.clone());
     let end = tokio::task::spawn_blocking(move || run_as_user(user.as_ref(), &data, end));
     end.await.map_err(|_| Error::Canceled)??;

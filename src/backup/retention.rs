@@ -7,9 +7,9 @@
 //! removed a day later if they are still unneeded.
 
 mod counts;
+pub(crate) mod expire;
 mod holds;
 pub mod manual;
-pub(crate) mod tidy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,12 +17,12 @@ use std::ops::Range;
 use quorate_types::{Lsn, Timeline, WallMillis};
 
 pub use self::counts::RetentionCounts;
-pub(crate) use self::holds::{Hold, Holds};
-pub use self::tidy::{
+pub use self::expire::{
     ExpiryResult, RetentionDecision, evaluate, expire_backups, marked_for_expiry,
 };
-use crate::log::FOLDER_BYTES;
+pub(crate) use self::holds::{Hold, Holds};
 use crate::mutant::{Mutant, without};
+use crate::wal::FOLDER_BYTES;
 
 /// Time between marking an object as unneeded and removing it.
 pub const GRACE_MS: u64 = 24 * 3600 * 1000;

@@ -7,18 +7,18 @@
 //! Requests cost money, so the loop polls only the local server; see `docs/backup-cost.md`.
 
 mod archiver;
-pub mod due;
-mod heal;
+mod base_backup;
+mod expirer;
 mod intervals;
-mod judge;
-mod place;
+mod open_repository;
 mod refresh;
 mod release;
+mod repository_sync;
 mod restorable;
 mod schedule;
 mod settings;
-mod take;
-mod tidy;
+mod survey;
+pub mod turns;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,34 +26,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_domain::backup::{BackupCoverage, BackupStatus};
-use quorate_host::small_file;
-use quorate_postgres::connect;
-use quorate_postgres::sql::SqlSession;
+use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
+use quorate_host::atomic_file;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Timeline, WallMillis};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{debug, info, warn};
 
 use self::archiver::{Archiver, FlushPoint};
-use self::heal::RepositorySync;
+pub use self::base_backup::{WorkKind, take_base_backup, wait_for_backup_wal};
+use self::expirer::Expirer;
 pub use self::intervals::Intervals;
 use self::intervals::TICK;
-use self::judge::{BackupFailure, RepositorySurvey, list_records};
-pub use self::place::{
+pub use self::open_repository::{
     OpenRepository, RepositoryWatch, SecretSource, Secrets, accept_repository, open_repository,
     rotate_key,
 };
 pub use self::refresh::{SchedulerSignals, archive_target, request_refresh};
 use self::release::ReleaseSchedule;
+use self::repository_sync::RepositorySync;
 pub use self::restorable::*;
 use self::schedule::SurveySchedule;
 pub use self::settings::{BackupMember, BackupPolicy};
-pub use self::take::{WorkKind, take_base_backup, wait_for_backup_wal};
-use self::tidy::Expirer;
-use crate::log::{self, TimelineLsn, WalSource, WalUploader, now};
+use self::survey::{BackupFailure, RepositorySurvey, list_records};
 use crate::retention::RetentionRules;
-use crate::trial::Verification;
+use crate::test_restore::Verification;
+use crate::wal::{self, TimelineLsn, WalSource, WalUploader, now};
 use crate::{Error, Repositories};
 
 /// Timeout for queries to PostgreSQL.
@@ -84,7 +84,7 @@ enum SchedulerError {
     #[error(transparent)]
     Repository(#[from] Error),
     #[error("PostgreSQL does not answer: {0}")]
-    Server(#[from] connect::Error),
+    Server(#[from] connection::Error),
 }
 
 /// The local server's role and WAL position at one tick.
@@ -112,7 +112,7 @@ pub async fn run_scheduler(
     // WAL that the previous process had not archived must be retained, even while no repository can
     // say where archiving stopped.
     let path = member.status_file.clone();
-    let before = tokio::task::spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
+    let before = tokio::task::spawn_blocking(move || atomic_file::read(&path).ok().flatten()).await;
     let before = before.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
     let BackupStatus { log_wanted, log_until, coverage, .. } = before.unwrap_or_default();
     let refresh_token = coverage.refresh_token.or(Some(0));
@@ -415,7 +415,7 @@ impl BackupScheduler {
         }
         let timeline = u32::from_str_radix(row.text("timeline")?, 16);
         let timeline =
-            timeline.map_err(|_| connect::Error::InvalidColumn("timeline".to_owned()))?;
+            timeline.map_err(|_| connection::Error::InvalidColumn("timeline".to_owned()))?;
         Ok(WalStatus {
             at,
             primary_lsn: Some((Timeline(timeline), row.lsn("flushed")?)),
@@ -467,7 +467,7 @@ impl BackupScheduler {
             WalUploader::start(repositories, cipher, source.clone(), timeline, flush.lsn).await?;
         let (local_end, archive_end) =
             (Some((timeline, flush.lsn)), (timeline, uploader.archived_lsn()));
-        log::backfill_wal(
+        wal::backfill_wal(
             (&repository.repositories, &repository.cipher),
             source,
             local_end,
@@ -525,11 +525,11 @@ impl BackupScheduler {
         source: &WalSource,
         local_end: Option<TimelineLsn>,
     ) -> Result<(), Error> {
-        let Some(archive_end) = log::archived_end(&repository.repositories).await? else {
+        let Some(archive_end) = wal::archived_end(&repository.repositories).await? else {
             return Ok(());
         };
         let to = (&repository.repositories, &repository.cipher);
-        if log::backfill_wal(to, source, local_end, self.status.log_until, archive_end).await? {
+        if wal::backfill_wal(to, source, local_end, self.status.log_until, archive_end).await? {
             self.set_archived(archive_end);
         }
         Ok(())
@@ -559,7 +559,7 @@ impl BackupScheduler {
         let (path, status) = (self.member.status_file.clone(), self.status.clone());
         let write = move || {
             let text = serde_json::to_string(&status).unwrap_or_default();
-            small_file::write(&path, &text, 0o600)
+            atomic_file::write(&path, &text, 0o600)
         };
         match tokio::task::spawn_blocking(write).await {
             Ok(Ok(())) => self.written_status = Some(self.status.clone()),

@@ -6,33 +6,33 @@
 //! of the lineage begins: WAL that a deposed primary still wrote lies after that point and is never
 //! read.
 
-mod fill;
-mod gather;
+mod backfill;
+mod chunk;
+mod coverage;
+mod download;
 mod idle;
-mod piece;
-mod reach;
 mod record;
-mod ship;
 #[cfg(test)]
 mod simulation;
+mod upload;
 
-pub use fill::{TimelineLsn, backfill_wal};
-pub use gather::*;
+pub use backfill::{TimelineLsn, backfill_wal};
+pub use chunk::{FOLDER_BYTES, SLICE_BYTES, WalChunk};
+pub use coverage::*;
+pub use download::*;
 pub use idle::IDLE_UPLOAD_INTERVAL;
 pub(crate) use idle::IdleScanner;
-pub use piece::{FOLDER_BYTES, SLICE_BYTES, WalChunk};
-pub use reach::*;
 pub(crate) use record::durable_end;
-pub use ship::{WalGap, WalSource, WalUploader, now};
+pub use upload::{WalGap, WalSource, WalUploader, now};
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_postgres::history::TimelineHistory;
+use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, Timeline};
 use tracing::warn;
 
-use crate::keys::control::unsigned_digest;
+use crate::keys::signature::unsigned_digest;
 use crate::{Error, Keys, ObjectInfo, Repositories};
 
 /// The folder of timeline histories. They are signed but not encrypted: they hold only numbers, which help in a disaster.
@@ -149,7 +149,7 @@ pub async fn history(
 ) -> Result<Option<TimelineHistory>, Error> {
     let Some(text) = history_text(repositories, timeline).await? else { return Ok(None) };
     let history = TimelineHistory::parse(timeline, &String::from_utf8_lossy(&text));
-    let damaged = |e: quorate_postgres::history::Error| Error::Damaged {
+    let damaged = |e: quorate_postgres::wal::timeline_history::Error| Error::Damaged {
         name: history_name(timeline),
         reason: e.to_string(),
     };
@@ -178,7 +178,7 @@ pub async fn timelines(repositories: &Repositories) -> Result<BTreeSet<Timeline>
         u32::from_str_radix(last, 16).ok().filter(|_| last.len() == 8).map(Timeline)
     };
     let histories = repositories.list(HISTORY_FOLDER, "").await?;
-    let wal_folders = repositories.folders(piece::WAL_PREFIX).await?;
+    let wal_folders = repositories.folders(chunk::WAL_PREFIX).await?;
     let names = histories.iter().map(|object| object.name.as_str());
     Ok(names.chain(wal_folders.iter().map(String::as_str)).filter_map(number).collect())
 }
@@ -192,7 +192,7 @@ pub async fn archived_end(repositories: &Repositories) -> Result<Option<Timeline
     // A lagging repository only makes members retain more WAL than needed.
     let repositories = &repositories.skip_unreachable();
     let Some(newest) = timelines(repositories).await?.pop_last() else { return Ok(None) };
-    if let Some((until, _)) = ship::timeline_archive_end(repositories, newest, Lsn(0)).await? {
+    if let Some((until, _)) = upload::timeline_archive_end(repositories, newest, Lsn(0)).await? {
         return Ok(Some((newest, until)));
     }
     // A history is stored once all earlier WAL is archived, and before the timeline's own WAL.
@@ -205,7 +205,7 @@ mod tests {
     use std::os::unix::fs::FileExt as _;
     use std::path::Path;
 
-    use quorate_postgres::os_user::OsUser;
+    use quorate_postgres::process::os_user::OsUser;
     use quorate_postgres::wal::Segment;
 
     use super::*;
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(first.archived_lsn(), Lsn(16 * MIB), "a slice is whole");
         let parts = repositories.list("wal", "").await.unwrap();
         assert_eq!(parts.len(), 3, "whoever has listed them just now finds them: {parts:?}");
-        tokio::time::advance(ship::REPLACED_CHUNK_GRACE).await;
+        tokio::time::advance(upload::REPLACED_CHUNK_GRACE).await;
         first.upload_next(Lsn(16 * MIB + 64)).await.unwrap();
         let parts = repositories.list("wal", "").await.unwrap();
         assert_eq!(parts.len(), 2, "one piece takes the place of all: {parts:?}");
@@ -466,9 +466,9 @@ mod tests {
         let (mut end, mut seen) = (3 * MIB + 1000, BTreeSet::new());
         for _ in 0..200 {
             end += 100;
-            tokio::time::advance(ship::REPLACED_CHUNK_GRACE).await;
+            tokio::time::advance(upload::REPLACED_CHUNK_GRACE).await;
             uploader.upload_next(Lsn(end)).await.unwrap();
-            let all = list_chunks(&repositories, piece::WAL_PREFIX).await.unwrap();
+            let all = list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap();
             assert!(all.len() < 20, "{all:?}");
             seen.extend(all);
         }

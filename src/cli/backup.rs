@@ -19,16 +19,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_backup::keep::{self, OpenRepository};
+use quorate_backup::scheduler::{self, OpenRepository};
 use quorate_backup::{Repositories, daemon};
 use quorate_config::{BackupConfig, Config, RestoreHostConfig, Secret};
-use quorate_host::small_file;
+use quorate_host::atomic_file;
 
 use crate::failure::Failure;
-use crate::output::{self, Format, bytes};
-use crate::progress::Progress;
-use crate::ps::DEFAULT_CONFIG_PATH;
-use crate::resume::{self, ResumeArgs};
+use crate::inspect::ps::DEFAULT_CONFIG_PATH;
+use crate::recovery::backup_resume::{self, ResumeArgs};
+use crate::render::output::{self, Format, bytes};
+use crate::render::progress::Progress;
 
 /// Interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -158,7 +158,7 @@ impl BackupConfigArgs {
         let usage = |error: quorate_config::Error| Failure::Usage(error.to_string());
         let secret_error =
             |problem: quorate_config::ConfigProblem| Failure::Usage(problem.to_string());
-        let text = |path: &PathBuf| match small_file::read(path) {
+        let text = |path: &PathBuf| match atomic_file::read(path) {
             Ok(Some(text)) => Ok(text),
             Ok(None) => Err(Failure::Usage(format!("{}: there is no such file", path.display()))),
             Err(error) => Err(Failure::Usage(format!("{}: {error}", path.display()))),
@@ -248,7 +248,7 @@ impl BackupContext {
     }
 
     /// Returns the members of this node, or none if its secret is lost.
-    fn members(&self) -> impl Iterator<Item = keep::BackupMember> {
+    fn members(&self) -> impl Iterator<Item = scheduler::BackupMember> {
         self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
     }
 
@@ -307,7 +307,9 @@ pub(super) async fn run(
             retention::expire(args, &backup_context, cluster, format).await
         }
         BackupCommand::Config(args) => config::run(args, &backup_context, cluster, format).await,
-        BackupCommand::Resume(args) => resume::run(args, &backup_context, cluster, format).await,
+        BackupCommand::Resume(args) => {
+            backup_resume::run(args, &backup_context, cluster, format).await
+        }
         BackupCommand::Key => key::key(&backup_context, cluster).await,
         BackupCommand::RotateKey(args) => key::rotate(args, &backup_context, cluster, format).await,
         BackupCommand::AcceptRepository(args) => {
@@ -327,7 +329,7 @@ pub(super) async fn run(
     {
         let is_selected = |name: &str| cluster.is_none_or(|wanted| wanted == name);
         for member in node.members.iter().filter(|member| is_selected(member.cluster.as_str())) {
-            keep::request_refresh(&node.backup_status_path(member)).await;
+            scheduler::request_refresh(&node.backup_status_path(member)).await;
         }
     }
     result
@@ -337,7 +339,7 @@ pub(super) async fn run(
 fn select_member(
     backup_context: &BackupContext,
     cluster: Option<&str>,
-) -> Result<keep::BackupMember, Failure> {
+) -> Result<scheduler::BackupMember, Failure> {
     let Some(node) = &backup_context.node else {
         return Err(Failure::Usage("this machine has no node, so no member either".to_owned()));
     };
@@ -358,14 +360,14 @@ async fn back_up_now(
 ) -> Result<(), Failure> {
     let member = select_member(backup_context, cluster)?;
     let repository =
-        keep::open_repository(&member, &backup_context.repositories).await.map_err(failed)?;
+        scheduler::open_repository(&member, &backup_context.repositories).await.map_err(failed)?;
     let (policy, progress) = (daemon::backup_policy(&backup_context.backup), Arc::default());
     let work = async {
-        let summary = keep::take_base_backup(&member, &repository, &policy, fast, &progress)
+        let summary = scheduler::take_base_backup(&member, &repository, &policy, fast, &progress)
             .await
             .map_err(failed)?;
         let can_be_restored =
-            keep::wait_for_backup_wal(&repository, &summary).await.map_err(failed)?;
+            scheduler::wait_for_backup_wal(&repository, &summary).await.map_err(failed)?;
         Ok::<_, Failure>((summary, can_be_restored))
     };
     let (summary, can_be_restored) =

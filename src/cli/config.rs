@@ -3,6 +3,11 @@
 //! A change is parsed, compared with the current revision, confirmed, and then submitted on the
 //! condition that this revision is still current.
 
+pub(crate) mod document;
+pub(crate) mod file;
+pub(crate) mod rollout;
+pub(crate) mod settings;
+
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,14 +17,14 @@ use quorate_pb::v1;
 use toml::Table;
 
 use crate::CommandContext;
-use crate::config_document::{self as document, set, unset};
-use crate::config_file::{parse, read, with_end_marker};
-use crate::config_taken::wait_until_applied;
+use crate::config::file::{parse, read, with_end_marker};
+use crate::config::rollout::wait_until_applied;
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::operate::requested_by;
-use crate::output::{self, Format, time};
-use crate::table::{CellText, Column, Screen, render};
+use crate::operate::switchover::requested_by;
+use crate::render::output::{self, Format, time};
+use crate::render::table::{CellText, Column, Screen, render};
+use document::{set, unset};
 
 /// Arguments of `hactl config`.
 #[derive(Debug, Args)]

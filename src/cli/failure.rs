@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::output;
+use crate::render::output;
 
 /// Why a command did not succeed.
 #[derive(Debug)]

@@ -4,53 +4,16 @@
 
 #![allow(clippy::disallowed_methods)]
 
-mod access;
-mod aside;
 mod backup;
-mod centre;
-mod clients;
-mod clusters;
 mod config;
-mod config_document;
-mod config_file;
-mod config_taken;
 mod confirm;
-mod connect;
-mod doctor;
-mod events;
-mod explain;
+mod datetime;
 mod failure;
-mod follow;
-mod history;
-mod in_place;
-mod init;
-mod jobs;
-mod kinds;
-mod leaderless;
-mod logs;
+mod inspect;
 pub mod manual;
-mod masked;
-mod member;
-mod node;
 mod operate;
-mod operation;
-mod output;
-mod progress;
-mod proxy;
-mod proxy_tables;
-mod ps;
-mod report;
-mod rescue;
-mod restore;
-mod resume;
-mod settings;
-mod snapshot;
-mod status;
-mod table;
-mod takeover;
-mod top;
-mod topology;
-mod when;
+mod recovery;
+mod render;
 
 #[cfg(test)]
 mod tests;
@@ -64,8 +27,8 @@ use quorate_client::Client;
 use quorate_pb::v1;
 
 use failure::Failure;
-use leaderless::{ControllerStates, LeaderResult};
-use output::{ColorMode, Format};
+use inspect::leaderless::{ControllerStates, LeaderResult};
+use render::output::{ColorMode, Format};
 
 /// Default timeout for a response.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,89 +81,89 @@ struct GlobalOptions {
     color: ColorMode,
     /// How long to wait, such as 500ms, 10s or 2m. Default: 10s for a response, 60s for an
     /// operation
-    #[arg(long, global = true, value_parser = settings::parse_duration, value_name = "TIME")]
+    #[arg(long, global = true, value_parser = config::settings::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Write the initial configuration of all nodes, after a few questions
-    Init(init::InitArgs),
+    Init(operate::init::InitArgs),
     /// Show clusters and members
-    Status(status::StatusArgs),
+    Status(inspect::status::StatusArgs),
     /// Show a live view of clusters and members, with keys for common actions
     Top,
     /// Make a standby the primary, without losing a commit
-    Switchover(operate::SwitchoverArgs),
+    Switchover(operate::switchover::SwitchoverArgs),
     /// Replace a failed primary, if automatic failover does not
-    Failover(operate::FailoverArgs),
+    Failover(operate::switchover::FailoverArgs),
     /// Restart a member, or all members one at a time
-    Restart(jobs::RestartArgs),
+    Restart(operate::jobs::RestartArgs),
     /// Reload PostgreSQL's configuration
-    Reload(jobs::ReloadArgs),
+    Reload(operate::jobs::ReloadArgs),
     /// Re-clone a standby from the primary; its old data is kept aside
     #[command(alias = "reinitialise", alias = "reinitialize")]
-    Reinit(jobs::ReinitArgs),
+    Reinit(operate::jobs::ReinitArgs),
     /// Disable automatic actions, including failover
-    Pause(jobs::PauseArgs),
+    Pause(operate::jobs::PauseArgs),
     /// Enable automatic actions again after a pause
     Resume,
     /// Show operations, wait for one, or cancel one
     #[command(alias = "op")]
-    Operation(operation::OperationArgs),
+    Operation(operate::operation::OperationArgs),
     /// Show the history of a cluster
-    History(history::HistoryArgs),
+    History(inspect::history::HistoryArgs),
     /// Show the events of one cluster or of all, and follow them
-    Events(events::EventsArgs),
+    Events(inspect::events::EventsArgs),
     /// Show the logs of PostgreSQL and of hanode, of all nodes or of one
     #[command(alias = "log")]
-    Logs(logs::LogsArgs),
+    Logs(inspect::logs::LogsArgs),
     /// Write an incident report archive without secrets: recent failovers and switchovers step by
     /// step, status, cluster configuration and logs
-    Report(report::ReportArgs),
+    Report(inspect::report::ReportArgs),
     /// Show, add and remove the nodes of the control plane
-    Node(node::NodeArgs),
+    Node(operate::node::NodeArgs),
     /// Manage access to this control plane, and show the audit log
-    Access(access::AccessArgs),
+    Access(operate::access::AccessArgs),
     /// Show and change the cluster configuration: synchronous replication, parameters, access rules
     Config(config::ConfigArgs),
     /// Show, add and remove members
     #[command(subcommand)]
-    Member(member::MemberCommand),
+    Member(operate::member::MemberCommand),
     /// Show, create and remove clusters
     #[command(subcommand)]
-    Cluster(clusters::ClusterCommand),
+    Cluster(operate::clusters::ClusterCommand),
     /// Explain what the cluster is waiting for, why, and what to do
     Explain,
     /// Run all checks and suggest fixes. Exits with 1 for warnings, 2 for problems
-    Doctor(doctor::DoctorArgs),
+    Doctor(inspect::doctor::DoctorArgs),
     /// List base backups, take one, print the encryption key, or resume backups after a restore.
     /// Runs on a node, or with a file that configures the repositories
     Backup(backup::BackupArgs),
     /// Restore a cluster's data to this machine at any point in time (PITR), or restore the whole
     /// cluster in place
-    Restore(restore::RestoreArgs),
+    Restore(recovery::restore::RestoreArgs),
     /// List data directories that were replaced and kept
     Aside,
     /// Show clients connected through proxies: which are waiting, and which sessions a switchover
     /// would terminate
     Clients,
     /// List the pools, clients and servers of proxies; reconnect, kill a client, pause a database
-    Proxy(proxy::ProxyArgs),
+    Proxy(operate::proxy::ProxyArgs),
     /// Print a connection string for libpq that finds the primary
-    Dsn(connect::DsnArgs),
+    Dsn(operate::connect::DsnArgs),
     /// Run psql against the primary
-    Psql(connect::PsqlArgs),
+    Psql(operate::connect::PsqlArgs),
     /// List PostgreSQL's processes on this host, with the PIDs that PostgreSQL reports
-    Ps(ps::PsArgs),
+    Ps(inspect::ps::PsArgs),
     /// Save, show or restore the replicated state of the control plane
     #[command(subcommand)]
-    Snapshot(snapshot::SnapshotCommand),
+    Snapshot(recovery::snapshot::SnapshotCommand),
     /// Recover from the loss of a majority of controllers, using the one on this node. Stop hanode
     /// first
-    Recover(rescue::RecoverArgs),
+    Recover(recovery::rescue::RecoverArgs),
     /// Retire the controller on this node for a recovery on another one. Stop hanode first
-    Retire(rescue::RetireArgs),
+    Retire(recovery::rescue::RetireArgs),
     /// Print the completions for a shell
     Completion(manual::CompletionArgs),
     /// Write manual pages and completions for all shells into a directory
@@ -223,8 +186,8 @@ struct CommandContext {
 
 impl CommandContext {
     fn new(common: &GlobalOptions, default_timeout: Duration) -> Result<Self, Failure> {
-        let file = settings::HactlSettings::find()?;
-        let endpoints = settings::endpoints(&common.endpoints, &file, &LOCAL_SOCKETS);
+        let file = config::settings::HactlSettings::find()?;
+        let endpoints = config::settings::endpoints(&common.endpoints, &file, &LOCAL_SOCKETS);
         let timeout = common.timeout.unwrap_or(default_timeout);
         // Never send a change long after it was typed, however long the wait for its completion may
         // be.
@@ -261,7 +224,7 @@ impl CommandContext {
     /// Returns the leader's status. Without a leader, returns what any node knows, and `true`.
     async fn status(&mut self, cluster: &str) -> Result<(v1::Status, bool), Failure> {
         let client = self.client.clone();
-        match leaderless::await_leader(&client, self.client.status(cluster)).await? {
+        match inspect::leaderless::await_leader(&client, self.client.status(cluster)).await? {
             LeaderResult::Response(status) => Ok((status, false)),
             LeaderResult::Leaderless(states) => {
                 let status = states.status(&client, cluster).await?;
@@ -283,7 +246,7 @@ impl CommandContext {
             return Ok(LeaderResult::Leaderless(states));
         }
         let client = self.client.clone();
-        leaderless::await_leader(&client, self.client.read(call)).await
+        inspect::leaderless::await_leader(&client, self.client.read(call)).await
     }
 }
 
@@ -294,7 +257,7 @@ pub fn main() -> ExitCode {
         return code;
     }
     let cli = Cli::parse();
-    output::set_color_mode(cli.common.color);
+    render::output::set_color_mode(cli.common.color);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => runtime.block_on(run(cli)),
@@ -315,54 +278,64 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     let operating = || CommandContext::new(&common, OPERATION_TIMEOUT);
     let with_timeout = |timeout| CommandContext::new(&common, timeout);
     match command {
-        Command::Init(args) => init::run(&args),
-        Command::Status(args) => status::run(reading()?, &args).await,
-        Command::Top => top::run(reading()?).await,
-        Command::Switchover(args) => operate::switchover(operating()?, &args).await,
-        Command::Failover(args) => operate::failover(operating()?, &args).await,
-        Command::Restart(args) => jobs::restart(with_timeout(RESTART_TIMEOUT)?, &args).await,
-        Command::Reload(args) => jobs::reload(operating()?, &args).await,
-        Command::Reinit(args) => jobs::reinit(with_timeout(COPY_TIMEOUT)?, &args).await,
-        Command::Pause(args) => jobs::pause(operating()?, &args).await,
-        Command::Resume => jobs::resume(operating()?).await,
-        Command::Operation(args) => operation::run(with_timeout(COPY_TIMEOUT)?, &args).await,
-        Command::History(args) => history::run(reading()?, &args).await,
-        Command::Events(args) => events::run(reading()?, &args).await,
-        Command::Logs(args) => logs::run(reading()?, &args).await,
-        Command::Report(args) => report::run(reading()?, &args).await,
-        Command::Node(args) => node::run(operating()?, &args).await,
-        Command::Access(args) => access::run(reading()?, &args).await,
+        Command::Init(args) => operate::init::run(&args),
+        Command::Status(args) => inspect::status::run(reading()?, &args).await,
+        Command::Top => inspect::top::run(reading()?).await,
+        Command::Switchover(args) => operate::switchover::switchover(operating()?, &args).await,
+        Command::Failover(args) => operate::switchover::failover(operating()?, &args).await,
+        Command::Restart(args) => {
+            operate::jobs::restart(with_timeout(RESTART_TIMEOUT)?, &args).await
+        }
+        Command::Reload(args) => operate::jobs::reload(operating()?, &args).await,
+        Command::Reinit(args) => operate::jobs::reinit(with_timeout(COPY_TIMEOUT)?, &args).await,
+        Command::Pause(args) => operate::jobs::pause(operating()?, &args).await,
+        Command::Resume => operate::jobs::resume(operating()?).await,
+        Command::Operation(args) => {
+            operate::operation::run(with_timeout(COPY_TIMEOUT)?, &args).await
+        }
+        Command::History(args) => inspect::history::run(reading()?, &args).await,
+        Command::Events(args) => inspect::events::run(reading()?, &args).await,
+        Command::Logs(args) => inspect::logs::run(reading()?, &args).await,
+        Command::Report(args) => inspect::report::run(reading()?, &args).await,
+        Command::Node(args) => operate::node::run(operating()?, &args).await,
+        Command::Access(args) => operate::access::run(reading()?, &args).await,
         Command::Config(args) => config::run(operating()?, &args).await,
-        Command::Member(command) => member::run(operating()?, &command).await,
-        Command::Cluster(command) => clusters::run(reading()?, &command).await,
-        Command::Explain => explain::run(reading()?).await,
-        Command::Doctor(args) => doctor::run(reading()?, &args).await,
+        Command::Member(command) => operate::member::run(operating()?, &command).await,
+        Command::Cluster(command) => operate::clusters::run(reading()?, &command).await,
+        Command::Explain => inspect::explain::run(reading()?).await,
+        Command::Doctor(args) => inspect::doctor::run(reading()?, &args).await,
         Command::Backup(args) => backup::run(&args, common.cluster.as_deref(), common.output).await,
         Command::Restore(args) => {
             if args.in_place.in_place {
-                return in_place::run(with_timeout(RESTART_TIMEOUT)?, &args).await;
+                return recovery::in_place::run(with_timeout(RESTART_TIMEOUT)?, &args).await;
             }
-            restore::run(&args, common.cluster.as_deref(), common.output).await
+            recovery::restore::run(&args, common.cluster.as_deref(), common.output).await
         }
-        Command::Aside => aside::run(reading()?).await,
-        Command::Clients => clients::run(reading()?).await,
-        Command::Proxy(args) if args.is_operation() => proxy::run(operating()?, &args).await,
-        Command::Proxy(args) => proxy::run(reading()?, &args).await,
-        Command::Dsn(args) => connect::dsn(reading()?, &args).await,
-        Command::Psql(args) => connect::psql(reading()?, &args).await,
-        Command::Ps(args) => ps::run(&args, common.output),
+        Command::Aside => recovery::aside::run(reading()?).await,
+        Command::Clients => inspect::clients::run(reading()?).await,
+        Command::Proxy(args) if args.is_operation() => {
+            operate::proxy::run(operating()?, &args).await
+        }
+        Command::Proxy(args) => operate::proxy::run(reading()?, &args).await,
+        Command::Dsn(args) => operate::connect::dsn(reading()?, &args).await,
+        Command::Psql(args) => operate::connect::psql(reading()?, &args).await,
+        Command::Ps(args) => inspect::ps::run(&args, common.output),
         Command::Snapshot(subcommand) => match subcommand {
-            snapshot::SnapshotCommand::Save(args) => {
-                snapshot::save(reading, &args, common.output).await
+            recovery::snapshot::SnapshotCommand::Save(args) => {
+                recovery::snapshot::save(reading, &args, common.output).await
             }
-            snapshot::SnapshotCommand::Show(args) => snapshot::show(&args, common.output),
-            snapshot::SnapshotCommand::Restore(args) => snapshot::restore(&args, common.output),
+            recovery::snapshot::SnapshotCommand::Show(args) => {
+                recovery::snapshot::show(&args, common.output)
+            }
+            recovery::snapshot::SnapshotCommand::Restore(args) => {
+                recovery::snapshot::restore(&args, common.output)
+            }
         },
-        Command::Recover(args) => rescue::recover(&args, common.output),
-        Command::Retire(args) => rescue::retire(&args, common.output),
+        Command::Recover(args) => recovery::rescue::recover(&args, common.output),
+        Command::Retire(args) => recovery::rescue::retire(&args, common.output),
         Command::Completion(args) => manual::completion(Cli::command(), &args),
         Command::Manual(args) => Ok(manual::write(Cli::command(), &args)?),
-        Command::Version => output::line(concat!("hactl ", env!("CARGO_PKG_VERSION"))),
+        Command::Version => render::output::line(concat!("hactl ", env!("CARGO_PKG_VERSION"))),
     }
 }
 

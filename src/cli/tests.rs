@@ -1,10 +1,10 @@
 //! Tests of `hactl` output at several terminal widths.
 
-mod documents;
+mod docs;
 
 use clap::CommandFactory;
 
-use super::table::Screen;
+use super::render::table::Screen;
 use super::*;
 
 const UNLIMITED_WIDTH: Screen = Screen { width: None, colors: false };
@@ -111,7 +111,7 @@ fn clap_definition_is_valid() {
 
 #[test]
 fn status_output_matches_expected_text() {
-    let text = status::render_status(&status(), false, UNLIMITED_WIDTH);
+    let text = crate::inspect::status::render_status(&status(), false, UNLIMITED_WIDTH);
     let want = "\
 control plane demo: leader n1, term 7, controllers n1 n2 (silent 65 s)
 
@@ -132,7 +132,7 @@ fn failsafe_is_shown_unless_off() {
     let line = |failsafe: v1::Failsafe| {
         let mut status = status();
         status.clusters[0].failsafe = failsafe.into();
-        let text = status::render_status(&status, false, UNLIMITED_WIDTH);
+        let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
         text.lines().nth(2).unwrap_or_default().to_owned()
     };
     assert!(!line(v1::Failsafe::Off).contains("failsafe"));
@@ -144,9 +144,11 @@ fn failsafe_is_shown_unless_off() {
 #[test]
 fn early_failover_is_shown_if_enabled() {
     let mut status = status();
-    assert!(!status::render_status(&status, false, UNLIMITED_WIDTH).contains("early"));
+    assert!(
+        !crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH).contains("early")
+    );
     status.clusters[0].sync_policy.as_mut().unwrap().early_takeover = true;
-    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
+    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
     assert!(text.lines().nth(2).unwrap().ends_with(", early takeover"), "{text}");
 }
 
@@ -154,7 +156,7 @@ fn early_failover_is_shown_if_enabled() {
 fn narrow_terminal_keeps_required_columns() {
     for width in [60, 80, 100] {
         let screen = Screen { width: Some(width), colors: false };
-        let text = status::render_status(&status(), false, screen);
+        let text = crate::inspect::status::render_status(&status(), false, screen);
         let table: Vec<&str> = text.lines().skip(3).take(5).collect();
         assert!(table.iter().all(|l| l.chars().count() <= width), "{width}:\n{text}");
         for word in ["MEMBER", "primary", "streaming", "1.0 MiB", "silent 12 s, was standby"] {
@@ -166,7 +168,7 @@ fn narrow_terminal_keeps_required_columns() {
 #[test]
 fn very_narrow_terminal_wraps_cells() {
     let screen = Screen { width: Some(40), colors: false };
-    let text = status::render_status(&status(), false, screen);
+    let text = crate::inspect::status::render_status(&status(), false, screen);
     let table: Vec<&str> = text.lines().skip(3).take(6).collect();
     assert!(table.iter().all(|l| l.chars().count() <= 40), "{text}");
     for word in ["MEMBER", "STATE", "LAG", "streaming", "silent", "was standby"] {
@@ -178,7 +180,7 @@ fn very_narrow_terminal_wraps_cells() {
 fn topology_shows_replication_tree() {
     let mut status = status();
     status.clusters[0].members[3].upstream = "b".to_owned();
-    let text = status::render_status(&status, true, UNLIMITED_WIDTH);
+    let text = crate::inspect::status::render_status(&status, true, UNLIMITED_WIDTH);
     let names: Vec<&str> = text.lines().skip(3).take(5).map(|l| l[..8].trim_end()).collect();
     assert_eq!(names, ["MEMBER", "a", "+ b", "  + d", "c"], "{text}");
 }
@@ -199,7 +201,7 @@ fn status_explains_missing_primary() {
         progress: "waiting for a member".to_owned(),
         ..Default::default()
     });
-    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
+    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
     for part in [
         "NO PRIMARY",
         "COMMITS WAIT",
@@ -217,7 +219,7 @@ fn lost_primary_is_not_shown_as_open() {
     cluster.primary.clear();
     cluster.summary =
         "no primary: a held epoch 4, and has not renewed its lease for 20 s".to_owned();
-    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
+    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
     assert!(text.contains("NO PRIMARY") && text.contains("  no primary: a held epoch 4"), "{text}");
 }
 
@@ -229,7 +231,7 @@ fn only_promotable_sealed_member_is_shown_as_ready() {
         cluster.primary.clear();
         cluster.members[1].role = v1::MemberRole::Sealed.into();
         change(&mut cluster.members[1]);
-        status::render_status(&status, false, UNLIMITED_WIDTH)
+        crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH)
     };
     assert!(render_with(|_| {}).contains("ready for a takeover"));
     let full = render_with(|m| {
@@ -243,9 +245,9 @@ fn only_promotable_sealed_member_is_shown_as_ready() {
 #[test]
 fn empty_status_and_history_have_placeholders() {
     let status = v1::Status { control_plane: "demo".to_owned(), ..Default::default() };
-    let text = status::render_status(&status, false, UNLIMITED_WIDTH);
+    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
     assert!(text.contains("no leader known") && text.contains("no cluster yet"), "{text}");
-    assert_eq!(history::table(&[], UNLIMITED_WIDTH), "nothing has happened yet");
+    assert_eq!(crate::inspect::history::table(&[], UNLIMITED_WIDTH), "nothing has happened yet");
 }
 
 #[test]
@@ -264,7 +266,7 @@ fn explanations_and_history_are_readable() {
     };
     let want = "cluster main: no primary (says n1, the leader)\n\
                 - the lease of a may still run: waiting 800 ms more (rule takeover.expiry)\n";
-    assert_eq!(explain::text(&response), want);
+    assert_eq!(crate::inspect::explain::text(&response), want);
 
     let event = v1::Event {
         id: 12,
@@ -276,5 +278,5 @@ fn explanations_and_history_are_readable() {
     };
     let want = "ID  TIME                      EPOCH  EVENT\n\
                 12  1970-01-01 00:00:00.000Z      4  b is open for writes\n";
-    assert_eq!(history::table(&[event], UNLIMITED_WIDTH), want);
+    assert_eq!(crate::inspect::history::table(&[event], UNLIMITED_WIDTH), want);
 }

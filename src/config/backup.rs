@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use toml::Table;
 
-use crate::place::{RepositoryConfig, problems as of_places};
-use crate::reader::Section;
+use crate::repository::{RepositoryConfig, problems as of_places};
+use crate::section::Section;
 use crate::{ConfigProblem, Error};
 
 /// Repositories, schedule and retention for the backups of this node's members.
@@ -75,7 +75,7 @@ impl RestoreHostConfig {
     /// Reads and validates the file at `path`. Returns `None` if it is a node's configuration.
     ///
     /// # Errors
-    /// As [`super::Config::load`].
+    /// As [`crate::Config::load`].
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read_error = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(read_error)?;

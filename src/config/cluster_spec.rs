@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_domain::lease::LeaseTiming;
-use quorate_domain::specification::{
+use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::spec::{
     self, DatabaseSpec, OptionKind, RoleSpec, SPEC_OPTIONS, mode_name, validate_entries,
     validate_spec,
 };
@@ -15,7 +15,7 @@ use quorate_types::{ClusterName, MemberName};
 use serde::Serialize;
 use toml::{Table, Value};
 
-use crate::reader::{Section, describe_type};
+use crate::section::{Section, describe_type};
 use crate::{ConfigProblem, timing};
 
 /// Keys that cannot be changed and so must not appear in a document, each with the reason.
@@ -249,7 +249,7 @@ fn read_database(mut s: Section, found: &mut Vec<ConfigProblem>) -> DatabaseSpec
 
 /// Converts a spec to a TOML document with every key that has a value.
 pub fn spec_to_document(spec: &ClusterSpec) -> Table {
-    let value = |key: &specification::SpecOption| match &key.kind {
+    let value = |key: &spec::SpecOption| match &key.kind {
         OptionKind::Mode => Some(mode_name(spec.synchronous).into()),
         OptionKind::Number { get, .. } => {
             get(spec).map(|n| i64::try_from(n).unwrap_or(i64::MAX).into())

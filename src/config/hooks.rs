@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use crate::reader::Section;
+use crate::section::Section;
 use crate::{Config, ConfigProblem, MemberConfig, RUN_AS_DEFAULT};
 
 /// Default timeout of a hook, in milliseconds.

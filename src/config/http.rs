@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::read::is_host;
-use crate::reader::Section;
+use crate::parse::is_host;
+use crate::section::Section;
 use crate::{Config, ConfigProblem};
 
 /// Default HTTP port, the one that tools written for Patroni use.

@@ -13,28 +13,28 @@
 
 mod address;
 mod backup;
-mod check;
 mod cidr;
+mod cluster_spec;
 mod error;
 mod hooks;
+mod host_check;
 mod http;
 mod join;
-mod learned;
-mod machine;
-pub mod place;
+mod parse;
+mod peer_cache;
 mod pool;
 mod proxy;
 mod proxy_settings;
-mod read;
-mod reader;
+pub mod repository;
 mod secret;
 mod secret_set;
-mod specification;
+mod section;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod timing;
 mod units;
+mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -42,33 +42,31 @@ use std::path::{Path, PathBuf};
 
 pub use address::Address;
 pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig};
-pub use check::{absent_addresses, machine_warnings};
 pub use cidr::Network;
+pub use cluster_spec::{
+    parse_cluster_definition, parse_spec_document, spec_keys, spec_to_document,
+};
 pub use error::Error;
 pub use hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
+pub use host_check::{check_data_dirs, check_machine};
 pub use http::{HTTP_PORT, HttpConfig};
 pub use join::{JoinError, JoinFile, JoinOptions, JoiningNode};
-pub use learned::{
+pub use peer_cache::{
     KnownController, PEER_CACHE_FILE, peer_cache_path, read_peer_cache, write_peer_cache,
 };
-pub use machine::{check_data_dirs, check_machine};
 pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
 pub use proxy_settings::{
     Consistency, Encryption, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
 };
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
 pub use secret_set::{NodeSecrets, known as known_secrets};
-pub use specification::{
-    parse_cluster_definition, parse_spec_document, spec_keys, spec_to_document,
-};
 pub use stream::StreamConfig;
 pub use timing::RaftConfig;
+pub use validate::{absent_addresses, machine_warnings};
 
-use quorate_domain::lease::LeaseTiming;
-pub use quorate_domain::specification::access::{
-    self as hba, check_hba_line as hba_problem, check_ident_line,
-};
-pub use quorate_domain::specification::{
+use quorate_domain::protocol::lease::LeaseTiming;
+pub use quorate_domain::spec::hba::{self, check_hba_line as hba_problem, check_ident_line};
+pub use quorate_domain::spec::{
     ConfigProblem, FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, former_reason,
     former_value, is_setting_name, managed_setting,
 };
@@ -276,7 +274,7 @@ impl Config {
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn parse(text: &str, file: &Path) -> Result<Self, Error> {
         let table: toml::Table = text.parse().map_err(|e| syntax_error(file, text, &e))?;
-        read::read_config(table, file)
+        parse::read_config(table, file)
             .map_err(|problems| Error::Invalid { file: file.to_path_buf(), problems })
     }
 

@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use quorate_domain::lease::LeaseTiming;
+use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName};
 use toml::Table;
 
-use crate::reader::Section;
+use crate::section::Section;
 use crate::{
     Address, Config, ConfigProblem, ControllerConfig, FencingPolicy, Hooks, LogFormat,
-    MemberConfig, NodeConfig, Role, Tags, TlsFiles, VirtualAddress, check, specification, timing,
+    MemberConfig, NodeConfig, Role, Tags, TlsFiles, VirtualAddress, cluster_spec, timing, validate,
 };
 
 /// Reads the whole configuration, returning all problems at once.
@@ -89,12 +89,12 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
         warnings: Vec::new(),
     };
     crate::http::disable_on_port_conflict(&mut config);
-    check::check_uniqueness(&config, &mut problems);
+    validate::check_uniqueness(&config, &mut problems);
     if complete {
-        check::check_consistency(&config, &mut problems);
+        validate::check_consistency(&config, &mut problems);
     }
     if problems.is_empty() {
-        let warnings = check::warnings(&config);
+        let warnings = validate::warnings(&config);
         Ok(Config { warnings, ..config })
     } else {
         Err(problems)
@@ -245,7 +245,7 @@ fn read_clusters(
     let mut clusters = BTreeMap::new();
     for (i, s) in sections.into_iter().enumerate() {
         // The file's timing is validated together with Raft's, once for all clusters.
-        let read = specification::read(s, LeaseTiming::default(), problems);
+        let read = cluster_spec::read(s, LeaseTiming::default(), problems);
         let Some((name, mut spec)) = read else { continue };
         spec.timing = timing.map_or(spec.timing, |(timing, _)| timing);
         match clusters.entry(name) {

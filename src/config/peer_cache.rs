@@ -7,7 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_host::small_file;
+use quorate_host::atomic_file;
 use serde::{Deserialize, Serialize};
 
 /// File name of the cache in the node's data directory.
@@ -39,7 +39,7 @@ pub fn peer_cache_path(data_dir: &Path) -> PathBuf {
 /// # Errors
 /// The file cannot be read or is malformed.
 pub fn read_peer_cache(data_dir: &Path) -> io::Result<Vec<KnownController>> {
-    let Some(text) = small_file::read(&peer_cache_path(data_dir))? else { return Ok(Vec::new()) };
+    let Some(text) = atomic_file::read(&peer_cache_path(data_dir))? else { return Ok(Vec::new()) };
     let content: PeerCacheFile = toml::from_str(&text)
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.message().to_owned()))?;
     Ok(content.controller)
@@ -56,7 +56,7 @@ pub fn write_peer_cache(data_dir: &Path, controllers: &[KnownController]) -> io:
     let content = PeerCacheFile { controller: controllers.to_vec() };
     let body = toml::to_string(&content).map_err(io::Error::other)?;
     let head = "# Written by hanode: the controllers that it has heard of. Not to be edited.\n";
-    small_file::write(&peer_cache_path(data_dir), &format!("{head}{body}"), 0o644)
+    atomic_file::write(&peer_cache_path(data_dir), &format!("{head}{body}"), 0o644)
 }
 
 #[cfg(test)]

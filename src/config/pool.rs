@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use crate::{PoolOverride, PoolSettings};
-
-use crate::ConfigProblem;
-use crate::reader::Section;
+use crate::section::Section;
+use crate::{ConfigProblem, PoolOverride, PoolSettings};
 
 /// Range of a limit over several pools.
 const SERVERS: RangeInclusive<u64> = 1..=1_000_000;

@@ -5,12 +5,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::{Consistency, Encryption, Network, PoolSettings, PrimaryReads, ServerEncryption};
 use quorate_types::ClusterName;
 use toml::{Table, Value};
 
-use crate::reader::{Section, describe_type};
-use crate::{Address, ConfigProblem, Error, TlsFiles};
+use crate::section::{Section, describe_type};
+use crate::{
+    Address, ConfigProblem, Consistency, Encryption, Error, Network, PoolSettings, PrimaryReads,
+    ServerEncryption, TlsFiles,
+};
 
 /// Settings of the proxy on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +105,7 @@ impl ProxyHostConfig {
     /// Reads and validates the file at `path`. Returns `None` if it is a node's configuration.
     ///
     /// # Errors
-    /// As [`super::Config::load`]. A file that holds an API token and is accessible to other users
+    /// As [`crate::Config::load`]. A file that holds an API token and is accessible to other users
     /// is refused.
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
@@ -176,9 +178,9 @@ impl ProxyHostConfig {
             problems.push(ConfigProblem::new("proxy.encryption_required", "true", problem, hint));
         }
         if let Some(proxy) = &proxy {
-            crate::check::check_proxy_ports(
+            crate::validate::check_proxy_ports(
                 proxy,
-                &mut crate::check::unique_ports(),
+                &mut crate::validate::unique_ports(),
                 &mut problems,
             );
         }
@@ -216,7 +218,7 @@ impl ProxyConfig {
     pub fn machine_warnings(&self) -> Vec<ConfigProblem> {
         let keys = ["proxy.certificate_file", "proxy.key_file"];
         let certificate = self.certificate.iter();
-        certificate.flat_map(|tls| crate::check::check_tls_files(tls, keys)).collect()
+        certificate.flat_map(|tls| crate::validate::check_tls_files(tls, keys)).collect()
     }
 
     /// Returns the listen address for a port.

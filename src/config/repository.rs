@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::reader::Section;
+use crate::section::Section;
 pub use validate::is_container_endpoint;
 
 /// The settings of one backup repository.

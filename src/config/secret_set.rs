@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use quorate_domain::access::CurrentSecret;
-use quorate_host::small_file;
+use quorate_domain::state::access::CurrentSecret;
+use quorate_host::atomic_file;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -84,7 +84,7 @@ impl NodeSecrets {
     pub fn load(config: &Config) -> Result<Self, ConfigProblem> {
         let file = Secret::load(&config.secret_file)?;
         let path = config.node.data_dir.join(STATE_FILE);
-        let saved = match small_file::read(&path) {
+        let saved = match atomic_file::read(&path) {
             Ok(saved) => saved.and_then(|text| serde_json::from_str::<SavedSecrets>(&text).ok()),
             Err(error) => {
                 warn!(%error, file = %path.display(), "the secret in use is taken from secret_file");
@@ -117,7 +117,7 @@ impl NodeSecrets {
             bridge: self.cross_signed.clone(),
             agreed: self.is_committed,
         };
-        small_file::write(&data_dir.join(STATE_FILE), &serde_json::to_string(&saved)?, 0o600)
+        atomic_file::write(&data_dir.join(STATE_FILE), &serde_json::to_string(&saved)?, 0o600)
     }
 
     pub fn id(&self, secret: &Secret) -> u64 {
@@ -219,7 +219,7 @@ mod tests {
         assert!(secrets.apply_committed(&first));
         secrets.set_configured(secret("b"));
         secrets.write(dir.path()).unwrap();
-        let text = small_file::read(&dir.path().join(STATE_FILE)).unwrap().unwrap();
+        let text = atomic_file::read(&dir.path().join(STATE_FILE)).unwrap().unwrap();
         let saved: SavedSecrets = serde_json::from_str(&text).unwrap();
         let mut back = NodeSecrets::from_saved("cp", &saved).unwrap();
         assert!(!back.is_rotating() && back.active == secret("a"));

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use quorate_domain::catalogue::edit_distance;
+use quorate_domain::spec::settings_catalog::edit_distance;
 use toml::{Table, Value};
 
 use crate::ConfigProblem;

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::reader::Section;
+use crate::section::Section;
 use crate::{Address, ConfigProblem};
 
 /// The upstream members in the other data center, and the credentials for them.

@@ -8,12 +8,12 @@
 //! sent    next one sent     leader closes    agent kills         kernel kills all      next grant
 //! ```
 
-use quorate_domain::lease::LeaseTiming;
-use quorate_domain::specification::KILL_MARGIN_MS_MIN;
+use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::spec::KILL_MARGIN_MS_MIN;
 use quorate_types::NodeId;
 
 use crate::ConfigProblem;
-use crate::reader::Section;
+use crate::section::Section;
 
 /// Section `[raft]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -79,7 +79,7 @@ mod tests {
     use quorate_types::NodeName;
 
     use crate::ConfigProblem;
-    use crate::reader::Section;
+    use crate::section::Section;
 
     fn read<T>(line: &str, get: impl FnOnce(&mut Section) -> T) -> (T, Vec<ConfigProblem>) {
         let mut section = Section::new("", line.parse().unwrap());

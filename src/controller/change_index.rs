@@ -135,9 +135,9 @@ impl ChangeSubscription {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::command::{Change, Command};
-    use quorate_domain::level::FeatureLevel;
     use quorate_domain::state::ClusterSpec;
+    use quorate_domain::state::command::{Change, Command};
+    use quorate_domain::state::feature_level::FeatureLevel;
     use quorate_domain::{CommandReply, RaftPosition, apply};
     use quorate_types::{MemberName, WallMillis};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::nodes::{MembershipStep, NodesCommand, RaftGroupView};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::nodes::{MembershipStep, NodesCommand, RaftGroupView};
 use quorate_domain::{Command, CommandReply};
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;

@@ -1,7 +1,7 @@
 //! Logs each committed decision once, on the leader that proposed it.
 
 use quorate_domain::ControlState;
-use quorate_domain::command::CommandReply;
+use quorate_domain::state::command::CommandReply;
 use quorate_types::ClusterName;
 use tracing::info;
 

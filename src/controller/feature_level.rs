@@ -7,16 +7,14 @@
 
 use std::time::Duration;
 
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::nodes::MembershipStep;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::nodes::MembershipStep;
 use quorate_host::clock::Clock;
 use quorate_raft::{AppliedState, Peer};
 use quorate_types::BootTime;
 use tracing::{info, warn};
 
-use crate::Consensus;
-
-use crate::LeaderMemory;
+use crate::{Consensus, LeaderMemory};
 
 /// Interval between checks while this node supports a higher level than the one in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,20 +4,20 @@
 //! loop, and the RPC service for agents. Every controller runs it. It acts only while its node is
 //! the Raft leader, and discards its memory each time it becomes leader.
 
+mod barrier_batch;
+mod change_index;
 mod consensus;
-pub mod decided;
-mod leave;
-mod level;
+pub mod decision_log;
+mod feature_level;
 mod memory;
-mod news;
-mod nodes;
-mod pace;
+mod node_changes;
+mod plan_loop;
 mod service;
-mod task;
+mod shutdown;
 
 pub use consensus::Consensus;
-pub use leave::hand_over_leadership;
 pub use memory::LeaderMemory;
-pub use nodes::run as change_nodes;
+pub use node_changes::run as change_nodes;
+pub use plan_loop::{Options, run};
 pub use service::{AwaitedProxies, ControllerService};
-pub use task::{Options, run};
+pub use shutdown::hand_over_leadership;

@@ -8,19 +8,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::nodes::{
+use quorate_domain::state::nodes::{
     LAG_ENTRIES_MAX, MembershipStep, NodeChange, Nodes, NodesAction, NodesCommand, RaftGroupView,
     next_step,
 };
 use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime as _};
 use quorate_raft::{MembershipError, Peer};
 use tracing::{info, warn};
 
-use crate::Consensus;
-use quorate_host::runtime::{self, Runtime as _};
-
-use crate::LeaderMemory;
-use crate::level::LevelRaiser;
+use crate::feature_level::LevelRaiser;
+use crate::{Consensus, LeaderMemory};
 
 /// Poll interval while a node change is in progress. A longer one applies otherwise.
 const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);

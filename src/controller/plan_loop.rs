@@ -5,21 +5,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_domain::ControlState;
-use quorate_domain::clusters::ClustersChange;
-use quorate_domain::command::{Change, Command, CommandReply};
-use quorate_domain::membership::MembershipChange;
-use quorate_domain::observation::MemberCondition;
 use quorate_domain::plan::{self, Finding};
 use quorate_domain::state::TenureStage;
+use quorate_domain::state::clusters::ClustersChange;
+use quorate_domain::state::command::{Change, Command, CommandReply};
+use quorate_domain::state::membership::MembershipChange;
+use quorate_domain::state::observation::MemberCondition;
 use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime as _};
 use quorate_raft::ProposeError;
 use quorate_types::{BootTime, ClusterName};
 use tracing::{info, warn};
 
-use crate::Consensus;
-use quorate_host::runtime::{self, Runtime as _};
-
-use crate::{LeaderMemory, decided};
+use crate::{Consensus, LeaderMemory, decision_log};
 
 /// Maximum number of Raft log entries that the next leader may lag behind.
 const LAG_ENTRIES_MAX: u64 = 10;
@@ -228,7 +226,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let kind = change_name(&change);
         let informational = is_informational(&change);
         let command = Command { cluster: cluster.clone(), at: self.clock.wall(), change };
-        let before = decided::running_operation(&self.raft.applied().get().state, &cluster);
+        let before = decision_log::running_operation(&self.raft.applied().get().state, &cluster);
         match self.raft.propose(command, self.options.propose_timeout).await {
             Ok(CommandReply::Applied { .. }) if informational => {
                 tracing::debug!(%cluster, change = kind, why, "noted");
@@ -236,7 +234,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             }
             Ok(reply @ CommandReply::Applied { .. }) => {
                 let applied = self.raft.applied().get();
-                decided::log_decision(
+                decision_log::log_decision(
                     (&applied.state, applied.term),
                     (Some(&cluster), kind),
                     (before, &reply),

@@ -4,31 +4,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::catalogue::ENTRIES_MAX;
-use quorate_domain::command::{Change, Command, CommandReply};
-use quorate_domain::generation::Generation;
-use quorate_domain::lease::RenewalTicket;
-use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::nodes::RaftMember;
-use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
-use quorate_host::clock::Clock;
-use quorate_raft::{AppliedState, BarrierError, FatalReason, LeaderInfo, ProposeError};
-use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
-use serde::Serialize;
-
-use crate::Consensus;
 use quorate_agent_rpc::forwarding;
 use quorate_agent_rpc::wire::{
     self, CatalogReply, CatalogRequest, DrainReply, DrainRequest, LeaseClaim, Method, PollReply,
     PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply,
     ReportRequest, RpcError, Transport, TransportError,
 };
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::lease::RenewalTicket;
+use quorate_domain::spec::settings_catalog::ENTRIES_MAX;
+use quorate_domain::state::command::{Change, Command, CommandReply};
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::nodes::RaftMember;
+use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
+use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime as _};
 use quorate_host::watch;
+use quorate_raft::{AppliedState, BarrierError, FatalReason, LeaderInfo, ProposeError};
+use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
+use serde::Serialize;
 
-use crate::LeaderMemory;
-use crate::news::{self, ChangeIndex};
-use crate::pace::BarrierBatcher;
+use crate::barrier_batch::BarrierBatcher;
+use crate::change_index::{self, ChangeIndex};
+use crate::{Consensus, LeaderMemory};
 
 /// Maximum number of claims in one renewal.
 const CLAIMS_MAX: usize = 10_000;
@@ -85,7 +83,10 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
     pub fn new(raft: R, memory: Arc<LeaderMemory>, clock: Arc<C>) -> Self {
         let changes = Arc::new(ChangeIndex::new(raft.applied().get()));
         // Dropping the handle detaches the task, which ends with the service.
-        drop(R::Runtime::spawn(news::track_applied(Arc::downgrade(&changes), raft.applied())));
+        drop(R::Runtime::spawn(change_index::track_applied(
+            Arc::downgrade(&changes),
+            raft.applied(),
+        )));
         Self {
             raft,
             memory,

@@ -16,19 +16,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
-use crate::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
-use crate::candidate::{self, CandidateRefusal, GrantProof};
-use crate::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
-use crate::event::{DataLossRisk, Event, EventKind};
-use crate::lineage::Lineage;
+use crate::member::restore;
 use crate::mutant::{self, Mutant};
-use crate::observation::{ReportSequence, SealedState};
-use crate::restore;
+use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::{SyncConfig, UncoveredConfig};
+use crate::state::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
+use crate::state::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
+use crate::state::event::{DataLossRisk, Event, EventKind};
+use crate::state::observation::{ReportSequence, SealedState};
 use crate::state::{
     CloseReason, ClusterPhase, ClusterState, ControlState, EpochClosure, HISTORY_MAX, Member,
     Operation, Tenure, TenureStage,
 };
-use crate::sync::{SyncConfig, UncoveredConfig};
 
 pub use spec::check as check_spec;
 
@@ -121,7 +121,7 @@ fn apply_to_cluster(
             expect_closed(state, order.epoch)?;
             expect_promotable(state, &order.member)?;
             expect_member(state, &order.source.member)?;
-            crate::catch_up::apply(state, order)
+            crate::protocol::catch_up::apply(state, order)
         }
         Change::NotePosition { expect_epoch, lsn } => {
             expect_open(state, *expect_epoch)?;
@@ -718,7 +718,7 @@ fn activate(
     if let Some(op) = &state.operation
         && op.epoch < epoch
     {
-        let outcome = crate::operation::outcome(op, &member);
+        let outcome = crate::state::operation::outcome(op, &member);
         operation::finish(state, at, outcome);
     }
     Ok(APPLIED)

@@ -4,25 +4,26 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_types::space::Disks;
+use quorate_types::disk_space::Disks;
 use quorate_types::{
     BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
 };
 
 use crate::apply::{RaftPosition, apply};
-use crate::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
-use crate::desired::StandbyDuty;
-use crate::invariants;
-use crate::lease::LeaderLedger;
-use crate::level::FeatureLevel;
-use crate::lineage::Lineage;
-use crate::observation::{
+use crate::member::desired::StandbyDuty;
+use crate::plan::{Plan, plan};
+use crate::protocol::lease::LeaderLedger;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{
     ConfirmedSync, DataDirState, Fencing, MemberCondition, MemberReport, NodeInfo, Observations,
     PrimaryView, PromotionProgress, ReportSequence, SealedState, StandbyProgress, StandbyView,
 };
-use crate::plan::{Plan, plan};
-use crate::state::{CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags};
-use crate::sync::SyncConfig;
+use crate::state::{
+    CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags, invariants,
+};
 
 /// System identifier of every test cluster.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);

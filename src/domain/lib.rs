@@ -14,60 +14,17 @@
 #[macro_use]
 pub mod rule;
 
-pub mod access;
-pub mod adoption;
-pub mod alarm;
 pub mod apply;
-pub mod archive;
-mod asked;
-pub mod backup;
-pub mod candidate;
-pub mod cascade;
-pub mod catalogue;
-pub mod catch_up;
-pub mod clusters;
-pub mod command;
-pub mod common;
-pub mod connectivity;
-pub mod desired;
-pub mod doctor;
-pub mod event;
-pub mod explain;
-pub mod failsafe;
-pub mod flushed;
-pub mod generation;
-pub mod glance;
-pub mod health;
-pub mod impostor;
-pub mod invariants;
-pub mod lease;
-pub mod level;
-pub mod libraries;
-pub mod lineage;
-pub mod lookout;
-pub mod membership;
+pub mod member;
 pub mod mutant;
-pub mod nodes;
-pub mod observation;
-pub mod operation;
-pub mod own;
-pub mod place;
 pub mod plan;
-pub mod present;
-pub mod readiness;
-pub mod reconcile;
-pub mod record;
-pub mod rescue;
-pub mod restore;
-pub mod specification;
-pub mod standby;
+pub mod protocol;
+pub mod spec;
 pub mod state;
-pub mod sync;
-pub mod token;
-pub mod view;
+pub mod status;
 
 pub use apply::{RaftPosition, apply};
-pub use command::{Command, CommandReply, Rejection};
+pub use state::command::{Command, CommandReply, Rejection};
 pub use state::{ClusterState, ControlState};
 
 #[cfg(any(test, feature = "fixture"))]

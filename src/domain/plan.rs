@@ -5,39 +5,39 @@
 //! at most one change, whose effect the next pass sees. `apply` validates every proposal again.
 
 mod adoption;
+mod auto_restart;
 mod bootstrap;
-mod closed;
+mod disagreements;
+mod disk_space;
+mod failover;
 mod finding;
 mod health;
 mod jobs;
-mod open;
+mod monitor;
 mod operation;
 mod partition;
 mod ranking;
 mod reconnect;
+mod recovery;
 mod removal;
-mod replaced;
 mod restart;
 mod restore;
 mod slots;
-mod space;
-mod spec;
+mod spec_rollback;
 mod successors;
 mod sync;
-mod verify;
 mod version;
-mod witnesses;
 
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
 
-use crate::command::Change;
-use crate::lease::LeaderLedger;
-use crate::observation::{MemberCondition, Observations, ReceivedReport};
-use crate::present::LiveStatus;
+use crate::protocol::lease::LeaderLedger;
+use crate::state::command::Change;
+use crate::state::observation::{MemberCondition, Observations, ReceivedReport};
 use crate::state::{ClusterPhase, ClusterState, Tenure};
+use crate::status::live_status::LiveStatus;
 pub use adoption::check_adoption;
 pub use finding::Finding;
 pub use jobs::describe_progress;

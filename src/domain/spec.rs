@@ -1,39 +1,40 @@
 //! Revisions of the cluster configuration (spec), diffs between them, and members' reports on the
 //! revision they run.
 //!
-//! This module is pure. The spec itself is defined in [`super::state`] and changed by `apply`. The
+//! This module is pure. The spec itself is defined in [`crate::state`] and changed by `apply`. The
 //! submodules list its options and validate their values.
 
-pub mod access;
-mod keys;
+pub mod hba;
 mod objects;
+mod options;
 mod patroni;
-mod problems;
+pub mod preload_libraries;
 mod secrets;
 mod settings;
+pub mod settings_catalog;
 mod stored;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use keys::{OptionKind, SPEC_OPTIONS, SpecOption};
+pub use options::{OptionKind, SPEC_OPTIONS, SpecOption};
 pub use patroni::patroni_equivalent;
-pub use problems::{
-    ConfigProblem, KILL_MARGIN_MS_MIN, change_problem, fatal_problem, validate_entries,
-    validate_spec,
-};
 pub use secrets::{REDACTED, is_secret_name, may_be_secret, redacted_value, without_auth_options};
 pub use settings::{
     FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, former_reason, former_value,
     is_setting_name, managed_setting,
 };
-
 pub use stored::{MergeDestination, MergedSpec, STORED_SPEC_FILE, StoredSpec};
+pub use validation::{
+    ConfigProblem, KILL_MARGIN_MS_MIN, change_problem, fatal_problem, validate_entries,
+    validate_spec,
+};
 
 use quorate_types::WallMillis;
 
-use crate::alarm::bounded;
+use crate::state::alarm::bounded;
 use crate::state::{ClusterSpec, SynchronousMode};
 
 /// Maximum number of retained spec revisions, including the newest.

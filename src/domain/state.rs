@@ -4,27 +4,47 @@
 //! Only `apply` changes them. Every map is ordered, so that equal states are byte-identical on
 //! every node.
 
+pub mod access;
+pub mod adoption;
+pub mod alarm;
+pub mod archive;
+pub(crate) mod audit;
+pub mod backup;
+pub mod clusters;
+pub mod command;
+pub mod cow;
+pub mod event;
+pub mod feature_level;
+pub mod generation;
+pub mod invariants;
+pub mod membership;
+pub mod nodes;
+pub mod observation;
+pub mod operation;
+pub mod recovery;
+pub mod request_token;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::AccessState;
-use crate::adoption::AdoptedData;
-use crate::alarm::Alarm;
-use crate::clusters::RemovedCluster;
-use crate::common::CowArc;
-use crate::event::Event;
-use crate::lease::LeaseTiming;
-use crate::level::FeatureLevel;
-use crate::lineage::Lineage;
-use crate::membership::{MemberTombstone, PendingRemoval};
-use crate::nodes::Nodes;
-use crate::observation::ReportSequence;
-use crate::operation::ScheduledAction;
-use crate::rescue::Verification;
-use crate::specification::{DatabaseSpec, RoleSpec, SpecRevision};
-use crate::sync::SyncConfig;
-use crate::token::CompletedRequest;
+use crate::protocol::lease::LeaseTiming;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
+use crate::spec::{DatabaseSpec, RoleSpec, SpecRevision};
+use crate::state::access::AccessState;
+use crate::state::adoption::AdoptedData;
+use crate::state::alarm::Alarm;
+use crate::state::clusters::RemovedCluster;
+use crate::state::cow::CowArc;
+use crate::state::event::Event;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::membership::{MemberTombstone, PendingRemoval};
+use crate::state::nodes::Nodes;
+use crate::state::observation::ReportSequence;
+use crate::state::operation::ScheduledAction;
+use crate::state::recovery::Verification;
+use crate::state::request_token::CompletedRequest;
 pub use quorate_types::Tags;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 
@@ -156,7 +176,7 @@ pub struct ClusterState {
     pub primary_end: Option<(Epoch, Lsn)>,
     /// The catch-up that was ordered for the closed epoch, until the next one is granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub catch_up: Option<crate::catch_up::CatchUp>,
+    pub catch_up: Option<crate::protocol::catch_up::CatchUp>,
     /// When `primary_end` was recorded, by the proposer's wall clock.
     #[serde(default)]
     pub primary_end_at: WallMillis,
@@ -583,7 +603,7 @@ pub enum OperationKind {
         begun: bool,
     },
     /// Make this member primary with data restored from a backup. Requires [`FeatureLevel::SECOND`]. See
-    /// [`super::restore`].
+    /// [`crate::member::restore`].
     Restore { member: MemberName },
     /// Start an operation at a later time.
     Later {

@@ -1,6 +1,7 @@
 //! Unit tests that span several modules.
 
 pub(crate) mod candidate_property;
+pub(crate) mod disk_space;
 pub(crate) mod early;
 pub(crate) mod failsafe_peers;
 pub(crate) mod failsafe_walk;
@@ -9,7 +10,6 @@ pub(crate) mod lease;
 pub(crate) mod loss;
 pub(crate) mod partition;
 pub(crate) mod plan_modes;
-pub(crate) mod space;
 pub(crate) mod spec;
 pub(crate) mod sync_property;
 pub(crate) mod version;

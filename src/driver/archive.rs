@@ -1,30 +1,36 @@
 //! WAL archive state across failovers, for the operator's `archive_command`.
 //!
 //! Each member keeps an archive record on disk and raises alarms from it. Once per epoch, the
-//! writable primary queues the files that earlier primaries did not archive (see [`super::desk`]).
+//! writable primary queues the files that earlier primaries did not archive (see [`backfill`]).
 //! Every primary reports its archive progress to all members, and a stopped primary reports its
 //! final progress, because an `archive_command` that rejects existing files must not get them
 //! twice. WAL that the primary never had remains a *hole*: any member that still has that WAL
 //! retains it until it is archived or no longer needed.
+
+pub(crate) mod backfill;
+pub(crate) mod backup_label;
+pub(crate) mod retry;
+pub(crate) mod wal_retention;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
 use quorate_config::{BACKUP_STATUS_FILE, COMMAND_STATUS_FILE};
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::archive::{ArchiveGap, ArchiveProgress};
-use quorate_domain::backup::{BackupCommandStatus, BackupStatus};
-use quorate_domain::level::FeatureLevel;
-use quorate_host::small_file;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{archive, history, reserve};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::archive::{ArchiveGap, ArchiveProgress};
+use quorate_domain::state::backup::{BackupCommandStatus, BackupStatus};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_host::atomic_file;
+use quorate_postgres::data_dir::disk_reserve;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::wal::{archive_status, timeline_history};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use crate::desk::ArchiveBackfill;
-use crate::doubts::{ArchiverStats, MaybeArchived};
+use crate::archive::backfill::ArchiveBackfill;
+use crate::archive::retry::{ArchiverStats, MaybeArchived};
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
@@ -168,7 +174,7 @@ impl PgDatabase {
         let (path, owner, saved) = (self.archive_record_file(), self.owner.clone(), record.clone());
         let write = move || {
             let bytes = serde_json::to_vec_pretty(&saved).unwrap_or_default();
-            reserve::write_preallocated(&path, &bytes, true, &owner)
+            disk_reserve::write_preallocated(&path, &bytes, true, &owner)
         };
         self.archive_record_writes.write(write).await?.map_err(error::file)?;
         lock(&self.state).archive.record = Some(record);
@@ -248,8 +254,8 @@ impl PgDatabase {
         let dir = self.settings.state_dir.clone();
         let read = move || {
             (
-                small_file::read(&dir.join(BACKUP_STATUS_FILE)),
-                small_file::read(&dir.join(COMMAND_STATUS_FILE)),
+                atomic_file::read(&dir.join(BACKUP_STATUS_FILE)),
+                atomic_file::read(&dir.join(COMMAND_STATUS_FILE)),
             )
         };
         let Ok((status, command_result)) = blocking(read).await else { return };
@@ -261,7 +267,8 @@ impl PgDatabase {
         if let Some(mut status) = status {
             if let Some((timeline, until)) = status.log_until {
                 let wal = self.settings.layout.wal_dir();
-                let own = blocking(move || history::shared_wal_end(&wal, timeline, until)).await;
+                let own =
+                    blocking(move || timeline_history::shared_wal_end(&wal, timeline, until)).await;
                 status.log_wanted = Some(own.ok().and_then(|own| own.ok()).unwrap_or_default());
             }
             let command_result: Option<BackupCommandStatus> =
@@ -351,11 +358,15 @@ impl PgDatabase {
                 for timeline in
                     written.into_iter().filter(|t| progress.is_none_or(|progress| *t > progress))
                 {
-                    let history = history::read(&wal, timeline).ok().flatten();
+                    let history = timeline_history::read(&wal, timeline).ok().flatten();
                     // For a file that is not a placeholder, the archive may have the real one.
                     if progress.is_some() || history.is_some_and(|history| history.is_placeholder())
                     {
-                        archive::mark_ready(&wal, &history::file_name(timeline), &user)?;
+                        archive_status::mark_ready(
+                            &wal,
+                            &timeline_history::file_name(timeline),
+                            &user,
+                        )?;
                     }
                 }
                 Ok(())

@@ -5,10 +5,13 @@
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
-use quorate_postgres::{
-    basebackup, connect, controldata, credentials, files, initdb, layout, manual_edits, os_user,
-    rewind, start,
-};
+use quorate_postgres::auth::credentials;
+use quorate_postgres::config::manual_edits;
+use quorate_postgres::data_dir::layout;
+use quorate_postgres::files;
+use quorate_postgres::process::{os_user, start};
+use quorate_postgres::sql::connection;
+use quorate_postgres::tools::{basebackup, controldata, initdb, rewind};
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
@@ -18,12 +21,12 @@ pub(super) fn timed_out(what: impl Into<String>, after: Duration) -> Error {
 }
 
 /// Converts a SQL error for a step that is safe to retry.
-pub(super) fn sql(error: connect::Error) -> Error {
+pub(super) fn sql(error: connection::Error) -> Error {
     match error {
-        connect::Error::CannotConnectNow(_)
-        | connect::Error::ConnectionLost(_)
-        | connect::Error::QueueFull => Error::NotReady(error.to_string()),
-        connect::Error::Timeout(after) => timed_out("a statement", after),
+        connection::Error::CannotConnectNow(_)
+        | connection::Error::ConnectionLost(_)
+        | connection::Error::QueueFull => Error::NotReady(error.to_string()),
+        connection::Error::Timeout(after) => timed_out("a statement", after),
         other => Error::Failed(other.to_string()),
     }
 }

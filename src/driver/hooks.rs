@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_agent::hooks::{Hook, HookCall, Hooks};
 use quorate_host::runtime::Boxed;
-use quorate_postgres::os_user::{Command, Error, OsUser, Output};
+use quorate_postgres::process::os_user::{Command, Error, OsUser, Output};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 

@@ -21,56 +21,20 @@
 // This module never runs in the simulator, so it may use tokio's tasks and timers directly.
 #![allow(clippy::disallowed_methods)]
 
-mod address;
-mod adopt;
 mod archive;
-mod blame;
-mod canceled_commits;
-mod catalogue;
-mod conf;
-mod copy;
-mod desk;
-mod disk_space;
-mod doubts;
-mod encryption;
+mod data_dir;
 mod error;
-mod hand_over;
-mod hazards;
-mod health;
 mod hooks;
-mod impostor;
-mod keyring;
-mod label;
-mod lead;
-mod link;
-mod logins;
-mod member_slot;
-mod next_start;
-mod objects;
-mod observe;
-mod others;
-mod places;
-mod process;
-mod readiness;
-mod record;
-mod repair;
-mod replica;
-mod restored;
-mod seal;
+mod lifecycle;
+mod maintenance;
+mod managed_objects;
+mod monitoring;
+mod parameters;
+mod security;
 pub mod server;
 mod settings;
-mod settings_check;
-mod settings_report;
-mod settings_trial;
 mod slots;
-mod specification;
-mod starting;
-mod survey;
-mod system;
-mod turn_back;
-mod unlogged;
-mod upkeep;
-mod wal;
+mod virtual_ip;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -86,34 +50,36 @@ use quorate_agent::driver::{
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::{MonotonicTime, PreCheckpoint, WalsenderState};
-use quorate_domain::adoption::AdoptableData;
-use quorate_domain::alarm::{NOTICES_MAX, NoticeCode};
-use quorate_domain::archive::ArchiveProgress;
-use quorate_domain::backup::BackupCoverage;
-use quorate_domain::catalogue::SettingsCatalog;
-use quorate_domain::desired::{StandbyDuty, Upstream};
-use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::own::ServerDetails;
-use quorate_domain::place::{ExternalVolume, VolumeIdentity};
-use quorate_domain::readiness::{CheckResult, ReadinessCheck};
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
+use quorate_domain::member::health::{
+    HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
+};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::spec::settings_catalog::SettingsCatalog;
+use quorate_domain::state::adoption::AdoptableData;
+use quorate_domain::state::alarm::{NOTICES_MAX, NoticeCode};
+use quorate_domain::state::archive::ArchiveProgress;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::DataDirState;
 use quorate_domain::state::{ClusterSpec, ClusterState};
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::status::local_member::ServerDetails;
 use quorate_host::watch;
-use quorate_postgres::access::{DEFAULT_DATABASE, LoginFallback};
-use quorate_postgres::binaries::{self, Binaries};
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::rewind;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
+use quorate_postgres::process::binaries::{self, Binaries};
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::connection::LocalTarget;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::rewind;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 
 use error::Result;
-pub use keyring::Keyring;
-use process::GuardHandle;
+use lifecycle::process::GuardHandle;
+pub use security::keyring::Keyring;
 pub use settings::{
     Error as SettingsError, REPLICATION_USER, REWIND_USER, SUPERUSER, Settings, credentials,
 };
@@ -123,7 +89,7 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member's PostgreSQL, its data directory and its guard.
 pub struct PgDatabase {
-    settings: places::ResolvedSettings,
+    settings: data_dir::directories::ResolvedSettings,
     /// The OS user that PostgreSQL runs as.
     user: OsUser,
     /// The agent's own OS user, which owns the files that PostgreSQL must not change.
@@ -138,7 +104,7 @@ pub struct PgDatabase {
     /// How the agent's own sessions authenticate.
     access: LoginFallback,
     /// The virtual IP that follows the primary, if one is configured.
-    virtual_ip: Option<address::VirtualIp>,
+    virtual_ip: Option<virtual_ip::VirtualIp>,
     /// Whether connections between members require TLS.
     tls_required: AtomicBool,
     /// This and the following sequencers keep writes to each file in order: the member's record,
@@ -150,9 +116,9 @@ pub struct PgDatabase {
     managed_slots_writes: Arc<WriteSequencer>,
     worker_session: SessionSlot,
     observer_session: SessionSlot,
-    probes: health::HealthProbes,
-    disk_scanner: Arc<survey::DiskScanner>,
-    rewind_task: turn_back::DataDirChange,
+    probes: monitoring::health::HealthProbes,
+    disk_scanner: Arc<data_dir::disk_usage::DiskScanner>,
+    rewind_task: data_dir::rewind::DataDirChange,
     hooks: Arc<hooks::HookRunner>,
 }
 
@@ -163,9 +129,9 @@ struct DriverState {
     /// WAL segment size in bytes; 0 until it is read.
     segment_bytes: u64,
     /// Validation state of the operator's parameters.
-    settings_validation: settings_trial::SettingsValidator,
+    settings_validation: parameters::validation::SettingsValidator,
     /// Settings made with `ALTER SYSTEM`, and whether a server starts with them.
-    alter_system: system::AlterSystemState,
+    alter_system: parameters::alter_system::AlterSystemState,
     /// Listen addresses that this host did not have when the server started.
     absent_addresses: Vec<String>,
     /// Whether the last server started by this agent never responded.
@@ -175,7 +141,7 @@ struct DriverState {
     /// State of the operator's WAL archive.
     archive: archive::ArchiveState,
     /// State of the roles, databases and extensions that must exist.
-    objects: objects::ManagedObjectState,
+    objects: managed_objects::ManagedObjectState,
     /// Time at which the host names of all other members were last resolved.
     addresses_resolved_at: Option<Instant>,
     /// Notices to report with the next maintenance run.
@@ -187,13 +153,13 @@ struct DriverState {
     /// Whether a rewind whose caller stopped waiting has changed the data directory.
     rewind_changed_data: bool,
     /// Whether the server uses TLS, and with which certificate.
-    encryption: encryption::TlsState,
+    encryption: security::encryption::TlsState,
     /// Sizes of PostgreSQL's log files when the server was started.
-    log_marks: survey::LogOffsets,
+    log_marks: data_dir::disk_usage::LogOffsets,
     /// Time at which data was last restored from the backups.
     restored_from_backup_at: Option<Instant>,
     /// Recent estimate of the disk space that a clone of the primary needs.
-    copy_need: Option<disk_space::SourceSize>,
+    copy_need: Option<data_dir::disk_space::SourceSize>,
 }
 
 /// Cached state of one PostgreSQL process tree. It is discarded as a whole when the tree exits.
@@ -212,15 +178,15 @@ struct ProcessCache {
     /// Whether the server is known to have been sealed ever since its start.
     only_sealed: bool,
     /// Configuration to install once the running standby has reached its primary.
-    conf_once_streaming: Option<conf::ConfigFiles>,
+    conf_once_streaming: Option<parameters::conf::ConfigFiles>,
     /// Whether the running server is known to accept connections, and to be a primary.
-    known_status: observe::LastObservation,
+    known_status: monitoring::observe::LastObservation,
     /// Details that the server last reported about itself, for display.
     server: ServerDetails,
     /// Whether the server is starting up and making progress.
-    starting: starting::StartProgress,
+    starting: lifecycle::stalled_start::StartProgress,
     /// The input from which the managed configuration files were last written.
-    installed: Option<conf::ConfigFiles>,
+    installed: Option<parameters::conf::ConfigFiles>,
     /// Time of the last reload request, by the server's clock; 0 if none since it started.
     reloaded_us: i64,
     /// Whether files were written that the running server has not been told to reload yet.
@@ -230,21 +196,21 @@ struct ProcessCache {
     /// Replication slots of the other members.
     slots: quorate_agent::steps::slots::SlotState,
     /// State of the readiness checks.
-    readiness: readiness::ReadinessCache,
+    readiness: monitoring::readiness::ReadinessCache,
     /// Replication slots of other tools.
-    external_slots: others::ExternalSlotState,
+    external_slots: slots::external::ExternalSlotState,
     /// State of the check whether PostgreSQL would restart successfully.
-    restart_check: next_start::RestartCheck,
+    restart_check: parameters::restart_check::RestartCheck,
     /// Detection of replication clients that use a member's name.
-    impostors: impostor::ImpostorState,
+    impostors: security::cloned_standby::ImpostorState,
     /// Commits whose wait for synchronous standbys was interrupted.
-    canceled_commits: canceled_commits::CanceledCommitState,
+    canceled_commits: monitoring::canceled_commits::CanceledCommitState,
     /// Logins that a failover needs.
-    logins: logins::LoginState,
+    logins: security::logins::LoginState,
     /// Findings of weakened commit durability, and the time of the last check.
-    weakened: upkeep::WeakCommitCache,
+    weakened: maintenance::WeakCommitCache,
     /// Unlogged tables, by database.
-    unlogged: unlogged::Scans,
+    unlogged: monitoring::unlogged::Scans,
 }
 
 impl DriverState {
@@ -343,8 +309,8 @@ impl PgDatabase {
         let hooks = hooks::HookRunner::new(&settings, &user).map_err(error::run)?;
         let access = LoginFallback::new(binaries.major());
         let database = Self {
-            virtual_ip: settings.virtual_address.clone().map(address::VirtualIp::spawn),
-            settings: places::ResolvedSettings::new(settings),
+            virtual_ip: settings.virtual_address.clone().map(virtual_ip::VirtualIp::spawn),
+            settings: data_dir::directories::ResolvedSettings::new(settings),
             user,
             owner,
             binaries,
@@ -361,9 +327,9 @@ impl PgDatabase {
             managed_slots_writes: Arc::default(),
             worker_session: SessionSlot::default(),
             observer_session: SessionSlot::default(),
-            probes: health::HealthProbes::default(),
+            probes: monitoring::health::HealthProbes::default(),
             disk_scanner: Arc::default(),
-            rewind_task: turn_back::DataDirChange::default(),
+            rewind_task: data_dir::rewind::DataDirChange::default(),
             hooks,
         };
         // A problem with the data directories concerns only this member, not the node. It is

@@ -6,18 +6,19 @@
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::specification::{PendingSetting, SettingsReport};
+use quorate_domain::spec::{PendingSetting, SettingsReport};
 use quorate_domain::state::SynchronousMode;
-use quorate_postgres::conf::{SLOT_SYNC_MAJOR, syncs_slots};
-use quorate_postgres::connect::{self, Row};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::PrimaryStatus;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::config::conf::{SLOT_SYNC_MAJOR, syncs_slots};
+use quorate_postgres::sql::connection::{self, Row};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::PrimaryStatus;
 
-use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_report::blocked_setting_alarms;
-use crate::{PgDatabase, awake, hazards, lock};
+use crate::parameters::conf::ConfigFiles;
+use crate::parameters::hazards;
+use crate::parameters::report::blocked_setting_alarms;
+use crate::{PgDatabase, awake, lock};
 
 /// Interval between checks for weak `synchronous_commit` settings.
 const WEAK_COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -65,7 +66,7 @@ impl PgDatabase {
         let mut session = self.take_worker_session();
         let status = match session.primary_status().await {
             Ok(status) => status,
-            Err(e @ connect::Error::Server { .. }) => {
+            Err(e @ connection::Error::Server { .. }) => {
                 self.recover_from_lockout().await?;
                 if duty.active {
                     self.repair_agent_login().await;
@@ -232,7 +233,7 @@ pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", plain.replace('"', "\"\""))
 }
 
-fn weak_commit_alarm(row: &Row) -> std::result::Result<Alarm, connect::Error> {
+fn weak_commit_alarm(row: &Row) -> std::result::Result<Alarm, connection::Error> {
     let (role, database) = (row.optional("role")?, row.optional("database")?);
     let value = row.text("value")?;
     let (subject, command) = match (role, database) {

@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::MaintenanceInput;
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::libraries::split_library_list;
-use quorate_domain::specification::{DatabaseSpec, RoleSpec, SettingsReport};
-use quorate_postgres::connect::{Error, LocalTarget, quote_literal};
-use quorate_postgres::credentials::Password;
-use quorate_postgres::sql::SqlSession;
+use quorate_domain::spec::preload_libraries::split_library_list;
+use quorate_domain::spec::{DatabaseSpec, RoleSpec, SettingsReport};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::auth::credentials::Password;
+use quorate_postgres::sql::connection::{Error, LocalTarget, quote_literal};
+use quorate_postgres::sql::session::SqlSession;
 use tracing::info;
 
 use crate::{PgDatabase, lock};

@@ -6,22 +6,24 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
-use quorate_domain::lineage::Lineage;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
 use quorate_host::clock::boot_now;
-use quorate_postgres::conf::SEALED_RETRY_MS;
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{connect, history, wal};
-use quorate_types::shown::{PrimaryStatus, StandbyStatus};
+use quorate_postgres::config::conf::SEALED_RETRY_MS;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::wal;
+use quorate_postgres::wal::timeline_history;
+use quorate_types::pg_status::{PrimaryStatus, StandbyStatus};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 use tracing::warn;
 
-use crate::conf::{ReplicationRole, synchronous};
 use crate::error::{self, Result};
-use crate::member_slot::SlotPurpose;
+use crate::parameters::conf::{ReplicationRole, synchronous};
+use crate::slots::member::SlotPurpose;
 use crate::{PgDatabase, blocking, lock};
 
 /// A session with the server, plus access to its WAL files.
@@ -122,7 +124,8 @@ impl steps::Server for PgServer<'_> {
 
     async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
         let (wal, user) = (self.layout.wal_dir(), self.user.clone());
-        let filled = blocking(move || history::fill_history_gaps(&wal, own, wanted, &user)).await?;
+        let filled =
+            blocking(move || timeline_history::fill_history_gaps(&wal, own, wanted, &user)).await?;
         let filled = filled.map_err(|e| Error::Failed(e.to_string()))?;
         if let Some(database) = self.database.filter(|_| !filled.is_empty()) {
             database.queue_history_files(self.session, filled).await;
@@ -132,15 +135,15 @@ impl steps::Server for PgServer<'_> {
 
     async fn lineage(&mut self, timeline: Timeline) -> Result<Option<Lineage>> {
         let wal = self.layout.wal_dir();
-        let history = blocking(move || history::read(&wal, timeline)).await?;
+        let history = blocking(move || timeline_history::read(&wal, timeline)).await?;
         let history = history.map_err(|e| Error::Failed(e.to_string()))?;
         Ok(history.map(|history| history.lineage()))
     }
 }
 
 /// Checks whether the server responded but rejected the session.
-fn is_session_rejected(error: &connect::Error) -> bool {
-    matches!(error, connect::Error::Server { .. } | connect::Error::TooManyConnections(_))
+fn is_session_rejected(error: &connection::Error) -> bool {
+    matches!(error, connection::Error::Server { .. } | connection::Error::TooManyConnections(_))
 }
 
 /// A session that is used only for checkpoints.

@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
-use quorate_postgres::credentials::{self, Credentials, Login, Password};
-use quorate_postgres::layout::{self, Layout};
-use quorate_postgres::names::StandbyNames;
+use quorate_postgres::auth::credentials::{self, Credentials, Login, Password};
+use quorate_postgres::config::standby_names::StandbyNames;
+use quorate_postgres::data_dir::layout::{self, Layout};
 use quorate_types::{ClusterName, MemberName};
 
-use crate::keyring::Keyring;
+use crate::security::keyring::Keyring;
 
 /// The superuser that `initdb` creates.
 pub const SUPERUSER: &str = "postgres";

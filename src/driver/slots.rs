@@ -3,20 +3,23 @@
 //! Manages the archive slot, and implements the calls with which `crate::agent::steps::slots`
 //! maintains the other members' slots.
 
+pub(crate) mod external;
+pub(crate) mod member;
+
 use std::time::Duration;
 
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
 use quorate_agent::steps::slots::{
     self, ARCHIVE_SLOT, SLOT_PREFIX, SlotAction, SlotState, advance_target,
 };
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::{PrimaryStatus, ReplicationSlot};
-use quorate_postgres::{connect, feedback};
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::{PrimaryStatus, ReplicationSlot};
+use quorate_postgres::sql::{connection, slot_xmin};
 use quorate_types::{Lsn, MemberName};
 
 use crate::archive::WalRetention;
-use crate::member_slot::SlotPurpose;
+use crate::slots::member::SlotPurpose;
 use crate::{PgDatabase, awake, lock};
 
 /// Timeout for releasing a slot's `xmin`.
@@ -61,11 +64,11 @@ struct SessionSlots<'a> {
 }
 
 impl slots::SlotOps for SessionSlots<'_> {
-    type Error = connect::Error;
+    type Error = connection::Error;
 
-    fn is_in_use(error: &connect::Error) -> bool {
+    fn is_in_use(error: &connection::Error) -> bool {
         // object_in_use
-        matches!(error, connect::Error::Server { code, .. } if code == "55006")
+        matches!(error, connection::Error::Server { code, .. } if code == "55006")
     }
 
     fn with_state<T>(&self, f: impl FnOnce(&mut SlotState) -> T) -> T {
@@ -76,26 +79,26 @@ impl slots::SlotOps for SessionSlots<'_> {
         self.database.queue_notice(code, text);
     }
 
-    async fn create(&mut self, name: &str) -> Result<bool, connect::Error> {
+    async fn create(&mut self, name: &str) -> Result<bool, connection::Error> {
         self.database.create_member_slot(self.session, name, SlotPurpose::Maintenance).await
     }
 
-    async fn recreate(&mut self, name: &str) -> Result<(), connect::Error> {
+    async fn recreate(&mut self, name: &str) -> Result<(), connection::Error> {
         self.session.drop_slot(name).await?;
         self.session.create_slot(name, true).await.map(drop)
     }
 
-    async fn remove(&mut self, name: &str) -> Result<bool, connect::Error> {
+    async fn remove(&mut self, name: &str) -> Result<bool, connection::Error> {
         self.session.drop_slot(name).await
     }
 
-    async fn advance(&mut self, name: &str, to: Lsn) -> Result<(), connect::Error> {
+    async fn advance(&mut self, name: &str, to: Lsn) -> Result<(), connection::Error> {
         self.session.advance_slot(name, to).await
     }
 
-    async fn release_xmin(&mut self, name: &str) -> Result<(), connect::Error> {
+    async fn release_xmin(&mut self, name: &str) -> Result<(), connection::Error> {
         let login = &self.database.settings.keyring.logins.active().replication.clone();
-        Box::pin(feedback::release_xmin(self.session, login, name, RELEASE_XMIN_TIMEOUT)).await?;
+        Box::pin(slot_xmin::release_xmin(self.session, login, name, RELEASE_XMIN_TIMEOUT)).await?;
         Ok(())
     }
 }
@@ -130,7 +133,7 @@ impl PgDatabase {
         status: &PrimaryStatus,
         replay: Option<Lsn>,
         duty: &MaintenanceInput,
-    ) -> Result<(), connect::Error> {
+    ) -> Result<(), connection::Error> {
         let slot = status.slots.get(ARCHIVE_SLOT);
         let end = replay.or(status.flush);
         if slot.is_some() {

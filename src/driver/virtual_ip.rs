@@ -5,17 +5,19 @@
 //! another primary can exist, even if no Quorate process is left. A dedicated thread talks to the
 //! kernel, so a renewal never blocks.
 
+pub(crate) mod netlink;
+
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_config::VirtualAddress;
-use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_types::BootTime;
 use tracing::{info, warn};
 
 use crate::PgDatabase;
-use crate::link::VirtualIpLink;
+use crate::virtual_ip::netlink::VirtualIpLink;
 
 /// Maximum delay with which the kernel removes an expired address.
 const KERNEL_EXPIRY_DELAY: Duration = Duration::from_millis(400);

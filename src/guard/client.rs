@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use crate::daemon::exit_code;
-use crate::proof::{self, ProofError, TreeExitProof};
+use crate::exit_proof::{self, ProofError, TreeExitProof};
 use crate::protocol::{EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
 use crate::refusal::GuardRefusal;
 use crate::spec::StartSpec;
@@ -465,7 +465,7 @@ pub async fn prove_empty(
 ) -> Result<TreeExitProof, ProofError> {
     let dir = run_dir.to_owned();
     // The blocking task enforces the deadline.
-    let task = tokio::task::spawn_blocking(move || proof::prove(&dir, kill, deadline));
+    let task = tokio::task::spawn_blocking(move || exit_proof::prove(&dir, kill, deadline));
     task.await.unwrap_or_else(|e| {
         Err(ProofError::Io { path: run_dir.to_owned(), source: io::Error::other(e) })
     })

@@ -7,7 +7,7 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
-use crate::prepared::ExecArgs;
+use crate::exec_args::ExecArgs;
 use crate::refusal::StartStage;
 use crate::socket;
 use crate::status::FencingKind;

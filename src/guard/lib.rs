@@ -20,9 +20,10 @@
 mod cgroup;
 mod client;
 mod daemon;
+mod exec_args;
+mod exit_proof;
 mod init;
-mod prepared;
-mod proof;
+mod process_tree;
 pub mod protocol;
 mod record;
 mod refusal;
@@ -32,7 +33,6 @@ mod spec;
 pub mod status;
 mod sys;
 mod timer;
-mod tree;
 
 /// File that selects which memory a process's core dumps include (see core(5)). `0` excludes all of
 /// it.
@@ -42,7 +42,7 @@ const DEFAULT_DUMP_FILTER: &str = "0x33";
 
 pub use client::{Error, GuardClient, prove_empty};
 pub use daemon::main;
-pub use proof::{ProofError, TreeExitProof};
+pub use exit_proof::{ProofError, TreeExitProof};
 pub use refusal::{GuardRefusal, StartStage};
 pub use spec::{Credentials, StartSpec};
 pub use status::{FencingKind, GuardStatus, ProcessExit, TreeState};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use crate::cgroup::{Cgroup, CgroupWatcher};
+use crate::exec_args::ExecArgs;
 use crate::init::{self, InitMessage};
-use crate::prepared::ExecArgs;
 use crate::record::GuardRecord;
 use crate::refusal::{GuardRefusal, StartStage};
 use crate::socket;

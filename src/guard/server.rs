@@ -14,14 +14,14 @@ use quorate_types::{BootTime, GuardId};
 
 use crate::daemon::{self, exit_code};
 use crate::init::InitMessage;
+use crate::process_tree::{self, ProcessTree, StartContext};
 use crate::protocol::{DecodeError, EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
 use crate::record::GuardRecord;
 use crate::refusal::GuardRefusal;
 use crate::spec::StartSpec;
 use crate::status::{GuardStatus, TreeState};
 use crate::timer::FenceTimer;
-use crate::tree::{self, ProcessTree, StartContext};
-use crate::{LOCK_FILE, SOCKET_FILE, proof, socket, sys};
+use crate::{LOCK_FILE, SOCKET_FILE, exit_proof, socket, sys};
 
 /// A guard with no client and no running tree exits after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -55,7 +55,7 @@ impl GuardServer {
             move |e: io::Error| daemon::fail(exit_code::FAILED, &format!("{what}: {e}"))
         };
         let lock = daemon::lock(&run_dir.join(LOCK_FILE))?;
-        if let Err(e) = proof::prove_holding_lock(&run_dir) {
+        if let Err(e) = exit_proof::prove_holding_lock(&run_dir) {
             return Err(daemon::fail(exit_code::EARLIER_TREE, &format!("an earlier tree: {e}")));
         }
         let record = GuardRecord::for_current_process(guard_id).map_err(failed("/proc"))?;
@@ -274,7 +274,7 @@ impl GuardServer {
             lock: self.lock.as_fd(),
             oom_score_adj: self.oom_score_adj.as_deref(),
         };
-        let tree = tree::start(spec, &context)?;
+        let tree = process_tree::start(spec, &context)?;
         sys::log(&format!("init {} started, fencing by {}", tree.init_pid(), tree.kind()));
         self.tree = Some(tree);
         Ok(())

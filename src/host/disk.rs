@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use quorate_types::space::{DiskSpace, Inodes};
+use quorate_types::disk_space::{DiskSpace, Inodes};
 
 /// Returns the space available to unprivileged users on the file system of `path`. May block on the
 /// disk.

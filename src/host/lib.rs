@@ -3,12 +3,12 @@
 //!
 //! This crate contains no product logic.
 
+pub mod atomic_file;
 pub mod boot_runtime;
 pub mod clock;
 pub mod disk;
 pub mod priority;
 pub mod resolver;
 pub mod runtime;
-pub mod service_manager;
-pub mod small_file;
+pub mod systemd;
 pub mod watch;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::small_file;
+use crate::atomic_file;
 
 /// Time to wait for the resolver before falling back to a cached result.
 const STALE_FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
@@ -74,7 +74,7 @@ pub async fn resolve_socket_addrs(address: &str) -> io::Result<Vec<SocketAddr>> 
 /// Loads the cache from `dir` and saves future results there.
 pub fn enable_persistence(dir: &Path) {
     let file = dir.join(CACHE_FILE);
-    match small_file::read(&file) {
+    match atomic_file::read(&file) {
         Ok(Some(text)) => match serde_json::from_str::<BTreeMap<String, Vec<IpAddr>>>(&text) {
             Ok(cached) => DNS_CACHE.lock().entries = cached,
             Err(error) => warn!(%error, file = %file.display(), "known addresses are lost"),
@@ -204,7 +204,7 @@ impl DnsCache {
 }
 
 fn save(file: &Path, cached: &BTreeMap<String, Vec<IpAddr>>) -> io::Result<()> {
-    small_file::write(file, &serde_json::to_string_pretty(cached)?, 0o644)
+    atomic_file::write(file, &serde_json::to_string_pretty(cached)?, 0o644)
 }
 
 /// Checks whether the resolver reported that the name does not exist.

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::backup::{BackupCoverage, BaseBackupInfo};
 use quorate_domain::fixture::{self as domain, Bench, at_ms, m};
-use quorate_domain::lease::{HolderLease, LeaseTiming};
-use quorate_domain::observation::MemberCondition;
-use quorate_domain::own::{LocalMember, ReplicationConnection, ServerDetails};
+use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
+use quorate_domain::state::backup::{BackupCoverage, BaseBackupInfo};
+use quorate_domain::state::observation::MemberCondition;
+use quorate_domain::status::local_member::{LocalMember, ReplicationConnection, ServerDetails};
 use quorate_types::{Epoch, Lsn, Tags, WallMillis};
 
 use crate::metrics::METRICS;
-use crate::sight::{
+use crate::snapshot::{
     ClusterSnapshot, LeaderClusterStatus, MemberSnapshot, NodeSnapshot, RaftSnapshot, VoterSnapshot,
 };
 

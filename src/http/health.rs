@@ -4,12 +4,12 @@
 //! Patroni. Differences are on the safe side: a member counts as primary only while its epoch is
 //! active and its lease is valid.
 
-use quorate_domain::own::LocalMember;
+use quorate_domain::status::local_member::LocalMember;
 use serde_json::Value;
 
+use crate::patroni::{self, PatroniRole, PatroniState, is_streaming};
 use crate::request::HttpRequest;
-use crate::sight::{NodeSnapshot, SyncState};
-use crate::words::{self, PatroniRole, PatroniState, is_streaming};
+use crate::snapshot::{NodeSnapshot, SyncState};
 
 /// Default maximum lag of a standby that passes `/readiness`, in bytes.
 pub(crate) const READY_LAG_BYTES: u64 = 1 << 20;
@@ -81,7 +81,7 @@ impl HealthCheck {
             (PatroniRole::from_member(local, snapshot.now), PatroniState::from_member(local));
         let primary = role == PatroniRole::Primary;
         let running = state == PatroniState::Running;
-        let serves_reads = words::standby_cluster_replay(local).map(|state| state.serves_reads);
+        let serves_reads = patroni::standby_cluster_replay(local).map(|state| state.serves_reads);
         let has_sync_state = |how| snapshot.sync_state(local) == Some(how);
         let behind = |bytes_max: Option<u64>| {
             let lag = snapshot.lag(local).map_or(0, |(_, replayed)| replayed);
@@ -133,14 +133,14 @@ fn is_standby_ready(
         Some(other) => return Err(format!("mode is {other:?}: write apply or write")),
     };
     let spec = snapshot.clusters.get(&local.cluster).and_then(|c| c.state.spec.max_lag_bytes);
-    let receives = words::standby_cluster_replay(local)
+    let receives = patroni::standby_cluster_replay(local)
         .map_or(is_streaming(local), |state| state.serves_reads);
     Ok(receives && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
 }
 
 /// Checks whether the member matches every `tag_*` query parameter.
 fn has_tags(request: &HttpRequest, local: &LocalMember) -> bool {
-    let tags = words::tags(&local.tags, local.priority);
+    let tags = patroni::tags(&local.tags, local.priority);
     let has = |name: &str, wanted: &str| {
         let value = tags.get(name).map(|value| match value {
             Value::String(text) => text.clone(),
@@ -171,9 +171,9 @@ fn parse_byte_size(text: &str) -> Result<u64, String> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::backup::BackupCoverage;
-    use quorate_domain::observation::MemberCondition;
-    use quorate_domain::standby::StandbyClusterMember;
+    use quorate_domain::member::standby_cluster::StandbyClusterMember;
+    use quorate_domain::state::backup::BackupCoverage;
+    use quorate_domain::state::observation::MemberCondition;
     use quorate_types::{Epoch, Lsn, WallMillis};
 
     use super::*;

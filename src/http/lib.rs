@@ -7,24 +7,24 @@
 // Uses real sockets and real time, because the simulator has no HTTP clients.
 #![allow(clippy::disallowed_methods)]
 
-mod answer;
-mod document;
 mod health;
 pub mod metrics;
-pub mod page;
+mod patroni;
+mod patroni_json;
 mod request;
+mod routes;
 mod server;
-mod sight;
-mod words;
+mod snapshot;
+pub mod web_ui;
 
 #[cfg(test)]
 mod fixture;
 
-pub use answer::{HttpPort, HttpResponse, handle_request};
 pub use metrics::FailoverCounter;
 pub use request::{HttpCaller, HttpRequest};
+pub use routes::{HttpPort, HttpResponse, handle_request};
 pub use server::serve;
-pub use sight::{
+pub use snapshot::{
     ClusterSnapshot, LeaderClusterStatus, MemberSnapshot, NodeSnapshot, RaftSnapshot, VoterSnapshot,
 };
 

@@ -3,26 +3,26 @@
 //! Each node exports metrics for its own members and controller. Only the leader exports
 //! cluster-wide metrics, so that they appear once.
 
-mod table;
-mod tally;
+mod definitions;
+mod failover_counter;
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use quorate_domain::backup::BackupCoverage;
-use quorate_domain::event::EventKind;
-use quorate_domain::observation::{MemberCondition, StandbyView};
-use quorate_domain::own::LocalMember;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::event::EventKind;
+use quorate_domain::state::observation::{MemberCondition, StandbyView};
 use quorate_domain::state::{ClusterPhase, ClusterState};
+use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{Epoch, WallMillis};
 
-use crate::answer::HttpPort;
-use crate::document::dcs_last_seen;
-use crate::sight::{LeaderClusterStatus, NodeSnapshot, RaftSnapshot, SyncState};
-use crate::words::{self, PatroniRole, PatroniState, is_streaming};
-pub use table::{METRICS, Metric, MetricKind, markdown_table};
-pub use tally::FailoverCounter;
+use crate::patroni::{self, PatroniRole, PatroniState, is_streaming};
+use crate::patroni_json::dcs_last_seen;
+use crate::routes::HttpPort;
+use crate::snapshot::{LeaderClusterStatus, NodeSnapshot, RaftSnapshot, SyncState};
+pub use definitions::{METRICS, Metric, MetricKind, markdown_table};
+pub use failover_counter::FailoverCounter;
 
 /// Samples by metric name, each as (labels, value).
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Samples {
     /// Adds a sample. `labels` holds the label values in the order that the metric's definition
     /// lists them.
     fn put(&mut self, name: &str, labels: &[&str], value: impl Display) {
-        let Some(metric) = table::find_metric(name) else {
+        let Some(metric) = definitions::find_metric(name) else {
             debug_assert!(false, "{name} is not in the table");
             return;
         };
@@ -124,12 +124,12 @@ fn add_patroni_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &L
         }
         _ => {}
     }
-    let following = words::standby_cluster_replay(local);
+    let following = patroni::standby_cluster_replay(local);
     if let Some(state) = following {
         (received, replayed) = (state.replayed.0, state.replayed.0);
         timeline = state.timeline.map_or(0, |timeline| timeline.epoch().0);
     }
-    put("version", words::version_number(words::PATRONI_VERSION).into());
+    put("version", patroni::version_number(patroni::PATRONI_VERSION).into());
     put("postgres_running", flag(running));
     put("postmaster_start_time", seconds(local.server.started_us));
     put("primary", flag(role == PatroniRole::Primary));
@@ -145,7 +145,7 @@ fn add_patroni_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &L
     put("postgres_streaming", flag(is_streaming(local)));
     let archive = role == PatroniRole::Replica && running && !is_streaming(local);
     put("postgres_in_archive_recovery", flag(archive));
-    put("postgres_server_version", words::server_version(&local.report.about.postgresql).into());
+    put("postgres_server_version", patroni::server_version(&local.report.about.postgresql).into());
     let has_no_primary = cluster_state.is_none_or(|state| state.active_primary().is_none());
     put("cluster_unlocked", flag(has_no_primary && following.is_none()));
     put("failsafe_mode_is_active", flag(failsafe));
@@ -160,7 +160,7 @@ fn add_patroni_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &L
         state.open_tenure().is_some_and(|t| t.failsafe && t.peers.contains(&local.name))
     };
     put("failsafe_member", flag(cluster_state.is_some_and(|state| is_failsafe_peer(state))));
-    put("failover_priority", words::failover_priority(&local.tags, local.priority).into());
+    put("failover_priority", patroni::failover_priority(&local.tags, local.priority).into());
 }
 
 fn add_member_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &LocalMember) {
@@ -174,7 +174,7 @@ fn add_member_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &Lo
         let age = local.server.replayed_us.map(|at| snapshot.wall.0 as f64 / 1e3 - at as f64 / 1e6);
         let age = if replayed == 0 { Some(0.0) } else { age.map(|age| age.max(0.0)) };
         let age =
-            words::standby_cluster_replay(local).map(|state| state.lag_ms as f64 / 1e3).or(age);
+            patroni::standby_cluster_replay(local).map(|state| state.lag_ms as f64 / 1e3).or(age);
         if let Some(age) = age {
             samples.put("quorate_replication_lag_seconds", &labels, age);
         }
@@ -337,10 +337,10 @@ impl FailoverTiming {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::alarm::{Alarm, AlarmCode};
     use quorate_domain::fixture::{cluster, m};
-    use quorate_domain::observation::ClientSlot;
-    use quorate_types::space::DiskSpace;
+    use quorate_domain::state::alarm::{Alarm, AlarmCode};
+    use quorate_domain::state::observation::ClientSlot;
+    use quorate_types::disk_space::DiskSpace;
 
     use super::*;
     use crate::fixture::{MemberCase, snapshot_for};

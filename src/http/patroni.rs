@@ -3,9 +3,11 @@
 //! Tools compare these strings and numbers, so each must mean the same as in Patroni (see its
 //! `docs/rest_api.rst`, and its table of states, whose numbers are fixed).
 
-use quorate_domain::observation::{DataDirState, MemberCondition, PromotionProgress, StandbyView};
-use quorate_domain::own::LocalMember;
-use quorate_domain::standby::StandbyClusterMember;
+use quorate_domain::member::standby_cluster::StandbyClusterMember;
+use quorate_domain::state::observation::{
+    DataDirState, MemberCondition, PromotionProgress, StandbyView,
+};
+use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{BootTime, Tags, calendar};
 use serde_json::{Map, Value, json};
 

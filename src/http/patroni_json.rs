@@ -3,18 +3,18 @@
 //! Field names and structure follow Patroni. Fields that Patroni omits when they do not apply are
 //! omitted here too, because tools test for their presence.
 
-use quorate_domain::event::EventKind;
-use quorate_domain::observation::{MemberCondition, StandbyView};
-use quorate_domain::operation::ScheduledAction;
-use quorate_domain::own::LocalMember;
-use quorate_domain::specification::{REDACTED, redacted_value, without_auth_options};
+use quorate_domain::spec::{REDACTED, redacted_value, without_auth_options};
+use quorate_domain::state::event::EventKind;
+use quorate_domain::state::observation::{MemberCondition, StandbyView};
+use quorate_domain::state::operation::ScheduledAction;
 use quorate_domain::state::{ClusterState, OperationKind, SynchronousMode};
+use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{Lsn, MemberName, WallMillis};
 use serde_json::{Map, Value, json};
 
 use crate::health::READY_LAG_BYTES;
-use crate::sight::{ClusterSnapshot, MemberSnapshot, NodeSnapshot, SyncState};
-use crate::words::{self, PATRONI_VERSION, PatroniRole, PatroniState, is_streaming};
+use crate::patroni::{self, PATRONI_VERSION, PatroniRole, PatroniState, is_streaming};
+use crate::snapshot::{ClusterSnapshot, MemberSnapshot, NodeSnapshot, SyncState};
 
 /// The reason that PostgreSQL writes to a timeline history file when there is no recovery target,
 /// which is always the case here.
@@ -42,7 +42,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
     put("state", json!(PatroniState::from_member(local).as_str()));
     put("role", json!(PatroniRole::from_member(local, snapshot.now).as_str()));
     if local.responsive {
-        put("server_version", json!(words::server_version(&local.report.about.postgresql)));
+        put("server_version", json!(patroni::server_version(&local.report.about.postgresql)));
     }
     let patroni = json!({
         "version": PATRONI_VERSION, "scope": local.cluster.as_str(), "name": local.name.as_str(),
@@ -51,7 +51,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
     if local.responsive {
         add_server_fields(local, &mut put);
     }
-    if let Some(state) = words::standby_cluster_replay(local) {
+    if let Some(state) = patroni::standby_cluster_replay(local) {
         put("xlog", json!({ "replayed_location": state.replayed.0, "paused": false }));
         put(
             "replication_state",
@@ -61,7 +61,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
     if let Some(seen) = dcs_last_seen(snapshot) {
         put("dcs_last_seen", json!(seen));
     }
-    let tags = words::tags(&local.tags, local.priority);
+    let tags = patroni::tags(&local.tags, local.priority);
     if !tags.is_empty() {
         put("tags", Value::Object(tags));
     }
@@ -82,7 +82,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
         if state.paused.is_some() {
             put("pause", json!(true));
         }
-        if state.active_primary().is_none() && words::standby_cluster_replay(local).is_none() {
+        if state.active_primary().is_none() && patroni::standby_cluster_replay(local).is_none() {
             put("cluster_unlocked", json!(true));
         }
     }
@@ -91,7 +91,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
     }
     let pending = &local.report.settings.pending;
     if !pending.is_empty() {
-        let change = |p: &quorate_domain::specification::PendingSetting| {
+        let change = |p: &quorate_domain::spec::PendingSetting| {
             let (old, new) = p.redacted_values();
             (p.name.clone(), json!({ "old_value": old, "new_value": new }))
         };
@@ -116,7 +116,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
 fn add_server_fields(local: &LocalMember, put: &mut impl FnMut(&str, Value)) {
     let server = &local.server;
     if server.started_us > 0 {
-        put("postmaster_start_time", json!(words::format_timestamp(server.started_us, ' ')));
+        put("postmaster_start_time", json!(patroni::format_timestamp(server.started_us, ' ')));
     }
     match &local.report.condition {
         MemberCondition::Primary(view) => {
@@ -129,7 +129,7 @@ fn add_server_fields(local: &LocalMember, put: &mut impl FnMut(&str, Value)) {
                 json!({
                     "received_location": server.received.unwrap_or(*flushed).0,
                     "replayed_location": replay.0,
-                    "replayed_timestamp": server.replayed_us.map(|us| words::format_timestamp(us, ' ')),
+                    "replayed_timestamp": server.replayed_us.map(|us| patroni::format_timestamp(us, ' ')),
                     "paused": server.paused,
                 }),
             );
@@ -143,7 +143,7 @@ fn add_server_fields(local: &LocalMember, put: &mut impl FnMut(&str, Value)) {
         _ => {}
     }
     if !server.streams.is_empty() {
-        let stream = |s: &quorate_domain::own::ReplicationConnection| {
+        let stream = |s: &quorate_domain::status::local_member::ReplicationConnection| {
             json!({
                 "application_name": s.name,
                 "client_addr": Some(&s.address).filter(|a| !a.is_empty()),
@@ -201,7 +201,7 @@ fn scheduled_switchover(state: &ClusterState) -> Option<Value> {
 }
 
 fn iso_timestamp(at: WallMillis) -> String {
-    words::format_timestamp(i64::try_from(at.0.saturating_mul(1000)).unwrap_or(i64::MAX), 'T')
+    patroni::format_timestamp(i64::try_from(at.0.saturating_mul(1000)).unwrap_or(i64::MAX), 'T')
 }
 
 fn cluster_member_json(
@@ -243,7 +243,7 @@ fn cluster_member_json(
     if is_primary || status == "streaming" {
         out["timeline"] = json!(state.epoch.0);
     }
-    let tags = words::tags(&member.tags, member.priority);
+    let tags = patroni::tags(&member.tags, member.priority);
     if !tags.is_empty() {
         out["tags"] = Value::Object(tags);
     }
@@ -280,7 +280,7 @@ pub(crate) fn history_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Valu
         .control_state
         .as_ref()
         .and_then(|control_state| control_state.cluster(&local.cluster));
-    let line = |pair: &[quorate_domain::lineage::LineageEntry]| {
+    let line = |pair: &[quorate_domain::protocol::lineage::LineageEntry]| {
         let [before, next] = pair else { return Value::Null };
         let promoted = control_state.into_iter().flat_map(|state| &state.history).find_map(
             |event| match &event.kind {

@@ -1,14 +1,14 @@
 //! Routes HTTP requests to the health check, JSON and metrics handlers.
 
-use quorate_domain::own::LocalMember;
+use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{ClusterName, MemberName};
 use serde_json::Value;
 
-use crate::document;
 use crate::health::{HEALTH_CHECKS, HealthCheck};
 use crate::metrics::{self, FailoverCounter};
+use crate::patroni_json;
 use crate::request::HttpRequest;
-use crate::sight::NodeSnapshot;
+use crate::snapshot::NodeSnapshot;
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
@@ -119,8 +119,8 @@ pub fn handle_request(
         Err(message) => HttpResponse::text(400, message),
         Ok(passes) => {
             let body = match origin_error {
-                None => document::member_json(snapshot, local),
-                Some(_) => document::masked_member_json(snapshot, local),
+                None => patroni_json::member_json(snapshot, local),
+                Some(_) => patroni_json::masked_member_json(snapshot, local),
             };
             HttpResponse::json(if passes { 200 } else { 503 }, &body)
         }
@@ -160,7 +160,7 @@ fn json_endpoint(
     }
     if path == "/patroni" {
         // Served even when the API is closed, because `/metrics` exposes the same data.
-        return HttpResponse::json(200, &document::member_json(snapshot, local));
+        return HttpResponse::json(200, &patroni_json::member_json(snapshot, local));
     }
     if !may_read {
         let text =
@@ -169,16 +169,16 @@ fn json_endpoint(
     }
     // An empty list would read as a cluster without members or failovers.
     if !snapshot.clusters.contains_key(&local.cluster)
-        && crate::words::standby_cluster_replay(local).is_none()
+        && crate::patroni::standby_cluster_replay(local).is_none()
     {
         return HttpResponse::text(502, "no controller has sent the state of the cluster yet");
     }
     match path {
         "/cluster" => {
-            HttpResponse::json(200, &document::cluster_json(snapshot, local, port.number))
+            HttpResponse::json(200, &patroni_json::cluster_json(snapshot, local, port.number))
         }
-        "/history" => HttpResponse::json(200, &document::history_json(snapshot, local)),
-        _ => match document::config_json(snapshot, local) {
+        "/history" => HttpResponse::json(200, &patroni_json::history_json(snapshot, local)),
+        _ => match patroni_json::config_json(snapshot, local) {
             Some(config) => HttpResponse::json(200, &config),
             None => HttpResponse::text(502, "no controller has told what the cluster is to be yet"),
         },

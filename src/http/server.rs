@@ -24,9 +24,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::answer::HttpResponse;
-use crate::page::WebUi;
 use crate::request::{HttpCaller, HttpRequest};
+use crate::routes::HttpResponse;
+use crate::web_ui::WebUi;
 
 /// Maximum number of concurrent connections. Further ones are closed immediately.
 const CONNECTIONS_MAX: usize = 512;

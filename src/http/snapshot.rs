@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::ControlState;
-use quorate_domain::backup::BackupCoverage;
-use quorate_domain::observation::{MemberCondition, StandbyView};
-use quorate_domain::own::LocalMember;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::observation::{MemberCondition, StandbyView};
+use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
 
 /// After this long without a response from a controller, information that only controllers have is
@@ -170,7 +170,7 @@ impl NodeSnapshot {
     /// Returns a local standby's receive lag and replay lag in bytes, relative to the newest known
     /// LSN of the primary. Returns `None` if no such LSN is known.
     pub(crate) fn lag(&self, local: &LocalMember) -> Option<(u64, u64)> {
-        if let Some(state) = crate::words::standby_cluster_replay(local) {
+        if let Some(state) = crate::patroni::standby_cluster_replay(local) {
             return Some((state.lag_bytes, state.lag_bytes));
         }
         let cluster = self.clusters.get(&local.cluster);

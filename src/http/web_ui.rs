@@ -4,8 +4,8 @@
 //! and performs the actions through [`WebUiBackend`]. The UI uses no cookies: the API token is sent with
 //! each request, which prevents cross-site request forgery.
 
-mod act;
-mod door;
+mod action;
+mod auth;
 mod stream;
 
 use std::net::IpAddr;
@@ -16,15 +16,15 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Request, Response, StatusCode};
-use quorate_domain::access::Role;
+use quorate_domain::state::access::Role;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
-use crate::answer::{HttpPort, HttpResponse};
 use crate::request::{HttpCaller, HttpRequest};
+use crate::routes::{HttpPort, HttpResponse};
 use crate::server::{Body, full_response};
-pub use act::{ActionKind, UiAction};
-use door::WebUiAuth;
+pub use action::{ActionKind, UiAction};
+use auth::WebUiAuth;
 
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 /// Base path of the web UI.
@@ -36,12 +36,12 @@ const PAGES_MAX: usize = 128;
 
 /// Static files, as (path, content type, content).
 const STATIC_FILES: &[(&str, &str, &str)] = &[
-    (BASE_PATH, "text/html; charset=utf-8", include_str!("page/page.html")),
-    ("/page/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
-    ("/page/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
-    ("/page/draw.js", "text/javascript; charset=utf-8", include_str!("page/draw.js")),
-    ("/page/act.js", "text/javascript; charset=utf-8", include_str!("page/act.js")),
-    ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    (BASE_PATH, "text/html; charset=utf-8", include_str!("web_ui/page.html")),
+    ("/page/page.css", "text/css; charset=utf-8", include_str!("web_ui/page.css")),
+    ("/page/page.js", "text/javascript; charset=utf-8", include_str!("web_ui/page.js")),
+    ("/page/draw.js", "text/javascript; charset=utf-8", include_str!("web_ui/draw.js")),
+    ("/page/act.js", "text/javascript; charset=utf-8", include_str!("web_ui/act.js")),
+    ("/page/icon.svg", "image/svg+xml", include_str!("web_ui/icon.svg")),
 ];
 
 /// The node's services that the web UI depends on.
@@ -172,7 +172,7 @@ impl WebUi {
                 return full_response(error.status, TEXT_CONTENT_TYPE, Bytes::from(text));
             }
             // The sign-in form needs to know whether a token may be sent over this connection.
-            let private = door::is_private(&*self.backend, caller);
+            let private = auth::is_private(&*self.backend, caller);
             let error_body =
                 json!({ "error": error.message, "todo": error.hint, "private": private });
             json_response(error.status, &error_body)
@@ -201,7 +201,7 @@ impl WebUi {
             "node": node,
             "version": version,
             "port": self.port.number,
-            "private": door::is_private(&*self.backend, caller),
+            "private": auth::is_private(&*self.backend, caller),
             "name": principal.map(|(name, _)| name),
             "role": principal.map(|(_, role)| role.as_str()),
         });

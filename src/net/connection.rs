@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
 use crate::peer::{PeerInfo, PeerTransport};
-use crate::protection::PlaintextGuard;
+use crate::tls_policy::PlaintextGuard;
 
 /// A byte stream with information about its peer.
 pub(super) struct PeerConnection {

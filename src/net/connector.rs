@@ -20,7 +20,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
 use crate::connection::PeerConnection;
-use crate::keys::{NODE_SERVER_NAME, untrusted_peer_reason};
+use crate::node_certificates::{NODE_SERVER_NAME, untrusted_peer_reason};
 use crate::{CallerCredentials, DialOptions, NodeIdentity, PeerTransport, UntrustedPeer};
 
 /// The TLS connector for gRPC channels to nodes.

@@ -13,7 +13,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use x509_cert::der::Decode as _;
 
-use crate::keys::{ALPN_H2, provider};
+use crate::node_certificates::{ALPN_H2, provider};
 
 /// An operator-provided certificate and private key, ready to present to clients.
 #[derive(Clone)]

@@ -12,10 +12,10 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-use crate::certificate::CustomCertificate;
-use crate::keys::{self, NODE_SERVER_NAME, NodeCertificates};
-use crate::met::PeerSecrets;
-use crate::protection::TlsPolicy;
+use crate::custom_certificate::CustomCertificate;
+use crate::node_certificates::{self, NODE_SERVER_NAME, NodeCertificates};
+use crate::peer_secrets::PeerSecrets;
+use crate::tls_policy::TlsPolicy;
 use crate::{AUTHORIZATION_HEADER, Error, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 
 /// Metadata key: name of the control plane.
@@ -273,7 +273,7 @@ impl Holder {
         let bearer = format!("Bearer {key}").parse::<MetadataValue<Ascii>>();
         let mut bearer = bearer.map_err(|_| Error::Identity { what: "key" })?;
         bearer.set_sensitive(true);
-        Ok(Self { key: Some(bearer), client: keys::client_config_for_ca(authority)? })
+        Ok(Self { key: Some(bearer), client: node_certificates::client_config_for_ca(authority)? })
     }
 
     /// Creates credentials without a token that trust only nodes with a certificate issued by
@@ -282,7 +282,7 @@ impl Holder {
     /// # Errors
     /// Fails if the certificate is invalid.
     pub fn without_key(authority: &str) -> Result<Self, Error> {
-        Ok(Self { key: None, client: keys::client_config_for_ca(authority)? })
+        Ok(Self { key: None, client: node_certificates::client_config_for_ca(authority)? })
     }
 }
 

@@ -9,31 +9,31 @@
 
 mod accept;
 mod browser;
-mod calls;
-mod certificate;
+mod channel_pool;
 mod connection;
 mod connector;
+mod custom_certificate;
 mod dial;
 mod identity;
-mod keys;
-mod knock;
-mod met;
+mod node_certificates;
 mod peer;
-mod place;
-mod protection;
+mod peer_secrets;
 mod serve;
+mod service_slot;
+mod tcp_probe;
+mod tls_policy;
 
-pub use calls::ChannelPool;
-pub use certificate::CustomCertificate;
+pub use channel_pool::ChannelPool;
+pub use custom_certificate::CustomCertificate;
 pub use dial::{Channel, DialOptions, SOCKET, connect, dial, root_cause, validate_address};
 pub use identity::{CallerCredentials, Holder, NodeIdentity};
-pub use keys::{CaSeed, NodeCertificates};
-pub use knock::probe_tcp;
-pub use met::PeerSecrets;
+pub use node_certificates::{CaSeed, NodeCertificates};
 pub use peer::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
-pub use place::ServiceSlot;
-pub use protection::TlsPolicy;
+pub use peer_secrets::PeerSecrets;
 pub use serve::{Listener, bind, bind_socket, http_connections, serve, serve_socket};
+pub use service_slot::ServiceSlot;
+pub use tcp_probe::probe_tcp;
+pub use tls_policy::TlsPolicy;
 
 /// Name of the Unix socket in a node's `run_dir`, for root and the daemon's user.
 pub const API_SOCKET: &str = "api.sock";

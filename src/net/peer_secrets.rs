@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use crate::keys::VerifiedPeer;
+use crate::node_certificates::VerifiedPeer;
 
 /// Maximum number of tracked nodes, which is more than any control plane has.
 const NODES_MAX: usize = 4096;

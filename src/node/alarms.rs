@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::watch;
 
 /// The node's alarms, set by several tasks. Clones share them.

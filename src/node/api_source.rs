@@ -9,30 +9,28 @@ use std::time::Duration;
 use quorate_api::{
     JoinSettings, LogFilter, LogReader, NodeDescription, NodeSource, ProposeError, ProxyRegistry,
 };
-use quorate_config::Config;
-use quorate_config::NodeSecrets;
-use quorate_controller::decided;
-use quorate_domain::access::AccessCommand;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::nodes::NodesCommand;
-use quorate_domain::view::NodeView;
+use quorate_config::{Config, NodeSecrets};
+use quorate_controller::decision_log;
+use quorate_domain::state::access::AccessCommand;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::nodes::NodesCommand;
+use quorate_domain::status::view::NodeView;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::clock::{BootClock, Clock};
 use quorate_host::watch::Receiver;
 use quorate_net::NodeIdentity;
 use quorate_raft::{Peer, Proposal};
-use quorate_store::rescue::file;
+use quorate_store::rescue::snapshot_file;
 use quorate_types::WallMillis;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::http;
 
-use crate::Raft;
+use crate::diagnostics::HostDiagnostics;
 use crate::logs::NodeLogs;
-use crate::machine::HostDiagnostics;
-use crate::secret;
 use crate::view::{ControllerAvailability, leader};
+use crate::{Raft, secret};
 
 /// Timeout for a Raft proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,7 +85,7 @@ impl DaemonSource {
             .filter(|_| raft.applied().get().state.level >= FeatureLevel::SECOND);
         let (cluster, change) =
             proposal.audit_entry().map(|(_, of, what)| (of, what)).unwrap_or_default();
-        let in_progress = |name| decided::running_operation(&raft.applied().get().state, name);
+        let in_progress = |name| decision_log::running_operation(&raft.applied().get().state, name);
         let before = cluster.as_ref().and_then(in_progress);
         let outcome = match caller {
             Some(caller) => raft.propose_for_caller(caller, proposal, PROPOSE_TIMEOUT).await,
@@ -100,7 +98,12 @@ impl DaemonSource {
                 quorate_api::caller().map_or_else(|| "the API".to_owned(), |by| by.to_string());
             let (applied, reason) = (raft.applied().get(), format!("asked for by {by}"));
             let state = (&*applied.state, applied.term);
-            decided::log_decision(state, (cluster.as_ref(), &change), (before, &reply), &reason);
+            decision_log::log_decision(
+                state,
+                (cluster.as_ref(), &change),
+                (before, &reply),
+                &reason,
+            );
         }
         Ok(reply)
     }
@@ -241,12 +244,12 @@ impl NodeSource for DaemonSource {
     fn snapshot(&self) -> Result<Vec<u8>, ProposeError> {
         let (raft, view) = (self.raft()?, self.view.get());
         let applied = raft.applied().get();
-        let controller = |(id, peer): (u64, Peer)| file::ControllerInfo {
+        let controller = |(id, peer): (u64, Peer)| snapshot_file::ControllerInfo {
             id,
             name: peer.name,
             address: peer.address,
         };
-        let saved = file::SavedSnapshot {
+        let saved = snapshot_file::SavedSnapshot {
             control_plane: view.control_plane.clone(),
             generation: raft.generation(),
             node: view.node.clone(),

@@ -1,12 +1,12 @@
 //! Supervises the backup process for this node's members.
 
 use quorate_backup::daemon::signals::DRAIN_TIMEOUT;
-use quorate_backup::daemon::trial;
+use quorate_backup::daemon::test_restore;
 use quorate_config::Config;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
-use crate::child;
+use crate::supervisor;
 
 /// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the WAL of their shutdown.
 pub(super) struct BackupProcess {
@@ -34,7 +34,7 @@ async fn run_or_clean_up(config: Config, stopping: quorate_host::watch::Receiver
         return;
     }
     if config.backup.is_some() {
-        return child::supervise("backup", &config.file, stopping).await;
+        return supervisor::supervise("backup", &config.file, stopping).await;
     }
     let members = config.members.clone();
     let remove_status_files = move || {
@@ -51,6 +51,6 @@ async fn run_or_clean_up(config: Config, stopping: quorate_host::watch::Receiver
     };
     drop(spawn_blocking(remove_status_files).await);
     for member in &members {
-        trial::remove_leftovers(member).await;
+        test_restore::remove_leftovers(member).await;
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::{ConfigProblem, TlsFiles, read_private};
-use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_net::{CustomCertificate, NodeIdentity};
 use tracing::{info, warn};

@@ -9,7 +9,7 @@ use quorate_api::{FileSystemUsage, NodeDescription};
 use quorate_config::Config;
 use quorate_host::disk;
 
-use crate::looks::BlockingPool;
+use crate::blocking_pool::BlockingPool;
 
 /// Timeout for one file system operation.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);

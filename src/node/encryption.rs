@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::access::{AccessChange, AccessCommand, NodeEncryption};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::access::{AccessChange, AccessCommand, NodeEncryption};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::status::view::NodeView;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::watch::Receiver;
 use quorate_net::TlsPolicy;

@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use quorate_api::ProxyRegistry;
 use quorate_config::Config;
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::backup::BackupCoverage;
-use quorate_domain::observation::MemberCondition;
 use quorate_domain::state::ClusterState;
-use quorate_domain::view::{AgentView, ClusterView, NodeView};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::observation::MemberCondition;
+use quorate_domain::status::view::{AgentView, ClusterView, NodeView};
 use quorate_host::clock::{BootClock, Clock as _};
-use quorate_host::service_manager::{ServiceManager, StoredFds};
-use quorate_http::page::WebUi;
+use quorate_host::systemd::{ServiceManager, StoredFds};
+use quorate_http::web_ui::WebUi;
 use quorate_http::{
     ClusterSnapshot, FailoverCounter, HttpCaller, HttpPort, LeaderClusterStatus, MemberSnapshot,
     NodeSnapshot, RaftSnapshot, VoterSnapshot,
@@ -29,7 +29,7 @@ use tracing::{error, info, warn};
 
 use crate::alarms::NodeAlarms;
 use crate::isolation::{self, Primaries};
-use crate::page::NodeWebUi;
+use crate::web_ui::NodeWebUi;
 
 /// Delay before retrying a port that could not be bound.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -300,7 +300,7 @@ fn cluster_snapshots(agent: &AgentView, now: BootTime) -> BTreeMap<ClusterName, 
 
 fn raft_snapshot(view: &NodeView) -> RaftSnapshot {
     let leadership = &view.leadership;
-    let voter = |c: &quorate_domain::view::ControllerInfo| VoterSnapshot {
+    let voter = |c: &quorate_domain::status::view::ControllerInfo| VoterSnapshot {
         name: c.name.clone(),
         reachable: view.reachable.contains(&c.id),
         contact_age: c.last_contact,

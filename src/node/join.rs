@@ -9,8 +9,8 @@ use std::{fs, io};
 use quorate_agent_rpc::RpcFailure;
 use quorate_agent_rpc::wire::{PollRequest, TransportError};
 use quorate_config::{Config, JoinFile, JoinOptions, Secret};
+use quorate_host::atomic_file;
 use quorate_host::clock::{BootClock, Clock as _};
-use quorate_host::small_file;
 use quorate_net::NodeIdentity;
 use quorate_pb::v1;
 
@@ -147,14 +147,14 @@ async fn fetch_secret(join: &JoinFile) -> Result<String, Error> {
 }
 
 fn read(path: &Path) -> Result<Option<String>, Error> {
-    small_file::read(path).map_err(|source| Error::File { path: path.to_owned(), source })
+    atomic_file::read(path).map_err(|source| Error::File { path: path.to_owned(), source })
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let error = |source| Error::File { path: path.to_owned(), source };
     let dir = path.parent().unwrap_or(Path::new("/"));
     fs::DirBuilder::new().recursive(true).mode(0o755).create(dir).map_err(error)?;
-    small_file::write(path, text, mode).map_err(error)
+    atomic_file::write(path, text, mode).map_err(error)
 }
 
 /// Retries until a controller accepts or rejects the secret.
@@ -172,7 +172,7 @@ async fn verify_secret(join: &JoinFile, secret: &str) -> Result<(), Error> {
         known_index: 0,
         known_access: 0,
         wait_ms: 0,
-        generation: quorate_domain::generation::Generation::FIRST,
+        generation: quorate_domain::state::generation::Generation::FIRST,
     };
     let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
     loop {

@@ -8,29 +8,29 @@
 #![allow(clippy::disallowed_methods)]
 
 mod alarms;
+mod api_source;
 mod backup;
+mod blocking_pool;
 mod certificate;
-mod child;
 mod controller;
+mod controller_cache;
+mod diagnostics;
 mod encryption;
 mod http;
 mod isolation;
 pub mod join;
-mod learned;
 mod logs;
-mod looks;
-mod machine;
-pub mod page;
 mod proxy;
 pub mod rpc;
 mod secret;
 mod server;
-mod source;
 pub mod stop;
+mod supervisor;
 pub mod telemetry;
 #[cfg(feature = "otel")]
 mod traces;
 mod view;
+pub mod web_ui;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -39,13 +39,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::ManagedMember;
-use quorate_config::{Config, Role};
-use quorate_domain::alarm::Alarm;
+use quorate_config::{Config, NodeSecrets, Role};
+use quorate_domain::state::alarm::Alarm;
 use quorate_driver::{Keyring, PgDatabase, Settings};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::resolver;
 use quorate_host::runtime::BootRuntime;
-use quorate_host::service_manager::{ServiceManager, StoredFds};
+use quorate_host::systemd::{ServiceManager, StoredFds};
 use quorate_net::{DialOptions, NodeIdentity};
 use quorate_raft::RaftHandle;
 use quorate_store::rescue;
@@ -55,12 +55,11 @@ use tracing::{error, info, warn};
 
 use crate::telemetry::{Journal, JournalFile};
 use alarms::NodeAlarms;
+use api_source::DaemonSource;
+use blocking_pool::BlockingPool;
+use diagnostics::HostDiagnostics;
 use logs::NodeLogs;
-use looks::BlockingPool;
-use machine::HostDiagnostics;
-use quorate_config::NodeSecrets;
 use server::ControllerSlots;
-use source::DaemonSource;
 
 type Raft = RaftHandle<BootRuntime>;
 
@@ -102,7 +101,7 @@ pub enum Error {
     Raft(#[from] quorate_raft::StartError),
     /// The store cannot be opened.
     #[error(transparent)]
-    Store(#[from] quorate_raft::kv::Error),
+    Store(#[from] quorate_raft::storage::kv::Error),
     /// A member's settings are invalid.
     #[error("{member}: {source}")]
     Member { member: String, source: quorate_driver::SettingsError },
@@ -175,9 +174,9 @@ impl Error {
     fn is_corruption(&self) -> bool {
         matches!(
             self,
-            Error::Store(quorate_raft::kv::Error::Corrupt { .. })
+            Error::Store(quorate_raft::storage::kv::Error::Corrupt { .. })
                 | Error::Raft(quorate_raft::StartError::Store(
-                    quorate_raft::kv::Error::Corrupt { .. }
+                    quorate_raft::storage::kv::Error::Corrupt { .. }
                 ))
         )
     }
@@ -243,7 +242,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     // Start the agent first: a running primary needs lease renewals, and any controller can serve
     // them.
     let (alarms, node_alarms) = NodeAlarms::new();
-    let controller_cache = learned::ControllerCache::new(&config);
+    let controller_cache = controller_cache::ControllerCache::new(&config);
     let agent = start_agent(
         &config,
         &secrets,
@@ -296,7 +295,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let source: Arc<dyn quorate_api::NodeSource> = Arc::new(source);
     let user = nix::unistd::geteuid().as_raw();
     let in_process = quorate_api::InProcessClient::new(source.clone(), shutting_down.clone(), user);
-    let web_ui = page::NodeWebUi::new(in_process, view.clone(), config.http.open);
+    let web_ui = web_ui::NodeWebUi::new(in_process, view.clone(), config.http.open);
     let proxies = source.proxies();
     let http_sources = (clock.clone(), view.clone(), web_ui, proxies.clone(), primaries);
     http::start(&config, inherited_fds, http_sources, identity.clone(), alarms.clone());
@@ -486,7 +485,7 @@ async fn start_agent(
         quorate_host::watch::Receiver<bool>,
         quorate_host::watch::Receiver<Vec<Alarm>>,
     ),
-    controller_cache: learned::ControllerCache,
+    controller_cache: controller_cache::ControllerCache,
 ) -> Result<Option<RunningAgent>, Error> {
     if !config.has_role(Role::Agent) || config.members.is_empty() {
         return Ok(None);
@@ -516,7 +515,8 @@ async fn start_agent(
         members.push((definition, Arc::new(database)));
     }
     let transport = rpc::agent_client::GrpcTransport::new(identity.clone(), dial_options());
-    let addresses = controllers_nearest_first(config, &learned::load_cached_controllers(config));
+    let addresses =
+        controllers_nearest_first(config, &controller_cache::load_cached_controllers(config));
     let client = quorate_agent_rpc::RpcClient::new(Arc::new(transport), addresses);
     tokio::spawn(controller_cache.sync_from_agent(client.reported_controllers()));
     let options = quorate_agent::Options {

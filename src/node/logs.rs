@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use quorate_api::{LogBatch, LogFilter, LogReader, LoggedLine};
 use quorate_config::Config;
-use quorate_postgres::logs;
+use quorate_postgres::process::server_log;
 use quorate_types::{ClusterName, MemberName};
 
-use crate::looks::BlockingPool;
+use crate::blocking_pool::BlockingPool;
 use crate::telemetry::Journal;
 
 /// Timeout for reading a member's log files.
@@ -37,7 +37,7 @@ impl NodeLogs {
         let wanted = self.members.iter().filter(|(c, m, _)| query.postgres && is_wanted(c, m));
         let files = wanted.map(|(cluster, name, dir)| MemberLogs {
             member: format!("{cluster}/{name}"),
-            logs: Some(logs::ServerLogReader::new(dir.clone(), query.since_ms, query.lines)),
+            logs: Some(server_log::ServerLogReader::new(dir.clone(), query.since_ms, query.lines)),
         });
         let files: Vec<MemberLogs> = files.collect();
         if let Some((cluster, name)) =
@@ -63,7 +63,7 @@ struct NodeLogReader {
 struct MemberLogs {
     member: String,
     /// `None` after a read has failed.
-    logs: Option<logs::ServerLogReader>,
+    logs: Option<server_log::ServerLogReader>,
 }
 
 #[tonic::async_trait]

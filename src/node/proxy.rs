@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_config::{Config, Role};
-use quorate_host::small_file;
+use quorate_host::atomic_file;
 use quorate_net::{NodeCertificates, NodeIdentity};
 use quorate_proxy::daemon;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::child;
+use crate::supervisor;
 
 /// Interval between checks of whether a new secret requires a new certificate.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,9 +29,9 @@ pub(super) async fn supervise(
     }
     // Write the certificate before the proxy starts, but do not wait for a slow disk.
     let issuer = ProxyCertIssuer::new(config, identity);
-    let _ = timeout(child::RESTART_BACKOFF_MIN, issuer.write()).await;
+    let _ = timeout(supervisor::RESTART_BACKOFF_MIN, issuer.write()).await;
     tokio::spawn(issuer.run());
-    child::supervise("proxy", &config.file, stopping).await;
+    supervisor::supervise("proxy", &config.file, stopping).await;
 }
 
 /// Issues the certificate that the proxy presents to its clients, from the same CA as the
@@ -80,16 +80,16 @@ impl ProxyCertIssuer {
     /// certificate for the same names and CA is kept.
     fn write_with(&self, keys: &NodeCertificates) -> Result<(), String> {
         let (file, authority) = (self.file.with_file_name(daemon::CA_FILE), keys.ca_pem());
-        if small_file::read(&file).ok().flatten().as_ref() != Some(&authority) {
-            small_file::write(&file, &authority, 0o644).map_err(|error| error.to_string())?;
+        if atomic_file::read(&file).ok().flatten().as_ref() != Some(&authority) {
+            atomic_file::write(&file, &authority, 0o644).map_err(|error| error.to_string())?;
         }
         let (chain, key) =
             keys.issue_server_certificate(&self.names).map_err(|error| error.to_string())?;
-        let old = small_file::read(&self.file).ok().flatten().unwrap_or_default();
+        let old = atomic_file::read(&self.file).ok().flatten().unwrap_or_default();
         if old.lines().next() == chain.lines().next() {
             return Ok(());
         }
         let both = format!("{chain}{key}");
-        small_file::write(&self.file, &both, 0o600).map_err(|error| error.to_string())
+        atomic_file::write(&self.file, &both, 0o600).map_err(|error| error.to_string())
     }
 }

@@ -14,15 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::{Config, ConfigProblem, MemberConfig, NodeSecrets, Secret};
-use quorate_domain::access::{AccessChange, AccessCommand, CurrentSecret};
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::access::{AccessChange, AccessCommand, CurrentSecret};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::status::view::NodeView;
 use quorate_driver::{Keyring, credentials};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::watch::{Receiver, Sender};
 use quorate_net::{CaSeed, NodeCertificates, NodeIdentity, PeerSecrets};
-use quorate_postgres::tls::Certificate;
+use quorate_postgres::config::tls::Certificate;
 use quorate_raft::Proposal;
 use tracing::{info, warn};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::{Config, Role};
-use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_net::{Listener, NodeIdentity, ServiceSlot};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_domain::glance::recent_failovers;
-use quorate_domain::view::NodeView;
+use quorate_domain::status::summary::recent_failovers;
+use quorate_domain::status::view::NodeView;
 use quorate_host::watch::Receiver;
 use quorate_types::WallMillis;
 use tracing::{info, warn};

@@ -7,7 +7,9 @@ use std::time::Duration;
 use quorate_config::Config;
 use quorate_controller::LeaderMemory;
 use quorate_domain::ControlState;
-use quorate_domain::view::{AgentSnapshot, AgentView, ControllerInfo, NodeView, RaftLeadership};
+use quorate_domain::status::view::{
+    AgentSnapshot, AgentView, ControllerInfo, NodeView, RaftLeadership,
+};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_api::{InProcessClient, convert};
-use quorate_domain::access::Role;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::access::Role;
+use quorate_domain::status::view::NodeView;
 use quorate_http::HttpCaller;
-use quorate_http::page::{ActionFuture, ActionKind, UiAction, WebUiBackend, WebUiError};
+use quorate_http::web_ui::{ActionFuture, ActionKind, UiAction, WebUiBackend, WebUiError};
 use quorate_pb::{details, v1};
 use quorate_types::ClusterName;
 use serde::Serialize;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::AccessFlags;
 
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 
 /// A failed file operation.
 #[derive(Debug, thiserror::Error)]
@@ -74,10 +74,12 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// Atomically replaces `path` with a file of this content, mode and owner: temporary file, fsync,
 /// rename, fsync of the directory. Readers see the old or the new content, even after a crash. If
 /// the disk is full, it releases the directory's reserved space and retries; see
-/// [`super::reserve`].
+/// [`crate::data_dir::disk_reserve`].
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), Error> {
     match replace(path, content, mode, user) {
-        Err(e) if is_disk_full(&e.source) && crate::reserve::release(parent(path)) => {
+        Err(e)
+            if is_disk_full(&e.source) && crate::data_dir::disk_reserve::release(parent(path)) =>
+        {
             replace(path, content, mode, user)
         }
         done => done,

@@ -3,6 +3,13 @@
 //! File names follow the PostgreSQL manual, section 30.6. The timeline lookup determines a sealed
 //! standby's *last WAL epoch* from the files in `pg_wal`.
 
+pub mod archive_status;
+pub mod replay_progress;
+pub mod segment_repair;
+pub mod tail;
+pub mod timeline_history;
+pub mod wal_truncate;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_types::{Lsn, Timeline};
 
-use crate::{files, history};
+use crate::files;
 
 /// WAL page size in bytes. It is a compile-time option of PostgreSQL that no package changes.
 pub(super) const PAGE_BYTES: u64 = 8192;
@@ -25,7 +32,7 @@ pub enum Error {
     #[error("WAL of timeline {timeline} is there, but not its history file")]
     NoHistory { timeline: Timeline },
     #[error(transparent)]
-    History(#[from] history::Error),
+    History(#[from] timeline_history::Error),
     #[error(transparent)]
     File(#[from] files::Error),
 }
@@ -114,7 +121,7 @@ pub fn newest_timeline_at(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Resul
     let found: BTreeMap<_, _> =
         found.map(|s| (s.timeline, wal_dir.join(s.file_name(segment_bytes)))).collect();
     for (timeline, path) in found.iter().rev() {
-        let start = match history::read(wal_dir, *timeline)? {
+        let start = match timeline_history::read(wal_dir, *timeline)? {
             Some(history) => history.start(),
             // A cluster's first timeline has no history file, and an adopted cluster may have lost
             // old ones.

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use crate::account::{ClientIdentity, StatsHandle};
-use crate::place::ClusterHandle;
 use crate::pool::{PoolInfo, ServerState};
+use crate::routing::cluster::ClusterHandle;
 use crate::settings::Consistency;
+use crate::stats::{ClientIdentity, StatsHandle};
 
 /// Identifies a client connection among all proxies. It is random, so it is not reused as process IDs are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

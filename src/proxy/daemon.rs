@@ -8,14 +8,14 @@
 
 mod certificate;
 mod commands;
+mod handover;
 pub mod isolation;
-mod learn;
 mod listing;
 mod open_files;
 mod reload;
-mod tell;
+mod report_clients;
 mod translate;
-mod turn;
+mod watch_routes;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use tracing::{info, warn};
 use crate::{ClusterSettings, Proxy, Settings, StartError, TlsSources, VerifierSource};
 use certificate::CaSource;
 
-pub use turn::{HandoverError, PID_FILE};
+pub use handover::{HandoverError, PID_FILE};
 
 /// Timeout for one control API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -193,7 +193,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     open_files::raise_limit(&settings);
     let (routes, mut routes_rx) = watch::channel(Arc::default());
     let (leader_found, leader_changes) = watch::channel(());
-    tokio::spawn(learn::run(client.clone(), routes, leader_found));
+    tokio::spawn(watch_routes::run(client.clone(), routes, leader_found));
     let shared = pid_file.is_some() || reload::is_successor();
     if shared {
         // The current owner of the ports has routes, so take over only once this process has them
@@ -212,10 +212,14 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     let routes_rx =
         isolation::mark_cut_off(routes_rx, pid_file.as_deref().and_then(std::path::Path::parent));
     let proxy = Proxy::start(&settings, routes_rx, tls, shared)?;
-    let reporter =
-        tokio::spawn(tell::run(client.clone(), name.clone(), proxy.stats(), leader_changes));
+    let reporter = tokio::spawn(report_clients::run(
+        client.clone(),
+        name.clone(),
+        proxy.stats(),
+        leader_changes,
+    ));
     let lock = match &pid_file {
-        Some(path) => Some(turn::acquire_ports(path).await?),
+        Some(path) => Some(handover::acquire_ports(path).await?),
         None => {
             reload::take_over();
             None
@@ -255,7 +259,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     }
     proxy.shutdown().await;
     reporter.abort();
-    tell::report_shutdown(client, &name).await;
+    report_clients::report_shutdown(client, &name).await;
     Ok(())
 }
 

@@ -4,35 +4,37 @@
 
 use std::collections::BTreeSet;
 
+use quorate_pgwire::error_response;
 use quorate_pgwire::frames::{self, HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal;
 use quorate_pgwire::sql::split_cstring;
 
-use crate::balancer::{self, ProxyHeader};
-use crate::opening::{self, StartupPacket};
-use crate::pool::trial::{self, PooledStartup};
-use crate::reads::{self, ReadClass};
-use crate::scram::{ScramClient, ScramServer, ScramVerifier};
-use crate::touch::{SessionTracker, StatementEffect, is_rollback};
-use crate::{positions, prepared, role};
+use crate::auth::scram::{ScramClient, ScramServer, ScramVerifier};
+use crate::backend::server_role;
+use crate::frontend::proxy_protocol::{self, ProxyHeader};
+use crate::frontend::startup::{self, StartupPacket};
+use crate::pool::fuzz::{self, PooledStartup};
+use crate::routing::read_classifier::{self, ReadClass};
+use crate::routing::read_consistency;
+use crate::sql::prepared;
+use crate::sql::statement_effects::{SessionTracker, StatementEffect, is_rollback};
 
 /// Fuzzes the startup packet, the PROXY protocol header, and both sides of SCRAM.
 pub fn fuzz_startup(bytes: &[u8]) {
     if let Some(head) = bytes.first_chunk()
-        && let Ok(length) = opening::packet_length(*head)
+        && let Ok(length) = startup::packet_length(*head)
         && let Some(packet) = bytes.get(..length)
-        && let Ok(StartupPacket::Startup(start)) = opening::parse(packet)
+        && let Ok(StartupPacket::Startup(start)) = startup::parse(packet)
     {
         // The normalized startup packet must parse, and normalizing it again must not change it.
         let startup = PooledStartup::new(&start);
-        let Ok(StartupPacket::Startup(again)) = opening::parse(&startup.start.raw) else {
+        let Ok(StartupPacket::Startup(again)) = startup::parse(&startup.start.raw) else {
             panic!("a server does not take what it is begun with: {:?}", startup.start)
         };
         assert_eq!((&again.user, &again.raw), (&start.user, &PooledStartup::new(&again).start.raw));
     }
     let mut available = 0;
-    while let ProxyHeader::Incomplete(more) = balancer::parse_header(&bytes[..available]) {
+    while let ProxyHeader::Incomplete(more) = proxy_protocol::parse_header(&bytes[..available]) {
         assert!(more > 0, "it waits for nothing");
         available += more;
         assert!(available <= 5000, "a header has no end");
@@ -56,9 +58,9 @@ pub fn fuzz_startup(bytes: &[u8]) {
         }
     }
     let _ = (
-        refusal::error_field(bytes, b'C'),
-        role::parse_data_row(bytes),
-        positions::parse_lsn(&text),
+        error_response::error_field(bytes, b'C'),
+        server_role::parse_data_row(bytes),
+        read_consistency::parse_lsn(&text),
     );
 }
 
@@ -66,7 +68,11 @@ pub fn fuzz_startup(bytes: &[u8]) {
 /// whitespace.
 pub fn fuzz_sql(text: &[u8]) {
     let analyze = |text: &[u8]| {
-        (StatementEffect::from_text(text), is_rollback(b'Q', text), reads::classify_text(text))
+        (
+            StatementEffect::from_text(text),
+            is_rollback(b'Q', text),
+            read_classifier::classify_text(text),
+        )
     };
     let analysis = analyze(text);
     assert_eq!(analysis, analyze(&text.to_ascii_uppercase()), "letters of another size");
@@ -81,7 +87,7 @@ pub fn fuzz_sql(text: &[u8]) {
     for _ in 0..3 {
         tracker.sent(b'Q', text, true);
     }
-    assert!(tracker.names.iter().count() <= crate::setting_names::NAMES_MAX);
+    assert!(tracker.names.iter().count() <= crate::sql::setting_names::NAMES_MAX);
     let text = String::from_utf8_lossy(text);
     if let Some(alone) = prepared::extract_statement(&text, "x") {
         assert!(alone.get(..7).is_some_and(|first| first.eq_ignore_ascii_case("prepare")));
@@ -158,7 +164,7 @@ pub fn fuzz_pool(input: &[u8], chunk_size: usize) {
         rest = after;
     }
     for moves in [false, true] {
-        if let Some(received) = trial::exchange(input, chunk_size.max(1), moves, model_server) {
+        if let Some(received) = fuzz::exchange(input, chunk_size.max(1), moves, model_server) {
             let text = String::from_utf8_lossy;
             assert_eq!(text(&received), text(&expected), "for {:?}, moving: {moves}", text(input));
         }

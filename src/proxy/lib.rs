@@ -25,64 +25,37 @@
 // The proxy uses real sockets and real time, because the simulator has no clients.
 #![allow(clippy::disallowed_methods)]
 
-mod account;
 mod admin;
-mod arrival;
-mod balancer;
-mod certificate;
-mod commit_guard;
-mod credentials;
+mod auth;
+mod backend;
 pub mod daemon;
-mod flow;
-mod hba;
-mod lag;
-mod login;
-mod login_log;
-mod moving;
-mod neighbours;
-mod opening;
-mod own_query;
-mod place;
-mod pool;
-mod positions;
-mod prepared;
-mod proxy;
-mod reach;
-mod reads;
-mod relay;
-mod role;
-mod routes;
-mod scram;
-mod session;
-mod sessions;
-mod setting_names;
-mod settings;
-mod state;
-mod stream;
-mod talk;
-mod touch;
+mod frontend;
 #[cfg(feature = "fuzzing")]
-pub mod trial;
-mod tunnel;
+pub mod fuzz;
+mod message_stream;
+mod pool;
+mod routing;
+mod session;
+mod settings;
+mod sql;
+mod stats;
+mod stream;
 mod usage;
-mod verifiers;
-mod wire;
 
-pub use account::{
+pub use admin::{ClientFilter, ClientId, ClientInfo, ClientState, InvalidClientId, truncate_name};
+pub use auth::local_catalog::VerifierSource;
+pub use backend::connector::CaBundle;
+pub use frontend::certificate::Certificate;
+pub use frontend::listener::{Proxy, StartError, TlsSources};
+pub use pool::{PoolInfo, PoolStats, ServerInfo, ServerState};
+pub use routing::lag::LagEstimator;
+pub use routing::read_consistency::parse_lsn;
+pub use routing::routes::{ClusterRoutes, Routes, ServerEndpoint, StandbyRoute};
+pub use settings::{
+    ClusterSettings, Consistency, Encryption, Network, PoolOverride, PoolSettings, PortKind,
+    PrimaryReads, ServerEncryption, Settings,
+};
+pub use stats::{
     ClientIdentity, ClusterStats, REPORTED_SESSIONS_MAX, SessionCounters, SessionInfo, StatsHandle,
 };
-pub use admin::{ClientFilter, ClientId, ClientInfo, ClientState, InvalidClientId, truncate_name};
-pub use certificate::Certificate;
-pub use lag::LagEstimator;
-pub use pool::{PoolInfo, PoolStats, ServerInfo, ServerState};
-pub use positions::parse_lsn;
-pub use proxy::{Proxy, StartError, TlsSources};
-pub use reach::CaBundle;
-pub use routes::{ClusterRoutes, Routes, ServerEndpoint, StandbyRoute};
-pub use settings::Network;
-pub use settings::{
-    ClusterSettings, Consistency, Encryption, PoolOverride, PoolSettings, PortKind, PrimaryReads,
-    ServerEncryption, Settings,
-};
 pub use usage::{Usage, UsageTracker};
-pub use verifiers::VerifierSource;

@@ -3,16 +3,16 @@
 use std::io;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::refusal::ErrorResponse;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::certificate::Certificate;
-use crate::opening::{self, StartupPacket};
+use crate::frontend::certificate::Certificate;
+use crate::frontend::startup::{self, StartupPacket};
 use crate::stream::Stream;
 
 /// Maximum size of a login message, in bytes. GSSAPI tokens have at most 65535.
@@ -76,14 +76,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MessageStream<S> {
             self.fill(HEADER_BYTES).await?;
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let length = match self.unread.first_chunk().map(|head| opening::packet_length(*head)) {
+        let length = match self.unread.first_chunk().map(|head| startup::packet_length(*head)) {
             Some(Ok(length)) => length,
             Some(Err(error)) => return Ok(Err(error)),
             None => return Err(protocol_error()),
         };
         self.fill(length).await?;
         let packet: Vec<u8> = self.unread.drain(..length).collect();
-        Ok(opening::parse(&packet))
+        Ok(startup::parse(&packet))
     }
 
     /// Writes and flushes all bytes.

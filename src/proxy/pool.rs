@@ -31,6 +31,8 @@ mod catalog;
 mod client;
 mod connect;
 mod exchange;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzz;
 mod group;
 mod inspect;
 mod internal;
@@ -44,8 +46,6 @@ mod session_state;
 mod slot;
 mod startup;
 mod statements;
-#[cfg(feature = "fuzzing")]
-pub(crate) mod trial;
 
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;

@@ -1,33 +1,40 @@
 //! Lifecycle of a client session: startup, server selection, login, and the relay loop.
 
+pub(crate) mod buffer;
+pub(crate) mod commit_guard;
+pub(crate) mod migration;
+pub(crate) mod protocol_state;
+pub(crate) mod registry;
+pub(crate) mod relay;
+pub(crate) mod snapshot;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
-use quorate_pgwire::refusal::ErrorResponse;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::account::increment;
-use crate::arrival::{AcceptedClient, ClientRequest, FrontendConfig, accept_client};
-use crate::commit_guard::CommitGuard;
-use crate::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
-use crate::moving;
-use crate::opening::{CancelKey, ReplicationMode, StartupMessage};
-use crate::place::{ClusterHandle, LoadGuard};
+use crate::auth::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
+use crate::auth::scram::ScramKeys;
+use crate::backend::connector::BackendConnector;
+use crate::frontend::handshake::{AcceptedClient, ClientRequest, FrontendConfig, accept_client};
+use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
+use crate::frontend::tls_passthrough::TlsTunnel;
+use crate::message_stream::MessageStream;
 use crate::pool::{self, Pools};
-use crate::reach::BackendConnector;
-use crate::relay::{Relay, RelayEvent, Row};
-use crate::scram::ScramKeys;
-use crate::sessions::{ConnectionSlot, SessionRegistration, SessionRegistry, signals};
+use crate::routing::cluster::{ClusterHandle, LoadGuard};
+use crate::session::commit_guard::CommitGuard;
+use crate::session::registry::{ConnectionSlot, SessionRegistration, SessionRegistry, signals};
+use crate::session::relay::{Relay, RelayEvent, Row};
+use crate::session::snapshot::SessionSnapshot;
 use crate::settings::{PortKind, PrimaryReads};
-use crate::state::{self, SessionSnapshot};
-use crate::touch::SessionTracker;
-use crate::tunnel::TlsTunnel;
-use crate::wire::MessageStream;
+use crate::sql::statement_effects::SessionTracker;
+use crate::stats::increment;
 
 /// TCP keepalive idle time. A dead client is detected after this time plus three probes within the
 /// same time again.
@@ -241,7 +248,7 @@ async fn admit_client(
         Err(LoginFailure::ClientClosed) => return None,
         Err(LoginFailure::ServerError(response)) => {
             increment(&port.cluster.counters.refused);
-            crate::wire::send_and_close(&mut client.stream, &response).await;
+            crate::message_stream::send_and_close(&mut client.stream, &response).await;
             return None;
         }
         Err(LoginFailure::TryNextServer(reason)) => ErrorResponse::no_server(reason),
@@ -469,7 +476,7 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             session.registration.control.status.needs_primary(!session.is_replication);
             let snapshot = port.cluster.snapshot();
             if session.backend.epoch.is_some_and(|epoch| snapshot.cluster.has_epoch_ended(epoch)) {
-                match Box::pin(moving::migrate_session(session, port, true)).await {
+                match Box::pin(migration::migrate_session(session, port, true)).await {
                     Some(moved) => session = moved,
                     None => return,
                 }
@@ -518,7 +525,7 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             }
             RelayEvent::ClientClosed => return Box::pin(session.relay.close()).await,
             RelayEvent::ServerClosed | RelayEvent::ServerFatal => {
-                match Box::pin(moving::migrate_session(session, port, false)).await {
+                match Box::pin(migration::migrate_session(session, port, false)).await {
                     Some(moved) => session = moved,
                     None => return,
                 }
@@ -590,13 +597,13 @@ impl DedicatedSession {
 
     /// Publishes whether the session can migrate.
     fn publish_mobility(&self, port: &ProxyPort) {
-        let bound = self.backend.epoch.and_then(|_| moving::unmovable_reason(self, port));
+        let bound = self.backend.epoch.and_then(|_| migration::unmovable_reason(self, port));
         self.registration.control.status.unmovable_reason(bound);
     }
 
     fn query_state(&mut self) {
         if let Some(tracker) = &self.relay.tracker {
-            self.relay.query_state(state::query_messages(&tracker.names));
+            self.relay.query_state(snapshot::query_messages(&tracker.names));
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
         }
     }

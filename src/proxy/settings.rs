@@ -7,7 +7,7 @@ pub use quorate_config::{
     Consistency, Encryption, Network, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
 };
 
-use crate::verifiers::VerifierSource;
+use crate::auth::local_catalog::VerifierSource;
 
 /// Startup configuration of a proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]

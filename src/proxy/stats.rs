@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use crate::admin::ClientState;
-use crate::place::ClusterHandle;
 use crate::pool::Pools;
-use crate::sessions::{SessionRegistry, lock};
+use crate::routing::cluster::ClusterHandle;
+use crate::session::registry::{SessionRegistry, lock};
 
 /// Maximum number of sessions reported individually: those that cannot migrate, and those with the
 /// oldest transactions.

@@ -14,7 +14,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::certificate::{ALPN_PROTOCOL, Certificate, channel_binding};
+use crate::frontend::certificate::{ALPN_PROTOCOL, Certificate, channel_binding};
 
 /// A TCP connection, with or without TLS.
 #[derive(Debug)]
@@ -253,7 +253,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::reach::tls_connector;
+    use crate::backend::connector::tls_connector;
 
     /// Returns both ends of a TLS connection.
     async fn pair() -> (Stream, Stream) {

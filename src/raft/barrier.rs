@@ -16,10 +16,10 @@ use quorate_domain::mutant::{Mutant, without};
 use quorate_host::watch;
 
 use crate::error::{BarrierError, FatalReason, LeaderInfo};
+use crate::health::slow_peers::Acknowledgements;
 use crate::role::{fatal_reason, leader_term};
-use crate::service::RaftCore;
-use crate::slow_peers::Acknowledgements;
-use crate::state_machine::AppliedState;
+use crate::storage::state_machine::AppliedState;
+use crate::transport::service::RaftCore;
 
 type Outcome = Result<Arc<AppliedState>, BarrierError>;
 type Waiter<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<Outcome>;

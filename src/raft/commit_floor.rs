@@ -15,9 +15,9 @@ use openraft::AsyncRuntime;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::watch;
 
-use crate::network::PeerCaller;
+use crate::transport::network::PeerCaller;
+use crate::transport::wire::{Hello, HelloReply, Method, StoreId, Transport};
 use crate::types::{LogId, Peer};
-use crate::wire::{Hello, HelloReply, Method, StoreId, Transport};
 
 /// Maximum time that a starting controller delays Raft requests for a peer that is down.
 const STARTUP_DELAY_MAX: Duration = Duration::from_millis(300);

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 
 use crate::formation::FormationError;
-use crate::identity::IdentityError;
-use crate::kv;
+use crate::storage::identity::IdentityError;
+use crate::storage::kv;
 use crate::types::Peer;
 
 /// The current leader, as a redirect hint.

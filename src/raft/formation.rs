@@ -16,14 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
-use quorate_domain::generation::Generation;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::state::generation::Generation;
 
-use crate::network::PeerCaller;
 use crate::options::Options;
 use crate::removal::broadcast_hello;
+use crate::transport::network::PeerCaller;
+use crate::transport::wire::{Hello, HelloReply, StoreId, Transport};
 use crate::types::Peer;
-use crate::wire::{Hello, HelloReply, StoreId, Transport};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of rounds between log messages about the wait.

@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures_util::future::{Either, select};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 use quorate_host::watch;
 
-use crate::identity::{EndOfService, IdentityManager};
-use crate::service::RaftCore;
-use crate::wire::PeerRefusal;
+use crate::storage::identity::{EndOfService, IdentityManager};
+use crate::transport::service::RaftCore;
+use crate::transport::wire::PeerRefusal;
 
 #[derive(Debug)]
 struct GenerationState {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{AsyncRuntime, ChangeMembers, Precondition};
-use quorate_domain::nodes::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView};
+use quorate_domain::state::nodes::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView};
 
 use crate::error::{FatalReason, LeaderInfo};
 use crate::handle::RaftHandle;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::state::feature_level::FeatureLevel;
 
 use crate::commit_floor;
 use crate::types::Peer;

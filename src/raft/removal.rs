@@ -15,14 +15,14 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
 use quorate_host::watch;
 
-use crate::kv::{Batch, Error, Keyspace, KvEngine};
-use crate::log_store::write_synced;
-use crate::network::PeerCaller;
-use crate::record;
 use crate::role::leader_term;
-use crate::service::{RaftCore, RaftService};
+use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::storage::log_store::write_synced;
+use crate::storage::record;
+use crate::transport::network::PeerCaller;
+use crate::transport::service::{RaftCore, RaftService};
+use crate::transport::wire::{Hello, HelloReply, Method, Transport};
 use crate::types::Peer;
-use crate::wire::{Hello, HelloReply, Method, Transport};
 
 const REMOVED_KEY: &[u8] = b"removed";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use quorate_types::BootTime;
 
 use crate::error::{FatalReason, LeaderInfo};
 use crate::generation::GenerationTracker;
-use crate::service::RaftCore;
+use crate::transport::service::RaftCore;
 use crate::types::{Peer, TypeConfig};
 
 /// This node's view of its role in the Raft group. A partitioned leader does not know that it was

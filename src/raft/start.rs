@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{AsyncRuntime, Config, Raft};
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 use quorate_host::clock::Clock;
 use quorate_host::watch;
 
@@ -17,18 +17,19 @@ use crate::error::StartError;
 use crate::formation::{self, FormationDecision};
 use crate::generation::{self, GenerationTracker};
 use crate::handle::{HandleState, RaftHandle};
-use crate::identity::{self, IdentityManager, PeerStores};
-use crate::kv::KvEngine;
-use crate::log_store::LogStore;
-use crate::network::{NetworkFactory, NodeIdentity, PeerCaller};
+use crate::health::stalls::StallTracker;
+use crate::health::watchdog::{self, WatchdogTiming};
+use crate::health::{disk_probe, liveness, quorum_loss};
 use crate::options::Options;
+use crate::removal;
 use crate::role::{self, fatal_reason};
-use crate::service::RaftService;
-use crate::stalls::StallTracker;
-use crate::state_machine::StateMachine;
-use crate::watchdog::{self, WatchdogTiming};
-use crate::wire::{Hello, StoreId, Transport};
-use crate::{liveness, quiet, removal, unwritten};
+use crate::storage::identity::{self, IdentityManager, PeerStores};
+use crate::storage::kv::KvEngine;
+use crate::storage::log_store::LogStore;
+use crate::storage::state_machine::StateMachine;
+use crate::transport::network::{NetworkFactory, NodeIdentity, PeerCaller};
+use crate::transport::service::RaftService;
+use crate::transport::wire::{Hello, StoreId, Transport};
 
 /// A peer that has missed this many heartbeats is not offered the leadership. A single one may be
 /// lost or late.
@@ -165,13 +166,18 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         let monitor = log.monitor();
         let (heartbeat, election_max) = (options.heartbeat, options.election_max);
         // A follower waits for the leader's lease to expire and then for its own election timeout.
-        let times = quiet::QuietSchedule {
+        let times = quorum_loss::QuietSchedule {
             poll_interval: heartbeat,
             start_delay: 2 * election_max,
             quiet_period: 3 * election_max,
             retry_period: election_max,
         };
-        drop(RT::spawn(quiet::monitor_quorum(core.clone(), role.clone(), fitness.clone(), times)));
+        drop(RT::spawn(quorum_loss::monitor_quorum(
+            core.clone(),
+            role.clone(),
+            fitness.clone(),
+            times,
+        )));
         let times = WatchdogTiming {
             poll_interval: heartbeat,
             append_timeout: election_max,
@@ -190,7 +196,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             removal::hello_broadcaster(&core, caller.clone(), members.clone(), *node_id, hello)
         };
         let (greet, probe_disks) = (greeter(hello), greeter(Hello { asks_disk: true, ..hello }));
-        drop(RT::spawn(unwritten::monitor_idle_disk(
+        drop(RT::spawn(disk_probe::monitor_idle_disk(
             core.clone(),
             role.clone(),
             monitor.clone(),

@@ -8,10 +8,10 @@ use std::marker::PhantomData;
 use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder, leader_id_std};
 use openraft::vote::RaftLeaderId;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
-use quorate_domain::access::{self, AccessCommand, Caller};
 use quorate_domain::apply::RaftPosition;
-use quorate_domain::level::{self, RaiseLevelCommand};
-use quorate_domain::nodes::{self, NodesCommand};
+use quorate_domain::state::access::{self, AccessCommand, Caller};
+use quorate_domain::state::feature_level::{self, RaiseLevelCommand};
+use quorate_domain::state::nodes::{self, NodesCommand};
 use quorate_domain::{Command, CommandReply, ControlState};
 use quorate_types::{ClusterName, WallMillis};
 use serde::{Deserialize, Serialize};
@@ -139,7 +139,7 @@ impl Proposal {
         match self {
             Self::Cluster(command) => quorate_domain::apply(state, position, command),
             Self::Nodes(command) => nodes::apply(&mut state.nodes, command),
-            Self::Level(command) => level::apply(&mut state.level, *command),
+            Self::Level(command) => feature_level::apply(&mut state.level, *command),
             Self::Access(command) => access::apply(&mut state.access, command),
             Self::Asked(Asked { caller, asked }) => {
                 let first_event = asked.next_event_id(state);

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use nix::fcntl::posix_fallocate;
 use quorate_host::disk::space;
-use quorate_types::space::{DiskSpace, SpaceLevel};
+use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 const MIB: u64 = 1 << 20;
 /// Size of the reserve: enough for a few snapshots and the Raft log retained after them.

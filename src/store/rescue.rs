@@ -5,21 +5,21 @@
 //! tools and `hanode` apart, and the rules for starting a new generation from a surviving store or
 //! a snapshot. `raft::offline` writes the store, and `domain::rescue` changes the state.
 
-pub mod file;
+mod envelope;
 mod lock;
-pub mod place;
+pub mod offline_store;
 pub mod receipt;
 pub mod recover;
 pub mod restore;
-mod sealed;
+pub mod snapshot_file;
 
 #[cfg(test)]
 mod tests;
 
+pub use envelope::EnvelopeError;
 pub use lock::{LockError, lock};
-pub use sealed::EnvelopeError;
 
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 use quorate_types::WallMillis;
 
 /// Returns the generation after `last`: the time in seconds, but at least `last + 1`. Using the

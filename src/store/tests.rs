@@ -5,8 +5,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_raft::kv::{Batch, Error, Keyspace, KvEngine};
-use quorate_raft::kv_mem::KvMem;
+use quorate_raft::storage::kv::{Batch, Error, Keyspace, KvEngine};
+use quorate_raft::storage::kv_mem::KvMem;
 
 use super::kv_rocks::KvRocks;
 

@@ -16,7 +16,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use quorate_raft::kv::Error;
+use quorate_raft::storage::kv::Error;
 
 const BLOCK_BYTES: usize = 32 << 10;
 /// Checksum (4), length (2), type (1).

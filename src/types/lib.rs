@@ -2,8 +2,8 @@
 //! timestamps.
 
 pub mod calendar;
-pub mod shown;
-pub mod space;
+pub mod disk_space;
+pub mod pg_status;
 
 use std::fmt;
 use std::str::FromStr;

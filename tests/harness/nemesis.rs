@@ -4,14 +4,14 @@
 //! of faults from a seed.
 
 mod degraded;
+mod inject;
 mod plan;
 mod promotion;
-mod strike;
 pub mod witnesses;
 
+pub use inject::{ActiveFault, inject};
 pub use plan::{Step, Target, Xorshift, plan};
 pub use promotion::{FailingPromotion, install_promotion_hook};
-pub use strike::{ActiveFault, inject};
 
 macro_rules! faults {
     ($($name:ident: $text:literal,)*) => {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use quorate_api::*;
 use quorate_client::Client;
-use quorate_domain::event::{Event, EventKind};
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::state::OperationOutcome;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::event::{Event, EventKind};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::status::view::NodeView;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::{details, v1};
 use quorate_types::{Epoch, WallMillis};
@@ -275,7 +275,7 @@ async fn checks_have_begun(fake: &FakeNode) {
 
 /// Sets whether the primary's report lists `b` as streaming. Either way, `b` streamed just now.
 fn primary_sees_b_streaming(fake: &FakeNode, streaming: bool) {
-    use quorate_domain::observation::MemberCondition;
+    use quorate_domain::state::observation::MemberCondition;
     fake.update_view(|view| {
         let now = view.now;
         let clusters = Arc::make_mut(&mut view.clusters);
@@ -308,7 +308,7 @@ async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
 
 #[tokio::test]
 async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
-    use quorate_domain::observation::MemberCondition;
+    use quorate_domain::state::observation::MemberCondition;
     let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;
     let swap_condition_of_b = |condition: &mut MemberCondition| {
@@ -386,7 +386,7 @@ async fn switchover_reports_precondition_and_proposal_errors() {
 
 fn finish(fake: &FakeNode, outcome: OperationOutcome) {
     use quorate_domain::Command;
-    use quorate_domain::command::Change;
+    use quorate_domain::state::command::Change;
     let operation = fake.cluster().operation.unwrap().id;
     let change = Change::FinishOperation { operation, outcome };
     let command = Command { cluster: main_cluster(), at: WallMillis(9), change };

@@ -2,18 +2,18 @@
 #![allow(clippy::disallowed_methods)] // tests of real processes wait in real time
 
 mod archive;
-mod causes;
+mod cancellation;
+mod disk_full;
 mod disks;
+mod faults;
 mod first_segment;
-mod full;
 mod harness;
-mod left;
-mod life;
+mod lifecycle;
+mod logins;
+mod maintenance;
+mod pre_checkpoint;
 mod readiness;
-mod returns;
-mod sessions;
+mod rejoin;
 mod settings;
 mod slots;
-mod stops;
-mod trouble;
-mod upkeep;
+mod start_failures;

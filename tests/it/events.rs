@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use quorate_domain::event::{Event, EventKind};
-use quorate_domain::observation::Fencing;
+use quorate_domain::state::event::{Event, EventKind};
+use quorate_domain::state::observation::Fencing;
 use quorate_types::{Epoch, WallMillis};
 use serde_json::Value;
 

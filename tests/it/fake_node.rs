@@ -9,19 +9,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::*;
-use quorate_domain::event::{Event, EventKind};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{
+use quorate_domain::plan::Finding;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::event::{Event, EventKind};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, MemberReport, Observations, PrimaryView,
     PromotionProgress, ReportSequence, StandbyProgress, StandbyView,
 };
-use quorate_domain::plan::Finding;
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState, Member, Tenure, TenureStage};
-use quorate_domain::sync::SyncConfig;
-use quorate_domain::view::{ClusterView, ControllerInfo, NodeView, RaftLeadership};
-use quorate_domain::{Command, CommandReply, ControlState};
-use quorate_domain::{RaftPosition, apply};
+use quorate_domain::status::view::{ClusterView, ControllerInfo, NodeView, RaftLeadership};
+use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, apply};
 use quorate_net::NodeIdentity;
 use quorate_types::{
     BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,

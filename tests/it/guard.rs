@@ -2,8 +2,8 @@
 #![allow(clippy::disallowed_methods)] // tests of real processes wait in real time
 
 mod fencing;
+mod fencing_kinds;
 mod harness;
-mod kinds;
-mod life;
+mod lifecycle;
 mod postgres;
 mod proof;

@@ -5,7 +5,7 @@
 
 mod admin;
 mod cut_off;
-mod without;
+mod direct_clients;
 
 use std::fs;
 use std::process::{Child, Command, Stdio};

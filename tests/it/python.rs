@@ -16,7 +16,7 @@ async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
     command.args(["--endpoint", endpoint]).args(args.split(' '));
     // Do not write bytecode into the checkout.
     command.env("PYTHONDONTWRITEBYTECODE", "1");
-    let run = tokio::task::spawn_blocking(move || command.output().expect("python.sh"));
+    let run = tokio::task::spawn_blocking(move || command.output().expect("run-python.sh"));
     let output = run.await.expect("no panic");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::command::Change;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::command::Change;
 use quorate_domain::{Command, CommandReply};
 use quorate_harness::{STEP_TIMEOUT, SmallDisk, poll_until};
 use quorate_host::boot_runtime::BootRuntime;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use quorate_controller::LeaderMemory;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::nodes::{NodesAction, NodesCommand};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::nodes::{NodesAction, NodesCommand};
 use quorate_host::clock::BootClock;
-use quorate_raft::kv::{Keyspace, KvEngine};
-use quorate_raft::kv_mem::KvMem;
+use quorate_raft::storage::kv::{Keyspace, KvEngine};
+use quorate_raft::storage::kv_mem::KvMem;
 use quorate_raft::{AsyncRuntime, IdentityError, Method, Options, RaftHandle, StartError};
 use quorate_types::{NodeName, WallMillis};
 

@@ -8,16 +8,16 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::pending;
-use quorate_domain::command::Change;
-use quorate_domain::nodes::MembershipStep;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::nodes::MembershipStep;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_host::clock::BootClock;
 use quorate_net::{DialOptions, NodeIdentity};
 use quorate_node::rpc::raft::{self, GrpcTransport};
-use quorate_raft::kv::{Error, KvEngine};
-use quorate_raft::kv_mem::KvMem;
+use quorate_raft::storage::kv::{Error, KvEngine};
+use quorate_raft::storage::kv_mem::KvMem;
 use quorate_raft::{
     AsyncRuntime, BarrierError, FatalReason, FormationError, MembershipError,
     MembershipPrecondition, Method, Options, Peer, ProposeError, RaftHandle, RaftService,
@@ -251,7 +251,7 @@ async fn membership_step(
     let (_, anchor) = bound.unwrap();
     leader.change_nodes(step, peer, anchor, WAIT_TIMEOUT).await.unwrap();
     until("the step is published", || {
-        let moved = |(group, now): (quorate_domain::nodes::RaftGroupView, _)| {
+        let moved = |(group, now): (quorate_domain::state::nodes::RaftGroupView, _)| {
             group.committed && group.configs.len() == 1 && now != anchor
         };
         leader.group().is_some_and(moved)

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_domain::generation::Generation;
-use quorate_raft::kv::{Batch, Keyspace, KvEngine};
-use quorate_raft::kv_mem::KvMem;
+use quorate_domain::state::generation::Generation;
+use quorate_raft::storage::kv::{Batch, Keyspace, KvEngine};
+use quorate_raft::storage::kv_mem::KvMem;
+use quorate_raft::storage::offline;
 use quorate_raft::{
-    AsyncRuntime as _, FatalReason, IdentityError, ProposeError, RaftHandle, StartError, offline,
+    AsyncRuntime as _, FatalReason, IdentityError, ProposeError, RaftHandle, StartError,
 };
 use quorate_store::rescue::receipt::Receipt;
 use quorate_store::rescue::recover::{self, OperatorStatement, RecoveryPlan};

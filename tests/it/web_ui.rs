@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use quorate_api::InProcessClient;
-use quorate_domain::access::{ApiTokenRecord, Role};
 use quorate_domain::state::ClusterPause;
-use quorate_domain::view::ControllerInfo;
+use quorate_domain::state::access::{ApiTokenRecord, Role};
+use quorate_domain::status::view::ControllerInfo;
 use quorate_harness::{Browser, Loopback, STEP_TIMEOUT};
-use quorate_http::page::WebUi;
+use quorate_http::web_ui::WebUi;
 use quorate_http::{HttpCaller, HttpPort, HttpRequest, HttpResponse};
-use quorate_node::page::NodeWebUi;
+use quorate_node::web_ui::NodeWebUi;
 use quorate_types::{ClusterName, Epoch, KeyName, WallMillis};
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::runtime::Runtime;
-use quorate_types::shown::Walsender;
+use quorate_types::pg_status::Walsender;
 use quorate_types::{Lsn, MemberName};
 
 use super::{Result, Server, timed_out};

@@ -1,6 +1,6 @@
 //! Lifting the hold on writes of a primary whose configuration was confirmed.
 
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::health::ProcessActivity;
+use quorate_domain::member::health::ProcessActivity;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use quorate_domain::lineage::Lineage;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, Timeline};
 use tracing::{error, info};

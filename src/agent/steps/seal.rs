@@ -9,10 +9,10 @@
 use std::future::Future;
 use std::time::Duration;
 
-use quorate_domain::lineage::Lineage;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::lineage::Lineage;
 use quorate_host::runtime::Runtime;
-use quorate_types::shown::StandbyStatus;
+use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{BootTime, Epoch, Lsn};
 
 use super::{Driver, Result, Server, timed_out};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
 

@@ -10,9 +10,9 @@ use std::fmt::Display;
 use std::future::Future;
 use std::time::Duration;
 
-use quorate_domain::alarm::NoticeCode;
+use quorate_domain::state::alarm::NoticeCode;
 use quorate_types::Lsn;
-use quorate_types::shown::ReplicationSlot;
+use quorate_types::pg_status::ReplicationSlot;
 
 use super::MonotonicTime;
 use crate::driver::{MaintenanceInput, PeerStatus};

@@ -7,10 +7,10 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::join;
-use quorate_domain::desired::{StandbyDuty, Upstream};
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::Runtime;
-use quorate_types::shown::{UpstreamInfo, WalPosition};
+use quorate_types::pg_status::{UpstreamInfo, WalPosition};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
 use super::following::FollowProgress;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::shown::PrimaryStatus;
+use quorate_types::pg_status::PrimaryStatus;
 use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 

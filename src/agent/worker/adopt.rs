@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::adoption::{AdoptableData, AdoptedData};
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::observation::{DataDirState, MemberCondition};
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::state::adoption::{AdoptableData, AdoptedData};
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::state::observation::{DataDirState, MemberCondition};
 use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, SystemId};
 use tracing::{error, info};
 
-use super::course::pending_incarnation;
+use super::preconditions::pending_incarnation;
 use super::{BACKOFF_MAX, LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
 use crate::driver::{Database, Error};
 

@@ -7,7 +7,7 @@ use quorate_host::runtime::Runtime;
 
 use super::{SHORT_OP_TIMEOUT, Worker};
 use crate::driver::Database;
-use crate::poll::AgentSnapshot;
+use crate::state_poll::AgentSnapshot;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Runs archive maintenance. `primary` tells whether PostgreSQL runs as a primary.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::catch_up::{self, CatchUp};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::catch_up::{self, CatchUp};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Lsn;

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::{NoticeCode, bounded};
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::state::alarm::{NoticeCode, bounded};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::BootTime;
-use quorate_types::space::SpaceLevel;
+use quorate_types::disk_space::SpaceLevel;
 use tracing::{debug, error, warn};
 
 use super::{SHORT_OP_TIMEOUT, STARTUP_FAILURE_GRACE, STARTUP_FAILURES_MAX, Worker};

@@ -7,15 +7,15 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::DesiredState;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::operation::requested_primary;
-use quorate_domain::place::{
+use quorate_domain::member::data_identity::{
     DataAbsence, DurableLsn, VolumeIdentity, classify_absence, find_unmounted, may_discard_data,
 };
-use quorate_domain::reconcile::{Action, ProcessState};
-use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::member::desired::DesiredState;
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
+use quorate_domain::member::reconcile::{Action, ProcessState};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::DataDirState;
+use quorate_domain::state::operation::requested_primary;
 use quorate_domain::state::{ClusterState, Operation};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;

@@ -1,11 +1,11 @@
 //! Disk space checks before a rewind or a base backup.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::desired::StandbyDuty;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::space::{DiskSpace, SpaceLevel};
+use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 use super::{LONG_OP_TIMEOUT, Worker};
 use crate::driver::{CopySpace, Database, Error};

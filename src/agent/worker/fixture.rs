@@ -14,8 +14,8 @@ use quorate_types::NodeName;
 
 use super::Worker;
 use crate::driver::Database;
-use crate::poll::StateCache;
 use crate::shared::MemberContext;
+use crate::state_poll::StateCache;
 use crate::{ManagedMember, Options};
 
 /// Implements the health probes of a test database as stubs that report nothing.
@@ -23,19 +23,19 @@ macro_rules! stub_health_probes {
     () => {
         async fn probe(
             &self,
-            _: quorate_domain::health::HealthProbe,
+            _: quorate_domain::member::health::HealthProbe,
             _: std::time::Duration,
-        ) -> quorate_domain::health::HealthProbeResult {
-            quorate_domain::health::HealthProbeResult::TimedOut
+        ) -> quorate_domain::member::health::HealthProbeResult {
+            quorate_domain::member::health::HealthProbeResult::TimedOut
         }
         async fn vitals(
             &self,
             _: Option<quorate_types::BootTime>,
-        ) -> quorate_domain::health::ProcessSnapshot {
+        ) -> quorate_domain::member::health::ProcessSnapshot {
             std::future::pending().await
         }
-        async fn checkpointer(&self) -> (quorate_domain::health::ProcessActivity, bool) {
-            (quorate_domain::health::ProcessActivity::Unknown, false)
+        async fn checkpointer(&self) -> (quorate_domain::member::health::ProcessActivity, bool) {
+            (quorate_domain::member::health::ProcessActivity::Unknown, false)
         }
     };
 }

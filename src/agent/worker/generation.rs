@@ -1,8 +1,8 @@
 //! Tracks the control plane generation that the member accepts.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::generation::Generation;
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::state::generation::Generation;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::{error, info};

@@ -1,8 +1,8 @@
 //! Runs the pre-promotion hook and records the completion of the post-bootstrap hook.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::reconcile::ProcessState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;

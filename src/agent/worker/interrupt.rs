@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::{DesiredState, StandbyDuty};
-use quorate_domain::reconcile::{Action, ProcessState, reconcile};
+use quorate_domain::member::desired::{DesiredState, StandbyDuty};
+use quorate_domain::member::reconcile::{Action, ProcessState, reconcile};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
 use quorate_types::BootTime;
 
-use super::course::Precondition;
+use super::preconditions::Precondition;
 use super::standby::StreamOptions;
 use super::{TICK_INTERVAL, Worker, system_id_mismatch};
 use crate::driver::{Database, Error, ProcessTree};
-use crate::poll::AgentSnapshot;
 use crate::shared::MemberContext;
+use crate::state_poll::AgentSnapshot;
 
 /// Watches for events that supersede the current action. It has its own receivers, so that it does
 /// not mark the worker's updates as seen.

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::{AlarmCode, NoticeCode};
-use quorate_domain::desired::{DesiredState, StandbyDuty, desired_on};
-use quorate_domain::observation::ReloadResult;
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::desired::{DesiredState, StandbyDuty, desired_on};
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
+use quorate_domain::state::observation::ReloadResult;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::space::SpaceLevel;
+use quorate_types::disk_space::SpaceLevel;
 use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::{MAINTENANCE_INTERVAL, SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
@@ -20,7 +20,7 @@ use crate::driver::{
     Database, Error, MAINTENANCE_ALARMS, MaintenanceInput, MaintenanceResult, PeerStatus,
     ServerStatus,
 };
-use crate::poll::AgentSnapshot;
+use crate::state_poll::AgentSnapshot;
 
 /// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[

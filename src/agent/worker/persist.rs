@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::{DesiredState, desired_on};
-use quorate_domain::flushed::{has_regressed, replayable};
-use quorate_domain::observation::DataDirState;
-use quorate_domain::place::{DurableLsn, ExternalVolume, find_unmounted};
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::data_identity::{DurableLsn, ExternalVolume, find_unmounted};
+use quorate_domain::member::desired::{DesiredState, desired_on};
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::flushed::{has_regressed, replayable};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::observation::DataDirState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, Lsn};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::{DrainRequest, TransportError};
 use quorate_agent_rpc::{RpcFailure, Transport};
-use quorate_domain::desired::desired_on;
-use quorate_domain::reconcile::{Action, reconcile_before_handover};
+use quorate_domain::member::desired::desired_on;
+use quorate_domain::member::reconcile::{Action, reconcile_before_handover};
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
@@ -14,7 +14,7 @@ use quorate_types::{BootTime, Epoch};
 
 use super::{NOT_READY_DELAY, SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error, PendingShutdown};
-use crate::poll::AgentSnapshot;
+use crate::state_poll::AgentSnapshot;
 
 /// Maximum time for the checkpoints before a primary's shutdown.
 const PRE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15);

@@ -3,18 +3,18 @@
 //! This is the only list of them. Each step checks it, and it also decides whether work in progress
 //! is interrupted.
 
-use quorate_domain::adoption::AdoptedData;
-use quorate_domain::desired::{DesiredState, bound_elsewhere, desired_on};
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::desired::{DesiredState, bound_elsewhere, desired_on};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::state::adoption::AdoptedData;
 use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_host::clock::Clock;
 use quorate_types::MemberName;
 
 use super::DATA_KEPT_MESSAGE;
 use crate::driver::Database;
-use crate::poll::AgentSnapshot;
 use crate::shared::MemberContext;
+use crate::state_poll::AgentSnapshot;
 
 /// Outcome of the precondition checks.
 // One value is created per step and none is stored.

@@ -1,11 +1,11 @@
 //! Actions of a primary: accepting an epoch, promotion, the barrier and opening for writes.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::observation::ConfirmedSync;
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterState;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::state::observation::ConfirmedSync;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Epoch};

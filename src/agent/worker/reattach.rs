@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::state::observation::DataDirState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
 use tracing::{error, info, warn};
 
 use super::Worker;
-use super::sight::DataCheck;
+use super::data_check::DataCheck;
 use crate::driver::{Database, Error, ExitProof, RunRole};
-use crate::life::PostmasterState;
+use crate::scoped_state::PostmasterState;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Loads the record and reattaches, retrying until that succeeds or the agent stops.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::{RegisterRequest, RpcError};
 use quorate_agent_rpc::{RpcFailure, Transport};
-use quorate_domain::doctor::CONFIGURATION_DIFFERS;
-use quorate_domain::observation::DataDirState;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::observation::DataDirState;
+use quorate_domain::status::doctor::CONFIGURATION_DIFFERS;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::error;

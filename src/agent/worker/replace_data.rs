@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode, bounded};
-use quorate_domain::desired::{DesiredState, StandbyDuty, Upstream, desired_on};
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::member::desired::{DesiredState, StandbyDuty, Upstream, desired_on};
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::observation::{AbandonedCopy, DataDirState, MemberCondition};
-use quorate_domain::record::{DataMark, MemberRecord};
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode, bounded};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::{AbandonedCopy, DataDirState, MemberCondition};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
@@ -19,11 +19,11 @@ use quorate_types::{Epoch, MemberName, NodeName};
 use tracing::{info, warn};
 
 use super::copy_failures::CopyFailures;
-use super::sight::PreRewindState;
+use super::data_check::PreRewindState;
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error, RewindOutcome};
-use crate::life::DataFindings;
-use crate::poll::AgentSnapshot;
+use crate::scoped_state::DataFindings;
+use crate::state_poll::AgentSnapshot;
 
 /// Timeout of the check of a standby before it is used as a base backup source.
 const SOURCE_CHECK_TIMEOUT: Duration = Duration::from_secs(4);

@@ -1,18 +1,18 @@
 //! Swaps restored data in for the member's own, and rolls the swap back. See `domain::restore`.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::DesiredState;
-use quorate_domain::observation::RestoredData;
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::restore::{RestoreTask, restore_task};
+use quorate_domain::member::desired::DesiredState;
+use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::member::restore::{RestoreTask, restore_task};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::observation::RestoredData;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::{info, warn};
 
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error};
-use crate::life::DataFindings;
+use crate::scoped_state::DataFindings;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Performs the member's part of a restore operation, before any other action.

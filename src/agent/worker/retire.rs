@@ -2,8 +2,8 @@
 //! data is kept.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::DesiredState;
-use quorate_domain::reconcile::{Action, ProcessState, reconcile};
+use quorate_domain::member::desired::DesiredState;
+use quorate_domain::member::reconcile::{Action, ProcessState, reconcile};
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;

@@ -1,9 +1,9 @@
 //! Reports the state of PostgreSQL's settings to the leader, and restarts standbys that need it.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::specification::SettingsReport;
+use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::desired::{DesiredState, desired_on};
+use quorate_domain::member::desired::{DesiredState, desired_on};
+use quorate_domain::member::reconcile::{EndReason, ProcessState};
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::reconcile::{EndReason, ProcessState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, MemberName};

@@ -1,12 +1,12 @@
 //! Actions of a standby: `initdb`, starting, sealing and following.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::StandbyDuty;
-use quorate_domain::observation::{DataDirState, MemberCondition, SealedState};
-use quorate_domain::reconcile::ProcessState;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::state::observation::{DataDirState, MemberCondition, SealedState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Epoch, Lsn};
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::driver::{Database, Error, RunRole, ServerStatus, StartMode, StartedTree};
 use crate::hooks::Hook;
-use crate::life::PostmasterState;
+use crate::scoped_state::PostmasterState;
 
 /// Streaming options of a standby, apart from its upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

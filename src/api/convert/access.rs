@@ -1,6 +1,6 @@
 //! Converts API tokens, access settings and the audit log to protobuf.
 
-use quorate_domain::access::{AccessState, NodeEncryption, Role};
+use quorate_domain::state::access::{AccessState, NodeEncryption, Role};
 use quorate_pb::v1;
 
 /// Converts the committed access state. `plain` lists the nodes whose connections with the leader

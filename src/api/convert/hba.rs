@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use quorate_domain::specification::access;
+use quorate_domain::spec::hba;
 use quorate_pb::v1;
 
 /// The rule for TCP connections that members write if the operator has given none.
@@ -15,7 +15,7 @@ pub(super) fn host_rules(lines: &[String]) -> Option<v1::HostRules> {
     if lines.is_empty() {
         return Some(v1::HostRules { lines: vec![DEFAULT_RULE.to_owned()] });
     }
-    if lines.iter().any(|line| access::check_hba_line(line).is_some()) {
+    if lines.iter().any(|line| hba::check_hba_line(line).is_some()) {
         return None;
     }
     Some(v1::HostRules { lines: lines.iter().filter_map(|line| redact(line)).collect() })
@@ -23,7 +23,7 @@ pub(super) fn host_rules(lines: &[String]) -> Option<v1::HostRules> {
 
 /// A well-formed rule without its comment and unsafe options; `None` for a `local` rule.
 fn redact(line: &str) -> Option<String> {
-    let fields = access::split_fields(line)?;
+    let fields = hba::split_fields(line)?;
     if fields.first()? == "local" {
         return None;
     }
@@ -78,7 +78,9 @@ mod tests {
     #[test]
     fn the_default_applies_only_without_any_rule() {
         assert_eq!(rules(&[]), Some(vec![DEFAULT_RULE.to_owned()]));
-        assert!(include_str!("../../postgres/hba.rs").contains(&format!("\\n{DEFAULT_RULE}\\n")));
+        assert!(
+            include_str!("../../postgres/config/hba.rs").contains(&format!("\\n{DEFAULT_RULE}\\n"))
+        );
         assert_eq!(rules(&["local all all peer"]), Some(Vec::new()));
         assert_eq!(rules(&["host all all ldapbindpasswd=secret"]), None);
     }

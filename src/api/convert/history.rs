@@ -1,6 +1,6 @@
 //! Converts history events to protobuf, each with a typed form and a human-readable sentence.
 
-use quorate_domain::event::{DataLossRisk, Event, EventKind};
+use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
 use quorate_domain::state::{CloseReason, OperationOutcome};
 use quorate_pb::v1;
 use v1::event::Kind;

@@ -1,8 +1,8 @@
 //! Converts cluster list entries, removed clusters and removed members to protobuf.
 
-use quorate_domain::clusters::RemovedCluster;
-use quorate_domain::membership::MemberTombstone;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::clusters::RemovedCluster;
+use quorate_domain::state::membership::MemberTombstone;
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 

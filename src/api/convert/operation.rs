@@ -1,8 +1,8 @@
 //! Converts operations (switchover, restart and others) to protobuf.
 
-use quorate_domain::observation::Observations;
-use quorate_domain::operation::{self, ScheduledAction};
 use quorate_domain::plan;
+use quorate_domain::state::observation::Observations;
+use quorate_domain::state::operation::{self, ScheduledAction};
 use quorate_domain::state::{
     ClusterPause, ClusterState, FinishedOperation, Operation, OperationKind, OperationOutcome,
 };

@@ -1,7 +1,7 @@
 //! Converts the events of a control plane recovery to typed messages and sentences.
 
-use quorate_domain::event::EventKind;
-use quorate_domain::rescue::RecoverySource;
+use quorate_domain::state::event::EventKind;
+use quorate_domain::state::recovery::RecoverySource;
 use quorate_pb::v1;
 use quorate_types::MemberName;
 use v1::event::Kind;

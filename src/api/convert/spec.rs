@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_domain::catalogue::SettingsCatalog;
-use quorate_domain::observation::Observations;
-use quorate_domain::specification::{
+use quorate_domain::spec::settings_catalog::SettingsCatalog;
+use quorate_domain::spec::{
     DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision,
 };
+use quorate_domain::state::observation::Observations;
 use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode};
 use quorate_pb::v1;
 

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use quorate_domain::alarm::AlarmCode;
-use quorate_domain::backup::BackupCoverage;
-use quorate_domain::desired::{DesiredState, desired};
-use quorate_domain::lease::LeaseTiming;
-use quorate_domain::observation::{
+use quorate_domain::member::desired::{DesiredState, desired};
+use quorate_domain::member::standby_cluster::{StandbyCluster, StandbyClusterMember};
+use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::state::alarm::AlarmCode;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
 };
-use quorate_domain::present::{LiveStatus, Reachability};
-use quorate_domain::standby::{StandbyCluster, StandbyClusterMember};
 use quorate_domain::state::{
     ClusterPhase, ClusterSpec, ClusterState, Member, Tags, Tenure, TenureStage,
 };
+use quorate_domain::status::live_status::{LiveStatus, Reachability};
 use quorate_pb::v1::{self, MemberRole};
-use quorate_types::space::{DiskSpace, SetAsideDir, SpaceLevel};
+use quorate_types::disk_space::{DiskSpace, SetAsideDir, SpaceLevel};
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
 
 use super::history::{close_reason, close_text};
@@ -517,6 +517,6 @@ fn timing(timing: &LeaseTiming) -> v1::Timing {
     }
 }
 
-fn lineage_entry(entry: &quorate_domain::lineage::LineageEntry) -> v1::LineageEntry {
+fn lineage_entry(entry: &quorate_domain::protocol::lineage::LineageEntry) -> v1::LineageEntry {
     v1::LineageEntry { epoch: entry.epoch.0, start_lsn: entry.start.to_string() }
 }

@@ -1,16 +1,16 @@
 //! Converts cluster summaries and diagnoses to protobuf.
 
-use quorate_domain::doctor::{self, Diagnosis, DoctorInput, Severity};
-use quorate_domain::glance::{self, ClusterSummary, FailoverRecord, Urgency};
 use quorate_domain::plan::{Finding, Successor, successors};
 use quorate_domain::state::ClusterState;
+use quorate_domain::status::doctor::{self, Diagnosis, DoctorInput, Severity};
+use quorate_domain::status::summary::{self, ClusterSummary, FailoverRecord, Urgency};
 use quorate_pb::v1;
 
 use super::history::close_reason;
 
 /// Returns the summary of a cluster as the control plane leader sees it.
 pub fn live_summary(p: &DoctorInput<'_>, findings: &[Finding]) -> v1::Glance {
-    let summary = glance::summarize(p, findings);
+    let summary = summary::summarize(p, findings);
     let next = successors(p.state, p.observations, p.now);
     v1::Glance {
         successors: next.into_iter().map(successor).collect(),
@@ -21,7 +21,7 @@ pub fn live_summary(p: &DoctorInput<'_>, findings: &[Finding]) -> v1::Glance {
 
 /// Returns the summary from the committed state alone, for when no leader is known.
 pub fn committed_summary(state: &ClusterState) -> v1::Glance {
-    summary_message(&glance::summarize_without_leader(state), state)
+    summary_message(&summary::summarize_without_leader(state), state)
 }
 
 /// Sorts clusters by urgency, the most urgent first, and then by name.
@@ -58,7 +58,7 @@ fn summary_message(summary: &ClusterSummary, state: &ClusterState) -> v1::Glance
     v1::Glance {
         sentence: summary.sentence.clone(),
         standing: standing.into(),
-        takeovers: glance::recent_failovers(state).into_iter().map(failover).collect(),
+        takeovers: summary::recent_failovers(state).into_iter().map(failover).collect(),
         ..Default::default()
     }
 }

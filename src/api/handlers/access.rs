@@ -1,16 +1,16 @@
 //! API calls that manage API tokens, authentication and encryption between nodes.
 
-use quorate_domain::access::{AccessChange, AccessCommand, NodeEncryption, Role};
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::rule::Rule;
+use quorate_domain::state::access::{AccessChange, AccessCommand, NodeEncryption, Role};
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::{CommandReply, rule};
 use quorate_pb::v1;
 use quorate_types::{KeyName, WallMillis};
 
 use crate::error::Error;
-use crate::operate::{Operations, PROPOSAL_TIMEOUT};
+use crate::handlers::operations::{Operations, PROPOSAL_TIMEOUT};
 use crate::timer::with_timeout;
-use crate::{convert, gate};
+use crate::{auth, convert};
 
 /// Reason for refusing an access change, other than a rejection by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +42,7 @@ impl AccessError {
 }
 
 impl Operations {
-    pub(super) async fn access(&self) -> Result<v1::GetAccessResponse, Error> {
+    pub(crate) async fn access(&self) -> Result<v1::GetAccessResponse, Error> {
         let state = self.confirmed_state().await?;
         let secret_waits_for = self.source.new_secret_waits_for();
         let now = self.source.wall();
@@ -57,7 +57,7 @@ impl Operations {
         })
     }
 
-    pub(super) async fn add_key(
+    pub(crate) async fn add_key(
         &self,
         request: v1::AddKeyRequest,
     ) -> Result<v1::AddKeyResponse, Error> {
@@ -76,7 +76,7 @@ impl Operations {
             0 => None,
             ms => Some(WallMillis(now.0.saturating_add(ms))),
         };
-        let (key, digest) = gate::new_api_token(&name, random_secret()?);
+        let (key, digest) = auth::new_api_token(&name, random_secret()?);
         self.change_access(AccessChange::Add { name, role, digest, until }).await?;
         let view = self.source.view();
         Ok(v1::AddKeyResponse {
@@ -87,11 +87,11 @@ impl Operations {
         })
     }
 
-    pub(super) async fn remove_key(&self, request: v1::RemoveKeyRequest) -> Result<(), Error> {
+    pub(crate) async fn remove_key(&self, request: v1::RemoveKeyRequest) -> Result<(), Error> {
         self.change_access(AccessChange::Remove { name: parse_token_name(&request.name)? }).await
     }
 
-    pub(super) async fn set_access(&self, request: v1::SetAccessRequest) -> Result<(), Error> {
+    pub(crate) async fn set_access(&self, request: v1::SetAccessRequest) -> Result<(), Error> {
         let encryption = match request.encryption() {
             v1::Encryption::Unspecified => None,
             v1::Encryption::Automatic => Some(NodeEncryption::Automatic),
@@ -114,7 +114,7 @@ impl Operations {
         }
     }
 
-    pub(super) async fn change_access(&self, access: AccessChange) -> Result<(), Error> {
+    pub(crate) async fn change_access(&self, access: AccessChange) -> Result<(), Error> {
         if self.confirmed_state().await?.level < FeatureLevel::SECOND {
             return Err(AccessError::OutdatedNodes.into());
         }
@@ -129,7 +129,7 @@ impl Operations {
 }
 
 /// Returns 32 cryptographically secure random bytes.
-pub(super) fn random_secret() -> Result<[u8; 32], Error> {
+pub(crate) fn random_secret() -> Result<[u8; 32], Error> {
     let mut bytes = [0; 32];
     match getrandom::fill(&mut bytes) {
         Ok(()) => Ok(bytes),

@@ -6,27 +6,27 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_domain::ClusterState;
-use quorate_domain::view::NodeView;
+use quorate_domain::status::view::NodeView;
 use quorate_host::watch;
 use quorate_pb::v1;
 use quorate_types::{BootTime, ClusterName, Epoch};
 
 use crate::error::Error;
-use crate::operate::{Operations, require_leader};
-use crate::pool_metrics::{self, Sample};
-use crate::proxy_broker::CommandBroker;
+use crate::handlers::operations::{Operations, require_leader};
+use crate::handlers::status::find_cluster;
+use crate::proxy::broker::CommandBroker;
+use crate::proxy::pool_metrics::{self, Sample};
 use crate::request;
-use crate::status::find_cluster;
 
 /// Time after which a proxy that does not report is forgotten. Proxies report every three seconds.
 const REPORT_TTL: Duration = Duration::from_secs(10);
 /// Limits on the number of proxies, sessions per cluster, and characters per string. Any caller
 /// with read access can send reports.
-pub(super) const PROXIES_MAX: usize = 500;
+pub(crate) const PROXIES_MAX: usize = 500;
 const SESSIONS_MAX: usize = 50;
 const TEXT_MAX: usize = 200;
 /// Maximum number of clusters in one subscription to commands.
-pub(super) const CLUSTERS_MAX: usize = 1000;
+pub(crate) const CLUSTERS_MAX: usize = 1000;
 /// Maximum number of per-user, per-database entries kept for one proxy process.
 const USAGE_MAX: usize = 1000;
 /// Maximum number of usage entries of all proxies that are exported as metrics.
@@ -39,7 +39,7 @@ const DRAIN_GRACE: Duration = Duration::from_millis(200);
 pub struct ProxyRegistry {
     reports: Mutex<BTreeMap<(String, u32), ProxyReport>>,
     updates: watch::Sender<()>,
-    pub(super) broker: Arc<CommandBroker>,
+    pub(crate) broker: Arc<CommandBroker>,
 }
 
 /// The latest report of one proxy process.
@@ -58,11 +58,11 @@ impl ProxyReport {
 }
 
 /// A proxy process that has reported recently.
-pub(super) struct ProxyProcess {
-    pub(super) name: String,
-    pub(super) pid: u32,
+pub(crate) struct ProxyProcess {
+    pub(crate) name: String,
+    pub(crate) pid: u32,
     /// False for a version without commands.
-    pub(super) accepts_commands: bool,
+    pub(crate) accepts_commands: bool,
 }
 
 impl ProxyRegistry {
@@ -133,7 +133,7 @@ impl ProxyRegistry {
     }
 
     /// The processes that have recently reported on a cluster.
-    pub(super) fn serving(&self, now: BootTime, cluster: &ClusterName) -> Vec<ProxyProcess> {
+    pub(crate) fn serving(&self, now: BootTime, cluster: &ClusterName) -> Vec<ProxyProcess> {
         let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         let serves =
             |proxy: &v1::Proxy| proxy.clusters.iter().any(|c| c.cluster == cluster.as_str());
@@ -147,7 +147,7 @@ impl ProxyRegistry {
 }
 
 /// Truncates a text from a proxy, and replaces its control characters.
-pub(super) fn sanitize(text: &mut String) {
+pub(crate) fn sanitize(text: &mut String) {
     if let Some((end, _)) = text.char_indices().nth(TEXT_MAX) {
         text.truncate(end);
     }
@@ -156,7 +156,7 @@ pub(super) fn sanitize(text: &mut String) {
     }
 }
 
-pub(super) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
+pub(crate) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
     sanitize(&mut cluster.cluster);
     cluster.ports.truncate(4);
     cluster.ports.iter_mut().for_each(|port| sanitize(&mut port.port));
@@ -169,7 +169,7 @@ pub(super) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
 
 impl Operations {
     /// Validates and stores a proxy's report.
-    pub(super) fn receive_proxy_report(
+    pub(crate) fn receive_proxy_report(
         &self,
         request: v1::ReportClientsRequest,
     ) -> Result<(), Error> {
@@ -183,7 +183,7 @@ impl Operations {
         Ok(())
     }
 
-    pub(super) async fn clients(
+    pub(crate) async fn clients(
         &self,
         request: v1::ListClientsRequest,
     ) -> Result<v1::ListClientsResponse, Error> {
@@ -195,7 +195,7 @@ impl Operations {
 
     /// Returns a cluster's clients: live data from proxies that respond, and the last report of the
     /// others.
-    pub(super) async fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
+    pub(crate) async fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
         let summaries = self.proxy_summaries(name).await;
         let view = self.source.view();
         let mut proxies = self.source.proxies().recent(view.now);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use quorate_pb::v1;
 use tonic::{Request, Status};
 
-use crate::elsewhere::{self, TargetNode};
+use crate::forward::{self, TargetNode};
 use crate::source::NodeSource;
 
 /// Describes the requested node, forwarding the call if it is another one.
-pub(super) async fn describe(
+pub(crate) async fn describe(
     source: &Arc<dyn NodeSource>,
     call: Request<v1::DescribeNodeRequest>,
 ) -> Result<v1::DescribeNodeResponse, Status> {
@@ -17,7 +17,7 @@ pub(super) async fn describe(
     let TargetNode { node, address } = TargetNode::find(&source.view(), &query.node, None)?;
     if let Some(address) = address {
         let query = v1::DescribeNodeRequest { node: node.clone() };
-        let response = elsewhere::call_node(source, (&node, &address), &metadata, query, {
+        let response = forward::call_node(source, (&node, &address), &metadata, query, {
             |mut client, request| async move { client.describe_node(request).await }
         });
         return response.await;

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::doctor::{self, DoctorInput, Voter};
 use quorate_domain::plan::{Finding, REPORT_TTL};
-use quorate_domain::view::{ClusterView, ControllerInfo, NodeView};
+use quorate_domain::status::doctor::{self, DoctorInput, Voter};
+use quorate_domain::status::view::{ClusterView, ControllerInfo, NodeView};
 use quorate_domain::{ClusterState, ControlState};
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 
 use crate::convert::diagnosis;
 use crate::error::Error;
-use crate::status::find_cluster;
+use crate::handlers::status::find_cluster;
 
 /// Diagnoses the control plane and one or all clusters.
-pub(super) fn diagnose(
+pub(crate) fn diagnose(
     view: Arc<NodeView>,
     state: &ControlState,
     proxies: &[v1::Proxy],
@@ -70,19 +70,19 @@ fn missing_reports_note(
 }
 
 /// Snapshot of all inputs of the checks.
-pub(super) struct DoctorSnapshot {
+pub(crate) struct DoctorSnapshot {
     view: Arc<NodeView>,
     voters: Vec<Voter>,
     empty_view: ClusterView,
 }
 
 impl DoctorSnapshot {
-    pub(super) fn new(view: Arc<NodeView>) -> Self {
+    pub(crate) fn new(view: Arc<NodeView>) -> Self {
         let voters = view.controllers.iter().map(|controller| voter(&view, controller)).collect();
         Self { view, voters, empty_view: ClusterView::default() }
     }
 
-    pub(super) fn input_for<'a>(
+    pub(crate) fn input_for<'a>(
         &'a self,
         name: &'a ClusterName,
         state: &'a ClusterState,
@@ -100,12 +100,12 @@ impl DoctorSnapshot {
     }
 
     /// Returns the findings about the controllers.
-    pub(super) fn controller_findings(&self) -> Vec<v1::Diagnosis> {
+    pub(crate) fn controller_findings(&self) -> Vec<v1::Diagnosis> {
         doctor::check_controllers(&self.voters).iter().map(|d| diagnosis("", d)).collect()
     }
 
     /// Returns the planner's findings for a cluster from its last pass.
-    pub(super) fn findings(&self, name: &ClusterName) -> &[Finding] {
+    pub(crate) fn findings(&self, name: &ClusterName) -> &[Finding] {
         self.view.clusters.get(name).map(|c| c.findings.as_slice()).unwrap_or_default()
     }
 }

@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use quorate_domain::command::Change;
-use quorate_domain::observation::Observations;
-use quorate_domain::operation::{Restart, ScheduledAction};
 use quorate_domain::plan::{self, OperationProblem};
-use quorate_domain::token::RequestToken;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::observation::Observations;
+use quorate_domain::state::operation::{Restart, ScheduledAction};
+use quorate_domain::state::request_token::RequestToken;
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 
 use crate::error::Error;
-use crate::operate::{Operations, POLL_INTERVAL, check_message, report_or_refuse};
-use crate::status::find_cluster;
+use crate::handlers::operations::{Operations, POLL_INTERVAL, check_message, report_or_refuse};
+use crate::handlers::status::find_cluster;
 use crate::timer::poll_until;
 use crate::{convert, request};
 
@@ -22,12 +22,12 @@ const SETTINGS_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Operations {
     /// Returns the leader's observations of a cluster.
-    pub(super) fn observations_of(&self, cluster: &ClusterName) -> Observations {
+    pub(crate) fn observations_of(&self, cluster: &ClusterName) -> Observations {
         let view = self.source.view();
         view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
     }
 
-    pub(super) async fn restart(
+    pub(crate) async fn restart(
         &self,
         request: v1::RestartRequest,
     ) -> Result<v1::RestartResponse, Error> {
@@ -125,7 +125,7 @@ impl Operations {
     }
 
     /// Schedules an operation for later.
-    pub(super) async fn schedule(
+    pub(crate) async fn schedule(
         &self,
         cluster: ClusterName,
         at: WallMillis,
@@ -151,7 +151,7 @@ impl Operations {
         }))
     }
 
-    pub(super) async fn reload(
+    pub(crate) async fn reload(
         &self,
         request: v1::ReloadRequest,
     ) -> Result<v1::ReloadResponse, Error> {
@@ -203,7 +203,7 @@ impl Operations {
         Ok(v1::ReloadResponse { operations })
     }
 
-    pub(super) async fn reinitialize(
+    pub(crate) async fn reinitialize(
         &self,
         request: v1::ReinitialiseRequest,
     ) -> Result<v1::ReinitialiseResponse, Error> {
@@ -242,7 +242,7 @@ impl Operations {
         Ok(response)
     }
 
-    pub(super) async fn restore(
+    pub(crate) async fn restore(
         &self,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, Error> {
@@ -284,7 +284,7 @@ impl Operations {
         Ok(response)
     }
 
-    pub(super) async fn pause(&self, request: v1::PauseRequest) -> Result<(), Error> {
+    pub(crate) async fn pause(&self, request: v1::PauseRequest) -> Result<(), Error> {
         let cluster = request::cluster(&request.cluster)?;
         let by = request::requested_by(&request.requested_by)?;
         let until = request::future_time(request.until_unix_ms, self.source.wall())?;
@@ -296,7 +296,7 @@ impl Operations {
         self.apply(cluster, Change::Pause { until, by }, token).await.map(drop)
     }
 
-    pub(super) async fn resume(&self, request: v1::ResumeRequest) -> Result<(), Error> {
+    pub(crate) async fn resume(&self, request: v1::ResumeRequest) -> Result<(), Error> {
         let cluster = request::cluster(&request.cluster)?;
         let by = request::requested_by(&request.requested_by)?;
         let token = request::token(&request.request_id, "resume", &request)?;
@@ -307,7 +307,7 @@ impl Operations {
         self.apply(cluster, Change::Resume { over: None, by }, token).await.map(drop)
     }
 
-    pub(super) async fn operations(
+    pub(crate) async fn operations(
         &self,
         request: v1::ListOperationsRequest,
     ) -> Result<v1::ListOperationsResponse, Error> {
@@ -319,7 +319,7 @@ impl Operations {
         Ok(v1::ListOperationsResponse { operations })
     }
 
-    pub(super) async fn operation(
+    pub(crate) async fn operation(
         &self,
         request: v1::GetOperationRequest,
     ) -> Result<v1::Operation, Error> {
@@ -334,7 +334,7 @@ impl Operations {
         found.ok_or(Error::NoOperation { cluster: name, id: request.operation })
     }
 
-    pub(super) async fn cancel(
+    pub(crate) async fn cancel(
         &self,
         request: v1::CancelOperationRequest,
     ) -> Result<v1::Operation, Error> {

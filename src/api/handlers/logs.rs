@@ -7,12 +7,12 @@ use futures_util::{StreamExt as _, stream};
 use quorate_pb::v1;
 use tonic::{Request, Status};
 
-use crate::elsewhere::{self, TargetNode};
 use crate::error::Error;
+use crate::forward::{self, TargetNode};
+use crate::handlers::watch::{ResponseStream, StreamContext, await_shutdown};
 use crate::request;
 use crate::source::{LogBatch, LogFilter, LogReader};
 use crate::timer::sleep;
-use crate::watch::{ResponseStream, StreamContext, await_shutdown};
 
 /// Interval between polls for new lines in follow mode.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MESSAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// Streams the requested logs, forwarding the call if they are on another node.
-pub(super) async fn read(
+pub(crate) async fn read(
     base: StreamContext,
     call: Request<v1::ReadLogsRequest>,
 ) -> Result<ResponseStream<v1::ReadLogsResponse>, Status> {
@@ -34,7 +34,7 @@ pub(super) async fn read(
         TargetNode::find(&base.source.view(), &query.node, member.as_ref())?;
     if let Some(address) = address {
         let query = v1::ReadLogsRequest { node: node.clone(), ..query };
-        let stream = elsewhere::call_node(&base.source, (&node, &address), &metadata, query, {
+        let stream = forward::call_node(&base.source, (&node, &address), &metadata, query, {
             |mut client, request| async move { client.read_logs(request).await }
         });
         let stream = stream.await?;

@@ -1,21 +1,21 @@
 //! API calls that remove and permit members, and create, adopt, list and remove clusters.
 
-use quorate_domain::clusters::ClustersChange;
-use quorate_domain::command::Change;
-use quorate_domain::membership::MembershipChange;
-use quorate_domain::observation::{MemberCondition, Observations, ReceivedReport};
-use quorate_domain::specification::{MergeDestination, StoredSpec};
+use quorate_domain::spec::{MergeDestination, StoredSpec};
 use quorate_domain::state::ClusterPhase;
-use quorate_domain::token::RequestToken;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::clusters::ClustersChange;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::membership::MembershipChange;
+use quorate_domain::state::observation::{MemberCondition, Observations, ReceivedReport};
+use quorate_domain::state::request_token::RequestToken;
+use quorate_domain::status::view::NodeView;
 use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, Rejection, apply, plan};
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 
-use crate::access::AccessError;
 use crate::error::Error;
-use crate::operate::Operations;
-use crate::status::find_cluster;
+use crate::handlers::access::AccessError;
+use crate::handlers::operations::Operations;
+use crate::handlers::status::find_cluster;
 use crate::{convert, request};
 
 /// Placeholder Raft log position for dry runs. No real entry has it.
@@ -50,7 +50,7 @@ fn check(rejection: &Rejection) -> v1::Check {
 }
 
 impl Operations {
-    pub(super) async fn remove_member(
+    pub(crate) async fn remove_member(
         &self,
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::RemoveMemberResponse, Error> {
@@ -80,7 +80,7 @@ impl Operations {
         Ok(v1::RemoveMemberResponse { problems })
     }
 
-    pub(super) async fn permit_member(
+    pub(crate) async fn permit_member(
         &self,
         request: v1::PermitMemberRequest,
     ) -> Result<v1::PermitMemberResponse, Error> {
@@ -95,7 +95,7 @@ impl Operations {
         Ok(v1::PermitMemberResponse {})
     }
 
-    pub(super) async fn create_cluster(
+    pub(crate) async fn create_cluster(
         &self,
         request: v1::CreateClusterRequest,
     ) -> Result<v1::CreateClusterResponse, Error> {
@@ -123,7 +123,7 @@ impl Operations {
         Ok(v1::CreateClusterResponse {})
     }
 
-    pub(super) async fn remove_cluster(
+    pub(crate) async fn remove_cluster(
         &self,
         request: v1::RemoveClusterRequest,
     ) -> Result<v1::RemoveClusterResponse, Error> {
@@ -146,7 +146,7 @@ impl Operations {
         Ok(v1::RemoveClusterResponse { problems })
     }
 
-    pub(super) async fn adopt_cluster(
+    pub(crate) async fn adopt_cluster(
         &self,
         request: v1::AdoptClusterRequest,
     ) -> Result<v1::AdoptClusterResponse, Error> {
@@ -262,7 +262,7 @@ impl Operations {
         Ok(response)
     }
 
-    pub(super) async fn list_clusters(&self) -> Result<v1::ListClustersResponse, Error> {
+    pub(crate) async fn list_clusters(&self) -> Result<v1::ListClustersResponse, Error> {
         let state = self.confirmed_state().await?;
         let clusters = state.clusters.iter().map(|(n, c)| convert::cluster_summary(n, c));
         Ok(v1::ListClustersResponse {

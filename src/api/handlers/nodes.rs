@@ -6,24 +6,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_domain::access::{AccessChange, CallerAuth};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::nodes::{
-    NodeChange, Nodes, NodesAction, NodesCommand, NodesRejection, wait_reason,
-};
 use quorate_domain::plan::REPORT_TTL;
 use quorate_domain::rule::Rule;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::access::{AccessChange, CallerAuth};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::nodes::{
+    NodeChange, Nodes, NodesAction, NodesCommand, NodesRejection, wait_reason,
+};
+use quorate_domain::status::view::NodeView;
 use quorate_domain::{CommandReply, ControlState, Rejection, rule};
 use quorate_pb::v1;
 use quorate_types::{NodeId, NodeName, WallMillis};
 
-use crate::access::random_secret;
 use crate::convert::millis;
 use crate::error::Error;
-use crate::operate::{Operations, PROPOSAL_TIMEOUT};
+use crate::handlers::access::random_secret;
+use crate::handlers::operations::{Operations, PROPOSAL_TIMEOUT};
 use crate::timer::with_timeout;
-use crate::{gate, request};
+use crate::{auth, request};
 
 const EXPIRES_DEFAULT_MS: u64 = 86_400_000;
 const EXPIRES_MIN_MS: u64 = 60_000;
@@ -180,7 +180,7 @@ fn change_text(change: &NodeChange) -> String {
 
 impl Operations {
     /// Lists the nodes after confirming leadership.
-    pub(super) async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
+    pub(crate) async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         let state = self.confirmed_state().await?;
         let versions =
             with_timeout(VERSIONS_TIMEOUT, self.source.versions()).await.unwrap_or_default();
@@ -269,7 +269,7 @@ impl Operations {
         out
     }
 
-    pub(super) async fn add_node(
+    pub(crate) async fn add_node(
         &self,
         request: v1::AddNodeRequest,
     ) -> Result<v1::AddNodeResponse, Error> {
@@ -316,10 +316,10 @@ impl Operations {
             }
         };
         // While the API is open, a token would give the secret to any client that reaches the port.
-        let is_anonymous = gate::caller().is_some_and(|caller| caller.way == CallerAuth::Open);
+        let is_anonymous = auth::caller().is_some_and(|caller| caller.way == CallerAuth::Open);
         let token = match state.level >= FeatureLevel::SECOND && !is_anonymous {
             true => {
-                let (token, digest) = gate::new_invitation_token(random_secret()?);
+                let (token, digest) = auth::new_invitation_token(random_secret()?);
                 let until = expires_at;
                 self.change_access(AccessChange::Invite { node: name.clone(), digest, until })
                     .await?;
@@ -348,7 +348,7 @@ impl Operations {
     }
 
     /// Returns the node secret to an invited node.
-    pub(super) async fn join_node(
+    pub(crate) async fn join_node(
         &self,
         request: v1::JoinNodeRequest,
     ) -> Result<v1::JoinNodeResponse, Error> {
@@ -360,7 +360,7 @@ impl Operations {
         }
         let state = self.confirmed_state().await?;
         let secret = self.source.secret().ok_or(NodeError::SecretRotating)?;
-        let (digest, claim) = (gate::digest(&request.token), request.claim);
+        let (digest, claim) = (auth::digest(&request.token), request.claim);
         // Reject invalid tokens before proposing, so that they cannot fill the Raft log.
         let admitted = state.access.check_invitation(&node, &digest, &claim, self.source.wall());
         admitted.map_err(Rejection::Access)?;
@@ -368,7 +368,7 @@ impl Operations {
         Ok(v1::JoinNodeResponse { secret })
     }
 
-    pub(super) async fn remove_node(
+    pub(crate) async fn remove_node(
         &self,
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, Error> {

@@ -4,44 +4,44 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::access::Role;
-use quorate_domain::command::Change;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::observation::MemberCondition;
-use quorate_domain::operation::ScheduledAction;
 use quorate_domain::plan::{self, OperationProblem, SlotPolicy};
-use quorate_domain::token::RequestToken;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::access::Role;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::MemberCondition;
+use quorate_domain::state::operation::ScheduledAction;
+use quorate_domain::state::request_token::RequestToken;
+use quorate_domain::status::view::NodeView;
 use quorate_domain::{ClusterState, Command, CommandReply, ControlState};
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 use tokio::sync::watch::Receiver;
 
 use crate::error::Error;
+use crate::handlers::status::find_cluster;
+use crate::handlers::watch::await_shutdown;
 use crate::source::NodeSource;
-use crate::status::find_cluster;
 use crate::timer::{poll_until, with_timeout};
-use crate::watch::await_shutdown;
-use crate::{convert, gate, request};
+use crate::{auth, convert, request};
 
 /// Timeout of a Raft read barrier, which needs one round trip to a quorum.
 const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a proposal. After it, the outcome is unknown.
-pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for members' reports.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Handlers of the calls that change state or need a linearizable read.
 #[derive(Clone)]
-pub(super) struct Operations {
-    pub(super) source: Arc<dyn NodeSource>,
-    pub(super) shutdown: Receiver<bool>,
+pub(crate) struct Operations {
+    pub(crate) source: Arc<dyn NodeSource>,
+    pub(crate) shutdown: Receiver<bool>,
 }
 
 impl Operations {
     /// Returns the state after confirming, during this call, that this node is the leader.
-    pub(super) async fn confirmed_state(&self) -> Result<Arc<ControlState>, Error> {
+    pub(crate) async fn confirmed_state(&self) -> Result<Arc<ControlState>, Error> {
         require_leader(&self.source.view())?;
         let late = || Error::Unavailable {
             why: "the other controllers do not confirm that this node still leads".to_owned(),
@@ -62,7 +62,7 @@ impl Operations {
     /// mean that they are down, and leadership moves automatically soon after a change of primary.
     /// Also waits for a fresh report of the member `about`, because a late report does not mean
     /// that it is unreachable. Finally waits for standbys that are reconnecting.
-    pub(super) async fn await_reports(&self, cluster: &ClusterName, about: Option<&MemberName>) {
+    pub(crate) async fn await_reports(&self, cluster: &ClusterName, about: Option<&MemberName>) {
         let has_reports = || {
             let view = self.source.view();
             let observed = view.clusters.get(cluster).map(|c| &c.observations.members);
@@ -104,7 +104,7 @@ impl Operations {
         poll_until(POLL_INTERVAL, plan::REPORT_TTL, || is_known().then_some(())).await;
     }
 
-    pub(super) async fn switchover(
+    pub(crate) async fn switchover(
         &self,
         request: v1::SwitchoverRequest,
     ) -> Result<v1::SwitchoverResponse, Error> {
@@ -207,7 +207,7 @@ impl Operations {
         Ok(response)
     }
 
-    pub(super) async fn failover(
+    pub(crate) async fn failover(
         &self,
         request: v1::FailoverRequest,
     ) -> Result<v1::FailoverResponse, Error> {
@@ -217,7 +217,7 @@ impl Operations {
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
         let accept_data_loss = request.accept_data_loss;
         if accept_data_loss {
-            gate::require_role(Role::Admin, "to accept the loss of data")?;
+            auth::require_role(Role::Admin, "to accept the loss of data")?;
         }
         let fingerprint = v1::FailoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
         let token = request::token(&request.request_id, "failover", &fingerprint)?;
@@ -269,7 +269,7 @@ impl Operations {
     }
 
     /// Returns the operation that an earlier request with the same token started, if any.
-    pub(super) async fn replay_request(
+    pub(crate) async fn replay_request(
         &self,
         cluster: &ClusterName,
         committed: &ClusterState,
@@ -288,7 +288,7 @@ impl Operations {
 
     /// Proposes the change that starts an operation. The given message holds the fields that are
     /// known in advance.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         &self,
         cluster: ClusterName,
         change: Change,
@@ -314,7 +314,7 @@ impl Operations {
 
     /// Proposes a change and returns the ID of the operation that it started, if any. A token makes
     /// the change idempotent.
-    pub(super) async fn apply(
+    pub(crate) async fn apply(
         &self,
         cluster: ClusterName,
         change: Change,
@@ -372,7 +372,7 @@ impl Operations {
 }
 
 /// Fails unless this node is the leader.
-pub(super) fn require_leader(view: &NodeView) -> Result<(), Error> {
+pub(crate) fn require_leader(view: &NodeView) -> Result<(), Error> {
     match &view.leadership {
         leadership if leadership.is_leader => Ok(()),
         leadership => Err(Error::NotLeader { leader: leadership.leader.clone() }),
@@ -380,7 +380,7 @@ pub(super) fn require_leader(view: &NodeView) -> Result<(), Error> {
 }
 
 /// Returns an operation's problems in a dry run, and refuses the operation otherwise.
-pub(super) fn report_or_refuse(
+pub(crate) fn report_or_refuse(
     checked: Result<(), Vec<OperationProblem>>,
     dry_run: bool,
 ) -> Result<Vec<v1::Check>, Error> {
@@ -390,6 +390,6 @@ pub(super) fn report_or_refuse(
     }
 }
 
-pub(super) fn check_message(problem: &OperationProblem) -> v1::Check {
+pub(crate) fn check_message(problem: &OperationProblem) -> v1::Check {
     v1::Check { rule: problem.rule().name.to_owned(), message: problem.to_string() }
 }

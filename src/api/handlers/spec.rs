@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_domain::catalogue::SettingsCatalog;
-use quorate_domain::command::Change;
-use quorate_domain::observation::Observations;
-use quorate_domain::specification::{ConfigProblem, diff_specs, validate_spec};
+use quorate_domain::apply;
+use quorate_domain::spec::settings_catalog::SettingsCatalog;
+use quorate_domain::spec::{ConfigProblem, diff_specs, preload_libraries, validate_spec};
+use quorate_domain::state::command::Change;
+use quorate_domain::state::observation::Observations;
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
-use quorate_domain::{apply, libraries};
 use quorate_pb::v1;
 use quorate_types::ClusterName;
 
-use crate::access::AccessError;
 use crate::error::Error;
-use crate::operate::{Operations, POLL_INTERVAL};
-use crate::status::find_cluster;
+use crate::handlers::access::AccessError;
+use crate::handlers::operations::{Operations, POLL_INTERVAL};
+use crate::handlers::status::find_cluster;
 use crate::timer::poll_until;
 use crate::{convert, request};
 
@@ -24,7 +24,7 @@ use crate::{convert, request};
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Operations {
-    pub(super) async fn spec(
+    pub(crate) async fn spec(
         &self,
         request: v1::GetSpecRequest,
     ) -> Result<v1::GetSpecResponse, Error> {
@@ -52,7 +52,7 @@ impl Operations {
         })
     }
 
-    pub(super) async fn spec_revisions(
+    pub(crate) async fn spec_revisions(
         &self,
         request: v1::SpecHistoryRequest,
     ) -> Result<v1::SpecHistoryResponse, Error> {
@@ -73,7 +73,7 @@ impl Operations {
         Ok(v1::SpecHistoryResponse { revisions })
     }
 
-    pub(super) async fn update_spec(
+    pub(crate) async fn update_spec(
         &self,
         request: v1::UpdateSpecRequest,
     ) -> Result<v1::UpdateSpecResponse, Error> {
@@ -117,8 +117,8 @@ impl Operations {
         if !request.no_validate {
             check_parameters(&name, &cluster.spec, &spec, catalog.as_deref())?;
             let observed = view.clusters.get(&name).map(|c| &c.observations);
-            let missing =
-                observed.map(|s| libraries::missing_libraries(&cluster.spec, &spec, s, view.now));
+            let missing = observed
+                .map(|s| preload_libraries::missing_libraries(&cluster.spec, &spec, s, view.now));
             refuse(missing.iter().flatten().map(missing_library).collect())?;
         }
         let changes = diff_specs(&cluster.spec, &spec);
@@ -192,7 +192,7 @@ fn members_without_tls(observed: &Observations) -> Option<ConfigProblem> {
 }
 
 /// Reports a missing library that would make a start, or every new session, fail.
-fn missing_library(missing: &libraries::MissingLibrary) -> ConfigProblem {
+fn missing_library(missing: &preload_libraries::MissingLibrary) -> ConfigProblem {
     let members: Vec<_> = missing.members.iter().map(ToString::to_string).collect();
     let key = format!("parameters.{}", missing.setting);
     let problem =

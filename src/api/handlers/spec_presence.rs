@@ -6,14 +6,14 @@
 //! The second release declared `encryption_required` and `early_takeover` as plain `bool`, so its clients omit `false`.
 //! This module restores that `false` wherever the client provably knows the two fields.
 
-use quorate_domain::access::CallerAuth;
+use quorate_domain::state::access::CallerAuth;
 use quorate_pb::v1;
 use tonic::Request;
 
 /// Fills in the fields that a client of the second release omitted because they are false.
-pub(super) fn restore_omitted_flags(request: &mut Request<v1::UpdateSpecRequest>) {
+pub(crate) fn restore_omitted_flags(request: &mut Request<v1::UpdateSpecRequest>) {
     let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
-    let way = crate::gate::caller().map(|caller| caller.way);
+    let way = crate::auth::caller().map(|caller| caller.way);
     let is_recent = is_recent_hactl(agent, &request.get_ref().requested_by, way);
     if let Some(spec) = &mut request.get_mut().spec {
         restore(spec, is_recent);
@@ -41,7 +41,7 @@ fn restore(spec: &mut v1::ClusterSpec, is_recent_hactl: bool) {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
-    use quorate_domain::specification::{OptionKind, SPEC_OPTIONS, diff_specs};
+    use quorate_domain::spec::{OptionKind, SPEC_OPTIONS, diff_specs};
     use quorate_domain::state::ClusterSpec;
 
     use super::*;

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::view::NodeView;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::status::view::NodeView;
 use quorate_domain::{ClusterState, ControlState};
 use quorate_pb::v1;
 use quorate_types::ClusterName;
 
 use crate::convert::{self, LeaderView, millis};
-use crate::doctor::DoctorSnapshot;
 use crate::error::Error;
+use crate::handlers::doctor::DoctorSnapshot;
 
 /// Looks up a cluster by name.
-pub(super) fn find_cluster<'a>(
+pub(crate) fn find_cluster<'a>(
     state: &'a ControlState,
     name: &ClusterName,
 ) -> Result<&'a ClusterState, Error> {
@@ -25,7 +25,7 @@ pub(super) fn find_cluster<'a>(
 
 /// Returns the status of one or all clusters as this node sees it, optionally with summaries and
 /// findings.
-pub(super) fn status(
+pub(crate) fn status(
     view: &Arc<NodeView>,
     only: Option<&ClusterName>,
     glance: bool,
@@ -98,7 +98,7 @@ fn base_status(view: &NodeView, only: Option<&ClusterName>) -> Result<v1::Status
 }
 
 /// Returns the status without the values that change merely as time passes.
-pub(super) fn without_time_fields(status: &v1::Status) -> v1::Status {
+pub(crate) fn without_time_fields(status: &v1::Status) -> v1::Status {
     let mut status = status.clone();
     status.at_unix_ms = 0;
     for controller in status.raft.iter_mut().flat_map(|r| &mut r.controllers) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use quorate_domain::view::NodeView;
+use quorate_domain::status::view::NodeView;
 use quorate_host::watch::Receiver;
 use quorate_pb::v1;
 use quorate_types::ClusterName;
@@ -16,13 +16,13 @@ use tonic::Status;
 
 use crate::convert;
 use crate::error::Error;
-use crate::operate::require_leader;
+use crate::handlers::operations::require_leader;
+use crate::handlers::status::{find_cluster, status, without_time_fields};
 use crate::source::NodeSource;
-use crate::status::{find_cluster, status, without_time_fields};
 use crate::timer::sleep;
 
 /// A stream of API responses.
-pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Poll interval for the leader's observations, which send no change notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,10 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Resources that every stream holds.
-pub(super) struct StreamContext {
-    pub(super) source: Arc<dyn NodeSource>,
-    pub(super) shutdown: watch::Receiver<bool>,
-    pub(super) _permit: OwnedSemaphorePermit,
+pub(crate) struct StreamContext {
+    pub(crate) source: Arc<dyn NodeSource>,
+    pub(crate) shutdown: watch::Receiver<bool>,
+    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
 impl StreamContext {
@@ -44,24 +44,24 @@ impl StreamContext {
 }
 
 /// Completes when the node shuts down or drops its end of the channel.
-pub(super) async fn await_shutdown(shutdown: &mut watch::Receiver<bool>) {
+pub(crate) async fn await_shutdown(shutdown: &mut watch::Receiver<bool>) {
     // An error means that the sender is gone.
     let _ = shutdown.wait_for(|stop| *stop).await;
 }
 
 /// Parameters of a status watch.
-pub(super) struct StatusQuery {
+pub(crate) struct StatusQuery {
     /// The cluster, or `None` for all.
-    pub(super) cluster: Option<ClusterName>,
+    pub(crate) cluster: Option<ClusterName>,
     /// Whether only the leader may answer.
-    pub(super) from_leader: bool,
+    pub(crate) from_leader: bool,
     /// Whether to include summaries and findings.
-    pub(super) with_summary: bool,
+    pub(crate) with_summary: bool,
 }
 
 impl StatusQuery {
     /// Returns the status if this node may answer.
-    pub(super) fn run(&self, view: &Arc<NodeView>) -> Result<v1::Status, Error> {
+    pub(crate) fn run(&self, view: &Arc<NodeView>) -> Result<v1::Status, Error> {
         if self.from_leader {
             require_leader(view)?;
         }
@@ -83,7 +83,7 @@ struct StatusWatch {
 }
 
 /// Streams the status: immediately, on every change, and at each heartbeat.
-pub(super) fn statuses(
+pub(crate) fn statuses(
     context: StreamContext,
     query: StatusQuery,
     heartbeat: Duration,
@@ -151,7 +151,7 @@ struct HistoryWatch {
 }
 
 /// Streams the events with an ID above `after`, including future ones.
-pub(super) fn events(
+pub(crate) fn events(
     context: StreamContext,
     cluster: ClusterName,
     after: u64,

@@ -10,8 +10,8 @@ use prost::Message as _;
 use quorate_pb::v1;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::clients::{PROXIES_MAX, sanitize, sanitize_cluster};
 use crate::error::Error;
+use crate::handlers::clients::{PROXIES_MAX, sanitize, sanitize_cluster};
 
 /// Maximum number of commands that wait for one proxy to read them.
 const QUEUE_MAX: usize = 32;
@@ -22,7 +22,7 @@ type Ticket = [u8; 16];
 
 /// The subscriptions of proxies, and the commands that await a result.
 #[derive(Debug, Default)]
-pub(super) struct CommandBroker {
+pub(crate) struct CommandBroker {
     state: Mutex<BrokerState>,
 }
 
@@ -49,20 +49,20 @@ struct PendingResult {
 }
 
 /// The commands for one proxy. Dropping it unsubscribes.
-pub(super) struct Subscription {
+pub(crate) struct Subscription {
     broker: Arc<CommandBroker>,
     id: u64,
-    pub(super) commands: mpsc::Receiver<v1::WatchProxyCommandsResponse>,
+    pub(crate) commands: mpsc::Receiver<v1::WatchProxyCommandsResponse>,
 }
 
 /// A command that was sent to one proxy. Dropping it discards the result.
-pub(super) struct Delivery {
+pub(crate) struct Delivery {
     broker: Arc<CommandBroker>,
     ticket: Ticket,
-    pub(super) proxy: String,
-    pub(super) process: u32,
+    pub(crate) proxy: String,
+    pub(crate) process: u32,
     /// Fails if the proxy disconnects first.
-    pub(super) result: oneshot::Receiver<v1::ProxyResult>,
+    pub(crate) result: oneshot::Receiver<v1::ProxyResult>,
 }
 
 impl CommandBroker {
@@ -70,7 +70,7 @@ impl CommandBroker {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn subscribe(
+    pub(crate) fn subscribe(
         self: &Arc<Self>,
         proxy: v1::WatchProxyCommandsRequest,
     ) -> Result<Subscription, Error> {
@@ -85,12 +85,12 @@ impl CommandBroker {
         Ok(Subscription { broker: self.clone(), id, commands })
     }
 
-    pub(super) fn is_subscribed(&self, name: &str, process: u32) -> bool {
+    pub(crate) fn is_subscribed(&self, name: &str, process: u32) -> bool {
         self.lock().subscribers.values().any(|s| s.proxy.name == name && s.proxy.process == process)
     }
 
     /// Sends a command to the proxies of its cluster, or to those with the name `only`.
-    pub(super) fn send(
+    pub(crate) fn send(
         self: &Arc<Self>,
         command: &v1::ProxyCommand,
         only: Option<&str>,
@@ -126,7 +126,7 @@ impl CommandBroker {
 
     /// Accepts one part of a result. Duplicate parts and parts that are no longer awaited are
     /// ignored.
-    pub(super) fn receive(&self, report: v1::ReportProxyResultRequest) {
+    pub(crate) fn receive(&self, report: v1::ReportProxyResultRequest) {
         let Ok(ticket) = Ticket::try_from(report.ticket) else { return };
         let mut part = report.result.unwrap_or_default();
         sanitize_result(&mut part);

@@ -7,14 +7,14 @@ use futures_util::stream;
 use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 use quorate_types::ClusterName;
 
-use crate::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
 use crate::error::Error;
-use crate::operate::{Operations, POLL_INTERVAL, require_leader};
-use crate::proxy_broker::Delivery;
-use crate::status::find_cluster;
+use crate::handlers::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
+use crate::handlers::operations::{Operations, POLL_INTERVAL, require_leader};
+use crate::handlers::status::find_cluster;
+use crate::handlers::watch::{ResponseStream, await_shutdown};
+use crate::proxy::broker::Delivery;
 use crate::timer::{poll_until, with_timeout};
-use crate::watch::{ResponseStream, await_shutdown};
-use crate::{gate, request};
+use crate::{auth, request};
 
 /// Time for a proxy to respond, in addition to the command's `wait_ms`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ const WAIT_MS_MAX: u32 = 600_000;
 const NAME_BYTES_MAX: usize = 63;
 
 impl Operations {
-    pub(super) async fn run_proxy_command(
+    pub(crate) async fn run_proxy_command(
         &self,
         request: v1::RunProxyCommandRequest,
     ) -> Result<v1::RunProxyCommandResponse, Error> {
@@ -55,14 +55,14 @@ impl Operations {
         })
         .await;
 
-        let caller = gate::caller().map(|caller| caller.to_string()).unwrap_or_default();
+        let caller = auth::caller().map(|caller| caller.to_string()).unwrap_or_default();
         let timeout = RESPONSE_TIMEOUT + Duration::from_millis(command.wait_ms.into());
         let results = collect(proxies.broker.send(&command, only, &caller)?, timeout).await;
         Ok(v1::RunProxyCommandResponse { results: with_unreached(results, expected) })
     }
 
     /// Asks the proxies of a cluster for a current summary of their clients.
-    pub(super) async fn proxy_summaries(&self, cluster: &ClusterName) -> Vec<v1::ProxyResult> {
+    pub(crate) async fn proxy_summaries(&self, cluster: &ClusterName) -> Vec<v1::ProxyResult> {
         let (cluster, action) = (cluster.to_string(), ProxyAction::Summarize.into());
         let command = v1::ProxyCommand { cluster, action, ..Default::default() };
         let sent = self.source.proxies().broker.send(&command, None, "");
@@ -70,7 +70,7 @@ impl Operations {
     }
 
     /// Streams the commands for one proxy while this node is the leader.
-    pub(super) fn proxy_commands(
+    pub(crate) fn proxy_commands(
         &self,
         mut proxy: v1::WatchProxyCommandsRequest,
     ) -> Result<ResponseStream<v1::WatchProxyCommandsResponse>, Error> {
@@ -183,7 +183,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::proxy_broker::CommandBroker;
+    use crate::proxy::broker::CommandBroker;
 
     #[test]
     fn a_command_cannot_affect_more_than_it_names() {

@@ -11,7 +11,7 @@ const LONGEST_WAIT: &str = "quorate_proxy_pool_longest_wait_seconds";
 
 /// Returns the samples for each proxy name and usage. Processes with the same name, as after a
 /// reload, are added up.
-pub(super) fn samples<'a>(
+pub(crate) fn samples<'a>(
     usages: impl Iterator<Item = (&'a str, &'a v1::PoolUsage)>,
 ) -> Vec<Sample> {
     let mut all: BTreeMap<(&'static str, Vec<String>), u64> = BTreeMap::new();
@@ -64,7 +64,7 @@ mod tests {
         let labels: Vec<String> = ["main", "n1", "app", "shop"].map(str::to_owned).into();
         assert!(samples.contains(&(LONGEST_WAIT, labels.clone(), 5)));
         assert!(samples.contains(&("quorate_proxy_pool_transactions_total", labels, 8)));
-        let table = include_str!("../http/metrics/table.rs");
+        let table = include_str!("../../http/metrics/definitions.rs");
         assert!(samples.iter().all(|(name, ..)| table.contains(&format!("\"{name}\""))));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures_util::{StreamExt as _, stream};
 use tracing::warn;
 
-use super::index::FileIndex;
+use super::file_index::FileIndex;
 use super::manifest::{BackupList, EntryKind, FilePath, FileStamp, Manifest, Pack, PackSlot};
 use super::pack::{self, PackContents};
 use crate::{Cipher, Error, Repositories};
@@ -65,7 +65,7 @@ impl DedupIndex {
     ) -> Result<(Self, PackTable), Error> {
         let (mut dedup, mut packs) = (Self::default(), PackTable::default());
         let mut stored = pack::list(repositories).await?;
-        let lost = crate::trial::lost_objects(repositories, cipher).await?;
+        let lost = crate::test_restore::lost_objects(repositories, cipher).await?;
         stored.retain(|id, _| !lost.contains(&pack::name(id)));
         let backups = BackupList::read(repositories, cipher).await?;
         let complete: Vec<String> = backups.readable.into_iter().map(|b| b.id).collect();

@@ -9,8 +9,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use tracing::warn;
 
-use super::bytes::{VarintReader, put_varint};
 use super::part::{FilePart, Frame, PART_BYTES};
+use super::varint::{VarintReader, put_varint};
 use crate::{Cipher, Error, Repositories};
 
 /// Size at which a pack is closed.

@@ -10,7 +10,7 @@
 //! An unchanged block stays in its old pack, and the new list refers to it. Every backup therefore
 //! restores like a full one, but costs only what changed.
 
-use super::bytes::{VarintReader, put_varint};
+use super::varint::{VarintReader, put_varint};
 
 pub const BLOCK_BYTES: usize = 8192;
 pub const PART_BLOCKS: usize = 256;

@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 use tracing::warn;
 
 use super::manifest::{EntryKind, FilePath, FileStamp, ManifestEntry};

@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_postgres::os_user::{OsUser, lower_thread_priority};
+use quorate_postgres::process::os_user::{OsUser, lower_thread_priority};
 use quorate_types::Lsn;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use super::known::{DedupIndex, PackCache, PackTable};
+use super::dedup::{DedupIndex, PackCache, PackTable};
 use super::manifest::{FilePath, PackSlot};
-use super::pace::{Progress, RateLimiter};
 use super::page::RelationFile;
 use super::part::{self, BLOCK_BYTES, Block, FRAME_BLOCKS, FilePart, PART_BYTES};
 use super::read::{self, PageCheck};
 use super::scan::{self, ReadError};
+use super::throttle::{Progress, RateLimiter};
 use super::{Error, pack};
 use crate::{Cipher, Repositories, files};
 

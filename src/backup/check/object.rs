@@ -8,8 +8,8 @@ use quorate_types::WallMillis;
 use crate::base::manifest;
 use crate::base::pack::{self, PackContents};
 use crate::base::part::Frame;
-use crate::keep::OpenRepository;
-use crate::log::{self, WalChunk};
+use crate::scheduler::OpenRepository;
+use crate::wal::{self, WalChunk};
 use crate::{Cipher, Error};
 
 /// Upper bound for the content of a control object. Retention marks are the largest.
@@ -40,10 +40,10 @@ pub(crate) fn validate(
 ) -> Result<ValidObject, Error> {
     let cipher = &repo.cipher;
     match name.split_once('/').unwrap_or_default() {
-        (log::WAL_FOLDER, _) => {
+        (wal::WAL_FOLDER, _) => {
             let Some(chunk) = WalChunk::parse(name) else { return Ok(ValidObject::Other) };
-            let (uploaded, wal) = log::decrypt_chunk(cipher, &chunk, content)?;
-            Ok(ValidObject::Wal { uploaded, segment_bytes: log::segment_bytes(chunk.from, &wal) })
+            let (uploaded, wal) = wal::decrypt_chunk(cipher, &chunk, content)?;
+            Ok(ValidObject::Wal { uploaded, segment_bytes: wal::segment_bytes(chunk.from, &wal) })
         }
         ("backup", id) => {
             let packs = manifest::decrypt_pack_list(cipher, id, content)?;
@@ -57,7 +57,7 @@ pub(crate) fn validate(
             Ok(ValidObject::Other)
         }
         ("timeline", _) => {
-            log::open_history(&repo.repositories, name, content)?;
+            wal::open_history(&repo.repositories, name, content)?;
             Ok(ValidObject::Other)
         }
         ("key", _) if repo.keys.is_intact(name, content) == Some(false) => {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use quorate_types::{Lsn, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::keep::{OpenRepository, RangeEnd, RestorableRange};
-use crate::log::{TimelineLsn, WalChunk};
-use crate::{Error, trial};
+use crate::scheduler::{OpenRepository, RangeEnd, RestorableRange};
+use crate::wal::{TimelineLsn, WalChunk};
+use crate::{Error, test_restore};
 
 /// The result of a check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,8 +195,8 @@ impl CheckReport {
         repo: &OpenRepository,
         repositories: &[usize],
     ) -> Result<(), Error> {
-        let older = trial::check_names(&repo.repositories).await?;
-        let name = trial::check_name(self.ended, older.last());
+        let older = test_restore::check_names(&repo.repositories).await?;
+        let name = test_restore::check_name(self.ended, older.last());
         let json = serde_json::to_vec(self).expect("it has only strings and numbers");
         let encrypted = repo.cipher.encrypt(&name, &json).into();
         for index in repositories {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::retention::{self, Hold, Holds};
-use crate::{Cipher, Error, Repositories, trial};
+use crate::{Cipher, Error, Repositories, test_restore};
 
 /// The objects that have not expired.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl RetainedObjects {
             retention::marked_for_expiry(repositories, cipher).await?.into_keys().collect();
         let manually_expired = Holds::read(repositories, cipher).await?.backups_with(Hold::Expire);
         expired.extend(manually_expired.iter().map(|id| format!("backup/{id}")));
-        let mut current_records = trial::current_names(repositories).await?;
+        let mut current_records = test_restore::current_names(repositories).await?;
         current_records
             .extend(repositories.list("mark", "").await?.pop().map(|newest| newest.name));
         Ok(Self { expired, current_records })

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until};
 use super::object::{ENCRYPTED_FOLDERS, ValidObject, merge_pack, validate};
 use super::{BadCopy, CopyProblem, Options, RepositoryReport, RetainedObjects};
 use crate::base::Progress;
-use crate::keep::OpenRepository;
-use crate::log::{self, ChunkRuns, WalChunk, now};
+use crate::scheduler::OpenRepository;
+use crate::wal::{self, ChunkRuns, WalChunk, now};
 use crate::{Error, Repositories, RepositoryOwner};
 
 /// The object that names a repository's owner. Each repository has its own.
@@ -162,9 +162,9 @@ impl<'a> Scan<'a> {
         drop(sizes);
         self.examine_all(jobs, |_| {}).await;
 
-        let timelines = self.folders(log::WAL_FOLDER).await;
+        let timelines = self.folders(wal::WAL_FOLDER).await;
         for timeline in &timelines {
-            let prefix = format!("{}/{timeline}", log::WAL_FOLDER);
+            let prefix = format!("{}/{timeline}", wal::WAL_FOLDER);
             for folder in self.folders(&prefix).await {
                 self.check_wal_folder(&format!("{prefix}/{folder}")).await;
             }
@@ -475,9 +475,9 @@ impl<'a> Scan<'a> {
                 let timeline = quorate_types::Timeline(u32::from_str_radix(number, 16).ok()?);
                 let reachable = self.repo.repositories.skip_unreachable();
                 let history =
-                    log::usable_ancestry(&reachable, &self.repo.cipher, timeline).await.ok()?;
+                    wal::usable_ancestry(&reachable, &self.repo.cipher, timeline).await.ok()?;
                 history.parent()?;
-                Some(log::signed_history(&self.repo.repositories, &history))
+                Some(wal::signed_history(&self.repo.repositories, &history))
             }
             _ => None,
         }

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_config::Config;
-use quorate_domain::backup::BackupCommandStatus;
-use quorate_host::small_file;
+use quorate_domain::state::backup::BackupCommandStatus;
+use quorate_host::atomic_file;
 use quorate_pb::v1::{self, MemberRole};
-use quorate_postgres::os_user::{Command, OsUser};
+use quorate_postgres::process::os_user::{Command, OsUser};
 use quorate_types::WallMillis;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::keep::due::{self, ScheduleInput, WorkerRole};
-use crate::log::now;
+use crate::scheduler::turns::{self, ScheduleInput, WorkerRole};
+use crate::wal::now;
 
 /// Interval between status requests to the control plane.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -93,7 +93,7 @@ impl CommandJob {
     async fn write_status(&self, result: &BackupCommandStatus) {
         let (path, text) =
             (self.status_file.clone(), serde_json::to_string(result).unwrap_or_default());
-        let written = spawn_blocking(move || small_file::write(&path, &text, 0o600)).await;
+        let written = spawn_blocking(move || atomic_file::write(&path, &text, 0o600)).await;
         if let Ok(Err(error)) = written {
             warn!(%error, file = %self.status_file.display(), "cannot be written");
         }
@@ -103,7 +103,7 @@ impl CommandJob {
 /// Runs the command whenever a backup is due and it is this member's turn.
 pub async fn run_scheduler(job: CommandJob) {
     let path = job.status_file.clone();
-    let saved = spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
+    let saved = spawn_blocking(move || atomic_file::read(&path).ok().flatten()).await;
     let saved = saved
         .ok()
         .flatten()
@@ -140,7 +140,7 @@ pub async fn run_scheduler(job: CommandJob) {
             needed_since: *none_since.get_or_insert_with(now),
             busy: remote.running_since,
         };
-        if !due::is_due(&inputs, job.interval, remote.turn, &job.member) {
+        if !turns::is_due(&inputs, job.interval, remote.turn, &job.member) {
             continue;
         }
         info!(cluster = job.cluster, command = job.command, "a base backup by your command");

@@ -9,19 +9,20 @@ use std::time::Duration;
 
 use quorate_api::convert;
 use quorate_client::{Client, Connection};
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::specification::{MergeDestination, STORED_SPEC_FILE, StoredSpec};
+use quorate_domain::spec::{MergeDestination, STORED_SPEC_FILE, StoredSpec};
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_pb::v1;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::{conf, files};
+use quorate_postgres::config::conf;
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::OsUser;
 use quorate_types::Epoch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::configuration::{self, NewestVersion};
-use crate::keep::{BackupMember, OpenRepository};
-use crate::{Repositories, log};
+use crate::scheduler::{BackupMember, OpenRepository};
+use crate::{Repositories, wal};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the primary's node polls the revision. Other nodes use the longer interval
@@ -95,7 +96,7 @@ impl CurrentSpec {
     /// this node.
     pub fn to_stored(&self, control_plane: &str, initial: Option<&ClusterSpec>) -> StoredSpec {
         StoredSpec {
-            saved_at: log::now(),
+            saved_at: wal::now(),
             control_plane: control_plane.to_owned(),
             revision: self.revision,
             spec: self.spec.clone(),

@@ -15,18 +15,20 @@ use std::time::Duration;
 use std::{fs, io};
 
 use quorate_config::Config;
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::wal::Segment;
-use quorate_postgres::{controldata, files, history, standalone};
+use quorate_postgres::data_dir::standalone;
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::{Segment, timeline_history};
 use quorate_types::{Lsn, Timeline};
 use tokio::time::sleep;
 
 use crate::Repositories;
 use crate::base::{BackupList, Progress};
-use crate::keep::{BackupMember, OpenRepository};
-use crate::log::{self, WalFetcher, WalRange};
 use crate::restore::{self, RecoveryTarget, select_backup_in_ranges, tablespaces};
+use crate::scheduler::{BackupMember, OpenRepository};
+use crate::wal::{self, WalFetcher, WalRange};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -86,7 +88,7 @@ pub enum Error {
     Host(String),
     /// A timeline history error.
     #[error(transparent)]
-    History(#[from] history::Error),
+    History(#[from] timeline_history::Error),
     /// A file cannot be written.
     #[error(transparent)]
     File(#[from] files::Error),
@@ -115,7 +117,7 @@ pub async fn copy(config: &Config, job: &CopyJob) -> Result<(), Error> {
     };
     let user = OsUser::resolve(settings.run_as.as_deref()).map_err(host_error)?;
     if let Some(commands) = &backup.restore {
-        return super::tool::copy(commands, settings, &user, job).await;
+        return super::external_restore::copy(commands, settings, &user, job).await;
     }
     crate::tune_allocator();
     let (repositories, progress) =
@@ -256,7 +258,7 @@ impl BackupWal<'_> {
         };
         remove_spool().and_then(|()| fs::create_dir(&spool)).map_err(write_error(&spool))?;
         let timeline = self.range.timeline();
-        let history = log::ancestry(repositories, timeline).await?;
+        let history = wal::ancestry(repositories, timeline).await?;
         let cipher = self.repository.cipher.clone();
         let mut fetcher =
             WalFetcher::new(repositories.clone(), cipher, timeline, bytes, spool.clone()).await?;
@@ -275,15 +277,15 @@ impl BackupWal<'_> {
             fs::remove_file(path)
         };
         for entry in &history.entries {
-            if let Some(path) = fetcher.get(&history::file_name(entry.timeline)).await? {
+            if let Some(path) = fetcher.get(&timeline_history::file_name(entry.timeline)).await? {
                 install(&path).map_err(write_error(&path))?;
             }
         }
         if timeline > self.from {
             // At startup, PostgreSQL probes timeline IDs upward and stops at the first gap.
-            history::fill_history_gaps(wal, self.from, timeline, user)?;
+            timeline_history::fill_history_gaps(wal, self.from, timeline, user)?;
         }
-        if let Some(path) = fetcher.get(&history::file_name(timeline)).await? {
+        if let Some(path) = fetcher.get(&timeline_history::file_name(timeline)).await? {
             install(&path).map_err(write_error(&path))?;
         }
         for number in self.start.0 / bytes..=self.range.to.0.saturating_sub(1) / bytes {

@@ -9,11 +9,13 @@ use std::time::Duration;
 use std::{fs, io};
 
 use quorate_config::{MemberConfig, RestoreCommands};
-use quorate_postgres::binaries::{Binaries, data_major_version};
-use quorate_postgres::history::{self, TimelineHistory};
-use quorate_postgres::os_user::{Command, OsUser};
+use quorate_postgres::data_dir::standalone;
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::{Binaries, data_major_version};
+use quorate_postgres::process::os_user::{Command, OsUser};
+use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::Segment;
-use quorate_postgres::{controldata, files, standalone};
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::{Lsn, Timeline};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -110,8 +112,8 @@ impl ExternalRestore<'_> {
         let control = controldata::read(&binaries, self.user, data).await?;
         let (bytes, timeline) = (control.segment_bytes, Timeline(self.job.timeline));
 
-        self.fetch(&history::file_name(timeline)).await?;
-        let history = history::read(&wal, timeline)?;
+        self.fetch(&timeline_history::file_name(timeline)).await?;
+        let history = timeline_history::read(&wal, timeline)?;
         let history = history.unwrap_or(TimelineHistory { timeline, entries: Vec::new() });
         // The end of a standby's backup is in its control file. The end of a primary's backup is in
         // the archived backup history file.
@@ -130,13 +132,13 @@ impl ExternalRestore<'_> {
             ));
         }
         for entry in history.entries.iter().filter(|entry| entry.timeline >= from) {
-            self.fetch(&history::file_name(entry.timeline)).await?;
+            self.fetch(&timeline_history::file_name(entry.timeline)).await?;
         }
         if timeline > from {
             // At startup, PostgreSQL probes timeline IDs upward and stops at the first gap.
-            let own = wal.join(history::file_name(timeline));
+            let own = wal.join(timeline_history::file_name(timeline));
             self.as_user(&own, || fs::remove_file(&own))?;
-            history::fill_history_gaps(&wal, from, timeline, self.user)?;
+            timeline_history::fill_history_gaps(&wal, from, timeline, self.user)?;
             files::write_atomic(&own, history.render().as_bytes(), 0o600, self.user)?;
         }
         let mut end = Lsn(start.0 - start.0 % bytes);

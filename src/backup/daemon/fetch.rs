@@ -18,7 +18,7 @@ use tokio::net::UnixListener;
 
 use super::limits::ReplayLimits;
 use super::recover::{RecoveryJob, RecoveryProgress};
-use crate::log::WalFetcher;
+use crate::wal::WalFetcher;
 
 const FOUND: u8 = b'+';
 const NOT_FOUND: u8 = b'-';

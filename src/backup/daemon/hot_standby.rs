@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::{conf, files, tls};
+use quorate_postgres::config::{conf, tls};
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::connection::LocalTarget;
 
 use super::recover::{CONNINFO_FILE, connection_target};
 

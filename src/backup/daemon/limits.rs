@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_postgres::controldata::{self, Error};
-use quorate_postgres::standalone::SetOverrides;
+use quorate_postgres::data_dir::standalone::SetOverrides;
+use quorate_postgres::tools::controldata::{self, Error};
 
 use super::recover::RecoveryJob;
 

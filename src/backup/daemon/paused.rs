@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use quorate_postgres::controldata::{ControlData, DbState};
+use quorate_postgres::data_dir::standalone::PAUSED_FILE;
 use quorate_postgres::files;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::standalone::PAUSED_FILE;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata::{ControlData, DbState};
 use quorate_types::{Lsn, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
 use super::recover::RecoveryJob;
-use crate::log::WalRange;
 use crate::restore::{RecoveryTarget, server_in};
+use crate::wal::WalRange;
 
 /// Record of where a restore has paused. Every replay removes it before starting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

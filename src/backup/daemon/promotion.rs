@@ -14,15 +14,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{connect, controldata};
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
 use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
 use super::recover::{self, RecoveryJob, RecoveryProgress};
 use super::replay_state::{ReplayProgress, ReplaySample};
-use crate::keep::OpenRepository;
+use crate::scheduler::OpenRepository;
 
 /// Lock files in the member's state directory. A lock is released when its process exits, so a
 /// killed promotion leaves nothing behind.
@@ -56,7 +57,7 @@ pub enum Error {
     Control(#[from] controldata::Error),
     /// PostgreSQL runs and refuses sessions.
     #[error("PostgreSQL does not accept connections with these settings: {0}")]
-    Session(connect::Error),
+    Session(connection::Error),
     /// The WAL cannot be replayed.
     #[error("replay stopped at {replayed}, but the WAL ends at {end}: {reason}")]
     Incomplete {
@@ -185,9 +186,9 @@ impl PromotionRehearsal<'_> {
                 Ok(sample) => _ = progress.record(&sample, Instant::now()),
                 // SQLSTATE classes 57 (operator intervention) and 40 (transaction rollback) include
                 // recovery conflicts, so retry.
-                Err(connect::Error::Server { code, .. })
+                Err(connection::Error::Server { code, .. })
                     if code.starts_with("57") || code.starts_with("40") => {}
-                Err(error @ connect::Error::Server { .. }) => return Err(Error::Session(error)),
+                Err(error @ connection::Error::Server { .. }) => return Err(Error::Session(error)),
                 Err(_) => {}
             }
             let replayed = progress.replayed;

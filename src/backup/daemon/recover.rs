@@ -14,14 +14,17 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_postgres::access::{DEFAULT_DATABASE, LoginFallback};
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::connect::LocalTarget as Server;
-use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::cut::{truncate_ancestors, truncate_wal};
-use quorate_postgres::os_user::{Command, OsUser};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{conf, controldata, files, outlying, standalone};
+use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
+use quorate_postgres::config::conf;
+use quorate_postgres::data_dir::{external_dirs, standalone};
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::{Command, OsUser};
+use quorate_postgres::sql::connection::LocalTarget as Server;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::wal_truncate::{truncate_ancestors, truncate_wal};
 use quorate_types::{Lsn, Timeline};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
@@ -29,12 +32,12 @@ use tokio::time::sleep;
 
 use super::limits::ReplayLimits;
 use super::paused::PausedRestore;
-use super::{SUPERUSER, beside, fetch, spool};
-use crate::keep::OpenRepository;
-use crate::log::{self, DamageStop, WalFetcher};
+use super::{SUPERUSER, fetch, spool, work_dir};
 use crate::restore::{
     RecoverySettings, RecoveryTarget, TargetAction, running_data_dirs, server_in,
 };
+use crate::scheduler::OpenRepository;
+use crate::wal::{self, DamageStop, WalFetcher};
 
 /// Effectively unlimited, because recovery takes as long as there is WAL to replay.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -250,11 +253,11 @@ fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathB
             options.read(true).custom_flags(libc::O_NONBLOCK).open(data.join("global/pg_control"));
         control.and_then(|mut file| file.read_exact(&mut system)).ok().map(|()| system)
     };
-    let (own, own_system) = (outlying::find_all(data).unwrap_or_default(), system(data));
+    let (own, own_system) = (external_dirs::find_all(data).unwrap_or_default(), system(data));
     let others =
         others.into_iter().filter(|other| own_system.is_some() && system(other) == own_system);
-    let theirs = others.flat_map(|other| outlying::find_all(&other).unwrap_or_default());
-    let is_new = |one: &outlying::ExternalDir| {
+    let theirs = others.flat_map(|other| external_dirs::find_all(&other).unwrap_or_default());
+    let is_new = |one: &external_dirs::ExternalDir| {
         one.tablespace.is_some() && own.iter().all(|own| own.tablespace != one.tablespace)
     };
     // Only the directories that PostgreSQL created: the location may contain anything else, even
@@ -306,7 +309,7 @@ pub async fn recover_and_pause(
 ) -> Result<Lsn, Error> {
     let end = recover_and_truncate(job, repository, progress).await?;
     let history =
-        log::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline).await?;
+        wal::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline).await?;
     let timeline = history.timeline_of(Lsn(end.0.saturating_sub(1)));
     let mut required = ReplayLimits::read(job, true).await?;
     required.include_settings(&standalone::read_set_overrides(job.data, job.user)?);
@@ -348,7 +351,7 @@ async fn replay_and_truncate(
         }
         let end = replayed?.map_err(|reason| Error::Recovery { reason, log: String::new() })?;
         let history =
-            log::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline)
+            wal::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline)
                 .await?;
         let (wal, bytes) = (job.data.join("pg_wal"), job.segment_bytes);
         job.user
@@ -375,7 +378,7 @@ pub async fn run_standby<'a, T>(
     adjust: AdjustOptions<'_>,
     callback: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
 ) -> Result<T, Error> {
-    let history = log::ancestry(&repository.repositories, job.timeline).await?;
+    let history = wal::ancestry(&repository.repositories, job.timeline).await?;
     let (wal, bytes) = (job.data.join("pg_wal"), job.segment_bytes);
     job.user.run_as(|| truncate_ancestors(&wal, &history, bytes)).map_err(file_error(&wal))??;
     let mut limits = ReplayLimits::read(job, true).await?;
@@ -539,7 +542,7 @@ async fn replay_once<'a, T>(
                 required.retain(|(name, _)| *name != "max_worker_processes");
                 standalone::finish(job.data, job.user, &required)?;
             }
-            beside::remove(job.user, &spool).map_err(file_error(&spool))?;
+            work_dir::remove(job.user, &spool).map_err(file_error(&spool))?;
             return Ok(output);
         }
         (Err(reason), Ok(ended)) => (reason, ended.stderr),

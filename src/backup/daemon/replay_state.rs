@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_postgres::connect;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Lsn, WallMillis};
 use tokio::time::Instant;
 
@@ -32,7 +32,7 @@ pub(super) struct ReplaySample {
 }
 
 impl ReplaySample {
-    pub(super) async fn take(session: &mut SqlSession) -> Result<Self, connect::Error> {
+    pub(super) async fn take(session: &mut SqlSession) -> Result<Self, connection::Error> {
         let row = session.row(QUERY).await?;
         Ok(Self {
             in_recovery: row.flag("recovery")?,

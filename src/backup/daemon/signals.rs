@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::keep::SchedulerSignals;
+use crate::scheduler::SchedulerSignals;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);

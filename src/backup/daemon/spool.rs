@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_postgres::files;
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 use tokio::time::{Instant, sleep};
 
-use super::beside;
+use super::work_dir;
 use crate::restore::server_in;
 
 const LOCK_FILE: &str = "postmaster.pid";
@@ -39,11 +39,11 @@ fn open(spool: &Path) -> io::Result<File> {
 /// # Errors
 /// Another recovery holds the lock, or the directory cannot be created.
 pub(super) async fn acquire(user: &OsUser, spool: &Path) -> io::Result<File> {
-    beside::create(user, spool)?;
+    work_dir::create(user, spool)?;
     let (held, started) = (user.run_as(|| open(spool))??, Instant::now());
     loop {
         match held.try_lock() {
-            Ok(()) => return beside::clear(user, spool, None).map(|()| held),
+            Ok(()) => return work_dir::clear(user, spool, None).map(|()| held),
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => {
                 sleep(LOCK_TIMEOUT / 100).await

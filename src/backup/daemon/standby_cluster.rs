@@ -4,7 +4,7 @@
 //! This happens only while the local cluster is awaiting its members. Once the cluster is adopted,
 //! the agent owns the data.
 
-mod watch;
+mod monitor;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,32 +13,32 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_domain::backup::{BackupCoverage, BackupStatus};
-use quorate_domain::lineage::{Lineage, WalRelation};
+use quorate_domain::protocol::lineage::{Lineage, WalRelation};
 use quorate_domain::state::ClusterSpec;
-use quorate_host::small_file;
+use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
+use quorate_host::atomic_file;
 use quorate_pb::v1::{self, ClusterPhase};
-use quorate_postgres::adopt::end_of_checkpoint;
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::controldata::{self, ControlData, DataDirectory, DbState};
-use quorate_postgres::history::{self, TimelineHistory};
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::data_dir::adopt::end_of_checkpoint;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata::{self, ControlData, DataDirectory, DbState};
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::{Epoch, Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use self::watch::{ArchiveEnd, SpecSources, StandbyMonitor};
+use self::monitor::{ArchiveEnd, SpecSources, StandbyMonitor};
 use super::configuration::{self, CurrentSpec};
 use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
 use super::promotion;
 use super::recover::{self, RecoveryJob, RecoveryProgress};
 use super::spool::is_in_use;
-use super::stream::RemoteStreaming;
+use super::streaming::RemoteStreaming;
 use crate::Repositories;
 use crate::base::{BackupList, BackupSummary};
-use crate::keep::{BackupMember, OnDeposedFn, OpenRepository};
-use crate::log::{WalRange, now};
 use crate::restore::{self, RecoveryTarget, select_backup, select_backup_in_ranges};
+use crate::scheduler::{BackupMember, OnDeposedFn, OpenRepository};
+use crate::wal::{WalRange, now};
 
 /// Interval between checks with the control plane that the cluster is still a standby cluster.
 const CONTROL_POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -106,7 +106,7 @@ struct PrimaryCluster {
     owner: String,
     wal_range: WalRange,
     window: (WallMillis, WallMillis),
-    base: Option<quorate_domain::backup::BaseBackupInfo>,
+    base: Option<quorate_domain::state::backup::BaseBackupInfo>,
     backups: Vec<BackupSummary>,
 }
 
@@ -212,7 +212,7 @@ pub fn belongs_to_lineage(
         _ => return false,
     };
     let timeline = control.newest_timeline();
-    let Ok(local) = history::read(&data.join("pg_wal"), timeline) else {
+    let Ok(local) = timeline_history::read(&data.join("pg_wal"), timeline) else {
         return false;
     };
     is_prefix_of(lineage, local.as_ref(), timeline.epoch(), end)
@@ -324,7 +324,7 @@ impl StandbyClusterTask {
         let path = self.member.status_file.clone();
         let write = move || {
             let text = serde_json::to_string(&status).unwrap_or_default();
-            small_file::write(&path, &text, 0o600)
+            atomic_file::write(&path, &text, 0o600)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
             warn!(%error, file = %self.member.status_file.display(), "cannot be written");
@@ -452,7 +452,7 @@ impl StandbyClusterTask {
         if !data.join("global/pg_control").exists() {
             return Ok(None);
         }
-        let major = quorate_postgres::binaries::data_major_version(data);
+        let major = quorate_postgres::process::binaries::data_major_version(data);
         let binaries = Binaries::find(self.settings.bin_dir.as_deref(), major, user)
             .await
             .map_err(error_text)?;
@@ -518,7 +518,7 @@ impl StandbyClusterTask {
         let choice =
             select_backup(&backups, &wal_range, &RecoveryTarget::Latest).map_err(error_text)?;
         let window = choice.window.times;
-        let base = quorate_domain::backup::BaseBackupInfo {
+        let base = quorate_domain::state::backup::BaseBackupInfo {
             ended: choice.backup.ended,
             bytes: choice.backup.data_bytes,
         };

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use quorate_config::Address;
-use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::os_user::Command;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{conf, files};
+use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::config::conf;
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::Command;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::SystemId;
-use quorate_types::shown::STANDBY_CLUSTER_APPLICATION_NAME;
+use quorate_types::pg_status::STANDBY_CLUSTER_APPLICATION_NAME;
 use tracing::info;
 
 use super::recover::{CONNINFO_FILE, RecoveryJob};

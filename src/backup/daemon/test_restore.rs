@@ -15,23 +15,26 @@ use std::time::Duration;
 
 use quorate_config::Config;
 use quorate_host::disk;
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::os_user::{Command, OsUser, Output};
-use quorate_postgres::{controldata, history};
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::{Command, OsUser, Output};
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::timeline_history;
 use quorate_types::Lsn;
-use quorate_types::space::{DiskSpace, SpaceLevel};
+use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::beside;
 use super::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
+use super::work_dir;
 use crate::base::{BackupList, BackupSummary, Progress};
 use crate::check::{CheckReport, Options};
-use crate::keep::{BackupMember, OpenRepository, TestRestoreFn, WorkKind};
-use crate::log::{WalRange, now};
 use crate::restore::{self, RecoveryTarget, select_backup};
-use crate::trial::{RepositorySelection, SkippedTableCheck, TestRestoreRecord, TestRestoreSource};
+use crate::scheduler::{BackupMember, OpenRepository, TestRestoreFn, WorkKind};
+use crate::test_restore::{
+    RepositorySelection, SkippedTableCheck, TestRestoreRecord, TestRestoreSource,
+};
+use crate::wal::{WalRange, now};
 
 /// Rate limit if none is configured for backups. A test restore is not urgent.
 const DEFAULT_BYTES_PER_SECOND: u64 = 50 << 20;
@@ -105,7 +108,7 @@ pub async fn remove_leftovers(member: &quorate_config::MemberConfig) {
     let remove = move || {
         if dir.exists()
             && let Ok(user) = OsUser::resolve(run_as.as_deref())
-            && let Err(error) = beside::remove(&user, &dir)
+            && let Err(error) = work_dir::remove(&user, &dir)
         {
             warn!(%error, dir = %dir.display(), "what trial restores have left stays");
         }
@@ -288,10 +291,10 @@ impl TestRestoreEnv {
         discard_previous: bool,
     ) -> Result<File, String> {
         let dir_error = |error: io::Error| format!("{}: {error}", self.dir.display());
-        beside::create(user, &self.dir).map_err(dir_error)?;
+        work_dir::create(user, &self.dir).map_err(dir_error)?;
         let lock = self.lock(user)?;
         if discard_previous {
-            beside::clear(user, &self.dir, Some(LOCK_FILE)).map_err(dir_error)?;
+            work_dir::clear(user, &self.dir, Some(LOCK_FILE)).map_err(dir_error)?;
         }
         fs::remove_dir_all(&self.wal_dir).ok();
         let created = fs::DirBuilder::new().mode(0o700).create(&self.wal_dir);
@@ -343,7 +346,7 @@ impl TestRestoreEnv {
         let (env, user) = (self.clone(), user.clone());
         let removed = spawn_blocking(move || {
             fs::remove_dir_all(&env.wal_dir).ok();
-            beside::remove(&user, &env.dir)
+            work_dir::remove(&user, &env.dir)
         });
         if let Ok(Err(error)) = removed.await {
             warn!(%error, dir = %self.dir.display(), "what a trial restore has left stays");
@@ -422,7 +425,7 @@ impl TestRestoreEnv {
         let control = controldata::read(&binaries, user, &data).await;
         let control = control.map_err(|error| error.to_string())?;
         let (wal, newest) = (data.join("pg_wal"), control.newest_timeline());
-        let history = spawn_blocking(move || history::read(&wal, newest)).await;
+        let history = spawn_blocking(move || timeline_history::read(&wal, newest)).await;
         let end = history.ok().and_then(Result::ok).flatten().map(|history| history.start());
         match end {
             Some(end) if ends_early(end, wal_range.to, control.segment_bytes) => {

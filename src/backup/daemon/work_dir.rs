@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::{fs, io};
 
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 
 /// Creates a directory that only the user can access, unless it exists.
 ///

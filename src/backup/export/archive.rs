@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_postgres::standalone::{self, FileChanges, SUPERUSER};
+use quorate_postgres::data_dir::standalone::{self, FileChanges, SUPERUSER};
 use tar::{Builder, EntryType, Header};
 use tokio::runtime::Handle;
 
@@ -17,7 +17,7 @@ use crate::base::manifest::{EntryKind, Manifest, ManifestEntry};
 use crate::base::part::PART_BYTES;
 use crate::base::scan::CONTROL_FILE;
 use crate::base::{BackupSummary, Progress};
-use crate::keep::OpenRepository;
+use crate::scheduler::OpenRepository;
 
 /// Tablespaces are unpacked here, so that the archive writes to no absolute path.
 const TABLESPACES: &str = "tablespaces";

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::collections::btree_map::{self, BTreeMap};
 
 use super::Error as ExportError;
-use crate::base::known::PackCache;
+use crate::base::dedup::PackCache;
 use crate::base::manifest::{EntryKind, Manifest, ManifestEntry, PackSlot};
 use crate::base::pack;
 use crate::base::part::{BLOCK_BYTES, FilePart, PART_BYTES};

@@ -8,8 +8,8 @@ use quorate_types::{Lsn, Timeline};
 use tempfile::TempDir;
 
 use super::Error;
-use crate::keep::OpenRepository;
-use crate::log::{self, WalFetcher, WalRange};
+use crate::scheduler::OpenRepository;
+use crate::wal::{self, WalFetcher, WalRange};
 
 /// The WAL to export.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +63,7 @@ impl WalExport {
         };
         let end = cut.map_or(covering.to, |cut| cut.min(covering.to));
         let ancestors =
-            log::usable_ancestry(&repository.repositories, &repository.cipher, timeline)
+            wal::usable_ancestry(&repository.repositories, &repository.cipher, timeline)
                 .await?
                 .entries;
         let timelines = ancestors.iter().map(|entry| entry.timeline).chain([timeline]);

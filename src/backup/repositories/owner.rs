@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use self::admission::Admissions;
 use super::Repositories;
-use super::site::Repository;
-use super::trouble::{FailureKind, StoreError};
-use crate::keys::control::unsigned_digest;
+use super::repository::Repository;
+use super::store_error::{FailureKind, StoreError};
+use crate::keys::signature::unsigned_digest;
 use crate::member_state::{RepositoryIdentities, RepositoryIdentity};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Keys};

@@ -17,12 +17,12 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use object_store::path::Path as Name;
 use object_store::{GetOptions, PutMode};
-use quorate_config::place::{RepositoryAddress, RepositoryConfig, RepositoryKind};
+use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 use tokio::time::{Instant, timeout};
 
 use super::ObjectInfo;
 use super::store::StoreClient;
-use super::trouble::{FailureKind, StoreError, StoreRefusal, classify_error};
+use super::store_error::{FailureKind, StoreError, StoreRefusal, classify_error};
 use deletion::DeletionState;
 use read_back::ReadBack;
 use requests::{RequestCounters, RequestKind};

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::site::Repository;
+use super::repository::Repository;
 use super::{Backoff, Repositories, RepositoryConfig};
 use crate::Error;
 

@@ -7,7 +7,7 @@
 mod directory;
 pub(super) mod http;
 mod secret_file;
-pub(super) mod temporary;
+pub(super) mod temporary_credentials;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,10 +25,10 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
 };
-use quorate_config::place::{RepositoryAddress, RepositoryConfig, RepositoryKind};
+use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 
-use super::site::requests::{RequestCounters, RequestKind};
-use super::trouble::{FailureKind, classify_error, root_cause};
+use super::repository::requests::{RequestCounters, RequestKind};
+use super::store_error::{FailureKind, classify_error, root_cause};
 use http::{ClientSettings, StoreConnector};
 use secret_file::StaticCredentials;
 
@@ -140,10 +140,12 @@ fn s3_builder(
     if let Some(algorithm) = &config.server_side_encryption {
         builder = builder.with_config("aws_server_side_encryption".parse()?, algorithm);
     }
-    if let Some(source) = temporary::CredentialSource::new(config, |name| std::env::var(name).ok())?
+    if let Some(source) =
+        temporary_credentials::CredentialSource::new(config, |name| std::env::var(name).ok())?
     {
-        return Ok(builder
-            .with_credentials(Arc::new(temporary::TemporaryCredentials::new(source, settings)?)));
+        return Ok(builder.with_credentials(Arc::new(
+            temporary_credentials::TemporaryCredentials::new(source, settings)?,
+        )));
     }
     let StaticCredentials { account, secret, token } = credentials;
     let account = account.ok_or(OpenError::NoAccount)?;

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use object_store::Error as Said;
 
 use super::store::http::ResponseError;
-use super::store::temporary::CredentialsError;
+use super::store::temporary_credentials::CredentialsError;
 
 /// The class of a store error, which decides how the caller reacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

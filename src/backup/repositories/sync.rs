@@ -6,11 +6,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_types::Lsn;
 
-use super::site::Repository;
+use super::repository::Repository;
 use super::{FailureKind, Repositories, owner};
 use crate::Error;
-use crate::log::{SLICE_BYTES, WalChunk};
 use crate::mutant::{Mutant, without};
+use crate::wal::{SLICE_BYTES, WalChunk};
 
 /// The folder that is copied last, because its manifests refer to other objects.
 const MANIFEST_FOLDER: &str = "backup";

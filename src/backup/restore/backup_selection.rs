@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_domain::lineage::WalRelation;
+use quorate_domain::protocol::lineage::WalRelation;
 use quorate_types::{Lsn, WallMillis};
 
 use super::recovery::{self, RecoveryTarget};
 use crate::base::manifest::BackupSummary;
-use crate::log::WalRange;
+use crate::wal::WalRange;
 
 /// A range of LSNs and times that a restore can reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl RecoveryTarget {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::lineage::Lineage;
+    use quorate_domain::protocol::lineage::Lineage;
     use quorate_types::{Epoch, SystemId};
 
     use super::*;

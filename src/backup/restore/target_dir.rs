@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_host::disk::space;
-use quorate_postgres::outlying;
+use quorate_postgres::data_dir::external_dirs;
 
 use super::{Error, RestoreJob};
 use crate::base::Progress;
@@ -140,7 +140,7 @@ fn check_not_shared(job: &RestoreJob, links: &BTreeMap<PathBuf, PathBuf>) -> Res
     for other in others.filter(|other| Some(other) != data.as_ref()).collect::<BTreeSet<_>>() {
         // A directory that cannot even be read cannot be removed either.
         let external =
-            outlying::find_all(&other).unwrap_or_default().into_iter().map(|one| one.dir);
+            external_dirs::find_all(&other).unwrap_or_default().into_iter().map(|one| one.dir);
         let theirs =
             external.chain([other.join(WAL_DIR)]).filter_map(|dir| dir.canonicalize().ok());
         let theirs: Vec<_> = theirs.collect();

@@ -7,18 +7,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use quorate_postgres::os_user::{OsUser, lower_thread_priority};
+use quorate_postgres::process::os_user::{OsUser, lower_thread_priority};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::fetch::{FetchedFrames, FrameBatch};
-use super::place::{self, TargetDir};
+use super::target_dir::{self, TargetDir};
 use super::{Error, RestoreJob, run_as_user};
-use crate::base::known::PackCache;
+use crate::base::dedup::PackCache;
 use crate::base::manifest::{EntryKind, Manifest};
-use crate::base::pace::{Progress, RateLimiter};
 use crate::base::pack::{self, PackContents};
 use crate::base::part::{self, BLOCK_BYTES, Block, FilePart, Frame, PART_BYTES};
+use crate::base::throttle::{Progress, RateLimiter};
 use crate::{Cipher, Repositories};
 
 /// Amount of file data per batch. One pack can describe this much.
@@ -321,7 +321,7 @@ impl RestoreWriter {
                 return Err(Error::Canceled);
             }
             if matches!(entry.kind, EntryKind::File { .. }) {
-                place::sync(&self.target_dir.path(entry))?;
+                target_dir::sync(&self.target_dir.path(entry))?;
                 self.progress.step();
             }
         }

@@ -10,7 +10,7 @@ use super::{
     RetainedSet, RetentionBackup, RetentionRules, TimelineAncestors, compute_retained, plan_expiry,
 };
 use crate::base::{self, BackupList, BackupSummary};
-use crate::{Cipher, Error, Repositories, log, trial};
+use crate::{Cipher, Error, Repositories, test_restore, wal};
 
 /// The folder of expiry marks. Each object holds all marks, and the newest counts.
 const MARKS_FOLDER: &str = "mark";
@@ -70,8 +70,8 @@ pub async fn evaluate(
              `hactl backup check`, or remove it with `hactl backup expire`"
         )));
     }
-    let trial::Verification { test_restores, check, .. } =
-        trial::Verification::read(repositories, cipher).await?;
+    let test_restore::Verification { test_restores, check, .. } =
+        test_restore::Verification::read(repositories, cipher).await?;
     // A backup that has lost data must not take the place of an intact one.
     let broken = check.map(|check| check.broken_backups).unwrap_or_default();
     let backup = |summary: &BackupSummary| RetentionBackup {
@@ -86,16 +86,17 @@ pub async fn evaluate(
         return Err(Error::Damaged { name: lost.name, reason });
     }
     let mut lineage = TimelineAncestors::new();
-    for timeline in log::timelines(repositories).await? {
+    for timeline in wal::timelines(repositories).await? {
         let ancestors =
-            log::usable_ancestry(repositories, cipher, timeline).await?.entries.into_iter();
+            wal::usable_ancestry(repositories, cipher, timeline).await?.entries.into_iter();
         lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
     }
     let holds = Holds::read(repositories, cipher).await?;
 
     let mut rules = rules.clone();
     rules.pinned.extend(holds.backups_with(Hold::Keep));
-    rules.verified = trial::evaluate(&test_restores, None, None).verified.map(|(backup, _)| backup);
+    rules.verified =
+        test_restore::evaluate(&test_restores, None, None).verified.map(|(backup, _)| backup);
     let expired = holds.backups_with(Hold::Expire);
     let mut wanted = backups.clone();
     // The last good backup stays even if it was expired by hand.
@@ -131,7 +132,7 @@ pub async fn expire_backups(
     for timeline in lineage.keys() {
         let folder = format!("wal/{:08X}", timeline.0);
         let found = repositories.fold(&folder, |names: &mut Vec<String>, object| {
-            let chunk = log::WalChunk::parse(&object.name);
+            let chunk = wal::WalChunk::parse(&object.name);
             if chunk
                 .is_some_and(|chunk| !retained.needs_wal(chunk.timeline, &(chunk.from..chunk.to)))
             {
@@ -177,8 +178,8 @@ fn end_marker(
     expired: &BTreeSet<String>,
     backups: &[RetentionBackup],
     retained: &RetainedSet,
-) -> Option<log::WalChunk> {
-    let chunks = expired.iter().filter_map(|name| log::WalChunk::parse(name));
+) -> Option<wal::WalChunk> {
+    let chunks = expired.iter().filter_map(|name| wal::WalChunk::parse(name));
     let last = chunks.max_by_key(|chunk| (chunk.to, Reverse(chunk.from)))?;
     let is_last = !retained.needs_wal(last.timeline, &(last.to..Lsn(u64::MAX)));
     let mut kept = backups.iter().filter(|backup| retained.backups.contains_key(&backup.id));
@@ -252,7 +253,7 @@ pub(crate) mod tests {
         let pack = format!("{id}-000000");
         repositories.create(&format!("pack/{pack}"), "pack".into()).await.unwrap();
         let (from, to) = (Lsn(day << 30), Lsn((day + 1) << 30));
-        let chunk = log::WalChunk { timeline: Timeline(1), from, to, writer: "w".to_owned() };
+        let chunk = wal::WalChunk { timeline: Timeline(1), from, to, writer: "w".to_owned() };
         repositories.create(&chunk.name(), "log".into()).await.unwrap();
         let summary = BackupSummary {
             id: id.clone(),

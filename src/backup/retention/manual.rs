@@ -2,9 +2,9 @@
 
 use super::holds::{Hold, Holds};
 use crate::base::{self, BackupList};
-use crate::keep::OpenRepository;
 use crate::restore::recovery_windows;
-use crate::trial::Verification;
+use crate::scheduler::OpenRepository;
+use crate::test_restore::Verification;
 use crate::{Cipher, Error, Repositories};
 
 /// The reason why an operator's request was not carried out.
@@ -132,9 +132,9 @@ mod tests {
     use quorate_types::{Lsn, Timeline, WallMillis};
 
     use super::*;
-    use crate::log::WalChunk;
-    use crate::retention::tidy::tests::one_day;
+    use crate::retention::expire::tests::one_day;
     use crate::retention::{GRACE_MS, RetentionRules, expire_backups};
+    use crate::wal::WalChunk;
 
     /// Three daily backups, and readable WAL at the end.
     async fn three_days(dir: &std::path::Path) -> (OpenRepository, Vec<String>) {
@@ -210,7 +210,7 @@ mod tests {
         let (repository, ids) = three_days(dir.path()).await;
         let broken_backups = [ids[1].clone(), ids[2].clone()].into();
         let report = crate::check::CheckReport { broken_backups, ..Default::default() };
-        let name = format!("{}1", crate::trial::CHECK_PREFIX);
+        let name = format!("{}1", crate::test_restore::CHECK_PREFIX);
         let ciphertext = repository.cipher.encrypt(&name, &serde_json::to_vec(&report).unwrap());
         repository.repositories.create(&name, ciphertext.into()).await.unwrap();
         assert!(matches!(expire(&repository, &ids[0]).await, Err(HoldError::LastBackup(_))));

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::Intervals;
 use crate::Error;
-use crate::log::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, durable_end};
+use crate::wal::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, durable_end};
 
 /// After the server stops answering, `pg_wal` is checked for this long: a shutdown checkpoint can take minutes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);

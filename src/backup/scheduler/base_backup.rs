@@ -5,16 +5,16 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_postgres::connect::{self, Connection};
+use quorate_postgres::sql::connection::{self, Connection};
 use quorate_types::WallMillis;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{BackupMember, BackupPolicy, OpenRepository, QUERY_TIMEOUT, due, request_refresh};
+use super::{BackupMember, BackupPolicy, OpenRepository, QUERY_TIMEOUT, request_refresh, turns};
 use crate::base::{self, BackupList, Progress};
-use crate::log::now;
 use crate::restore::{RecoveryTarget, select_backup};
-use crate::{Error, Repositories, trial};
+use crate::wal::now;
+use crate::{Error, Repositories, test_restore};
 
 /// Timeout and poll interval of the wait for a new backup's WAL.
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -75,7 +75,7 @@ impl WorkKind {
         member: &str,
         repositories: &Repositories,
     ) -> Result<String, Error> {
-        let name = format!("{}/{}", self.folder(), due::marker_name(member, now()));
+        let name = format!("{}/{}", self.folder(), turns::marker_name(member, now()));
         repositories.create(&name, bytes::Bytes::from_static(b"\n")).await.map(|()| name)
     }
 
@@ -90,7 +90,7 @@ impl WorkKind {
         let markers = repositories.list(self.folder(), "").await.unwrap_or_default().into_iter();
         let should_remove = |name: &String| {
             let is_obsolete = |(owner, at)| owner == member || is_stale(at);
-            Some(name.as_str()) != retained && due::parse_marker(name).is_some_and(is_obsolete)
+            Some(name.as_str()) != retained && turns::parse_marker(name).is_some_and(is_obsolete)
         };
         let markers: Vec<_> = markers.map(|object| object.name).filter(should_remove).collect();
         if let Err(error) = repositories.remove(&markers).await {
@@ -105,7 +105,7 @@ impl WorkKind {
         repositories: &Repositories,
     ) -> Result<Option<WallMillis>, Error> {
         let markers = repositories.skip_unreachable().list(self.folder(), "").await?;
-        let markers = markers.iter().filter_map(|object| due::parse_marker(&object.name));
+        let markers = markers.iter().filter_map(|object| turns::parse_marker(&object.name));
         Ok(markers.filter(|(owner, at)| *owner != member && !is_stale(*at)).map(|(_, at)| at).max())
     }
 }
@@ -125,13 +125,13 @@ pub async fn take_base_backup(
     fast: bool,
     progress: &Arc<Progress>,
 ) -> Result<base::BackupSummary, base::Error> {
-    let server_error = |error: connect::Error| base::Error::Server(error.to_string());
+    let server_error = |error: connection::Error| base::Error::Server(error.to_string());
     // A backup only reads to find what it can reuse, so it need not wait for a repository that is down.
     let repository = &repository.skip_unreachable();
     // After a failed test restore, nothing is reused from earlier backups.
-    let test_restores = trial::read(&repository.repositories, &repository.cipher).await?;
+    let test_restores = test_restore::read(&repository.repositories, &repository.cipher).await?;
     let backups = BackupList::read(&repository.repositories, &repository.cipher).await?;
-    let anew = trial::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
+    let anew = test_restore::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
     let job = base::BackupJob {
         data: member.data.clone(),
         user: member.user.clone(),
@@ -201,7 +201,7 @@ mod tests {
         let others =
             async || WorkKind::Backup.other_member_marker("b", &repositories).await.unwrap();
         let markers = async || repositories.list("busy", "").await.unwrap();
-        let hour_ago = due::marker_name("lost", WallMillis(now().0 - 3_600_000));
+        let hour_ago = turns::marker_name("lost", WallMillis(now().0 - 3_600_000));
         repositories.create(&format!("busy/{hour_ago}"), "\n".into()).await.unwrap();
         assert_eq!(others().await, None);
         let work = async {

@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::OpenRepository;
-use crate::log::now;
 use crate::retention::{self, RetentionRules};
+use crate::wal::now;
 
 /// Delay before the first expiry: a newly promoted primary has more urgent work.
 const FIRST_EXPIRY_DELAY: Duration = Duration::from_secs(3600);
@@ -89,8 +89,8 @@ mod tests {
     use quorate_types::WallMillis;
 
     use super::*;
-    use crate::retention::tidy::tests::one_day;
-    use crate::trial::TestRestoreRecord;
+    use crate::retention::expire::tests::one_day;
+    use crate::test_restore::TestRestoreRecord;
 
     #[tokio::test(start_paused = true)]
     async fn old_backups_are_marked_except_the_verified_one() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::log::IDLE_UPLOAD_INTERVAL;
+use crate::wal::IDLE_UPLOAD_INTERVAL;
 
 /// Longest time between two queries of the server's state.
 pub(super) const TICK: Duration = Duration::from_secs(1);

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_postgres::connect;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
 use tracing::{info, warn};
 
 use super::{BackupMember, QUERY_TIMEOUT};
@@ -435,7 +435,7 @@ async fn system_identifier(member: &BackupMember) -> Result<String, Error> {
     let mut session = SqlSession::new(member.server.clone(), QUERY_TIMEOUT);
     let query = "SELECT system_identifier::text AS system FROM pg_control_system()";
     let query_error =
-        |error: connect::Error| Error::Refused(format!("PostgreSQL does not answer: {error}"));
+        |error: connection::Error| Error::Refused(format!("PostgreSQL does not answer: {error}"));
     let row = session.row(query).await.map_err(query_error)?;
     Ok(row.text("system").map_err(query_error)?.to_owned())
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::OpenRepository;
-use crate::log::now;
 use crate::restore::RecoveryTarget;
+use crate::wal::now;
 
 /// Longest wait for WAL up to a restore target.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Intervals;
-use crate::log::TimelineLsn;
+use crate::wal::TimelineLsn;
 
 /// With less retained WAL than this, checks are [`SLOW_CHECK_FACTOR`] times further apart.
 const URGENT_BYTES: u64 = 256 << 20;

@@ -11,8 +11,8 @@ pub(crate) use self::catalog::KnownDamage;
 pub use self::catalog::{Catalog, RangeEnd, RestorableRange, RestorePlan, UnreachableTarget};
 pub use self::timeline::TimelineInfo;
 use super::OpenRepository;
-use crate::log::{self, WalRange};
-use crate::{Error, retention, trial};
+use crate::wal::{self, WalRange};
+use crate::{Error, retention, test_restore};
 
 impl OpenRepository {
     /// Returns the newest contiguous WAL range of the newest timeline that has one; `None` if there
@@ -21,7 +21,7 @@ impl OpenRepository {
     /// # Errors
     /// A repository does not respond.
     pub async fn latest_wal_range(&self) -> Result<Option<WalRange>, Error> {
-        for timeline in log::timelines(&self.repositories).await?.into_iter().rev() {
+        for timeline in wal::timelines(&self.repositories).await?.into_iter().rev() {
             if let Some(wal_range) = self.wal_range_of(timeline).await? {
                 return Ok(Some(wal_range));
             }
@@ -45,7 +45,7 @@ impl OpenRepository {
     pub async fn wal_ranges(&self, timeline: Option<Timeline>) -> Result<Vec<WalRange>, Error> {
         let timelines = match timeline {
             Some(timeline) => [timeline].into(),
-            None => log::timelines(&self.repositories).await?,
+            None => wal::timelines(&self.repositories).await?,
         };
         for timeline in timelines.into_iter().rev() {
             let all = WalRange::all(&self.repositories, &self.cipher, timeline).await?;
@@ -59,13 +59,14 @@ impl OpenRepository {
     /// Returns the backups that a restore should avoid: their last test restore failed, or they are
     /// about to expire. Errors are ignored, because they must not prevent a restore.
     pub async fn suspect_backups(&self) -> BTreeSet<String> {
-        let test_restores = trial::read(&self.repositories, &self.cipher).await.unwrap_or_default();
+        let test_restores =
+            test_restore::read(&self.repositories, &self.cipher).await.unwrap_or_default();
         let marks =
             retention::marked_for_expiry(&self.repositories.skip_unreachable(), &self.cipher)
                 .await
                 .unwrap_or_default();
         let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
-        marked.map(str::to_owned).chain(trial::failed(&test_restores)).collect()
+        marked.map(str::to_owned).chain(test_restore::failed(&test_restores)).collect()
     }
 }
 

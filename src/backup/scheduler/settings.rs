@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::connection::LocalTarget;
 
 /// The identity, paths and secrets of the member whose backups are managed.
 #[derive(Debug, Clone)]

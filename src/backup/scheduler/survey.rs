@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::backup::BaseBackupInfo;
+use quorate_domain::state::backup::BaseBackupInfo;
 use quorate_types::WallMillis;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::due::{self, ScheduleInput, WorkerRole};
+use super::turns::{self, ScheduleInput, WorkerRole};
 use super::{BackupScheduler, OpenRepository, WalStatus, WorkKind, take_base_backup};
 use crate::base::manifest::Manifest;
 use crate::base::{BackupList, BackupSummary};
-use crate::log::{WalRange, now};
 use crate::restore::{RecoveryTarget, select_backup};
-use crate::trial::Verification;
+use crate::test_restore::Verification;
+use crate::wal::{WalRange, now};
 use crate::{Error, Repositories};
 
 /// Backoff after a test restore that could not run.
@@ -231,7 +231,7 @@ impl BackupScheduler {
         // A standby's backup can end in WAL that the primary uploads only when it learns of the
         // backup.
         let awaits_wal = |backup: &BackupSummary| {
-            backup.stop > wal_range.to && due::until(now(), backup.ended) < WAL_ARRIVAL_TIMEOUT
+            backup.stop > wal_range.to && turns::until(now(), backup.ended) < WAL_ARRIVAL_TIMEOUT
         };
         if backups.newest().is_some_and(awaits_wal) {
             return None;
@@ -271,15 +271,15 @@ impl BackupScheduler {
         immediately: bool,
     ) -> Duration {
         let Some(interval) = self.policy.backup_interval else { return Duration::MAX };
-        let start_time = due::backup_start_time(input, interval, role, &self.member.name);
-        let wait = if immediately { Duration::ZERO } else { due::until(start_time, input.now) };
+        let start_time = turns::backup_start_time(input, interval, role, &self.member.name);
+        let wait = if immediately { Duration::ZERO } else { turns::until(start_time, input.now) };
         let backoff =
             self.backup_failure.as_ref().map(|last| last.backoff.saturating_sub(last.at.elapsed()));
         let wait = wait.max(backoff.unwrap_or_default());
         if !wait.is_zero() {
             return wait;
         }
-        if !due::is_busy(input) {
+        if !turns::is_busy(input) {
             let (member, repository, policy) =
                 (self.member.clone(), repository.clone(), self.policy.clone());
             let taken = async move {
@@ -311,7 +311,7 @@ impl BackupScheduler {
             && self
                 .policy
                 .test_restore_interval
-                .is_some_and(|interval| due::is_overdue(due, input.now, interval))
+                .is_some_and(|interval| turns::is_overdue(due, input.now, interval))
         {
             self.survey_problems.push(format!("no restore has been tried for long: {reason}"));
         }
@@ -320,12 +320,12 @@ impl BackupScheduler {
             .as_ref()
             .map(|(at, _)| TEST_RESTORE_BACKOFF.saturating_sub(at.elapsed()));
         let wait =
-            due::until(due::test_restore_start_time(due, role, &self.member.name), input.now);
+            turns::until(turns::test_restore_start_time(due, role, &self.member.name), input.now);
         let wait = wait.max(backoff.unwrap_or_default());
         if !wait.is_zero() {
             return wait;
         }
-        if !due::is_busy(input) {
+        if !turns::is_busy(input) {
             self.test_restore = Some(tokio::spawn((self.run_test_restore)(
                 self.member.clone(),
                 repository.clone(),

@@ -6,8 +6,8 @@ use super::Verification;
 use crate::Error;
 use crate::base::{BackupSummary, Progress};
 use crate::check::{self, CheckReport, Options};
-use crate::keep::OpenRepository;
-use crate::log::WalRange;
+use crate::scheduler::OpenRepository;
+use crate::wal::WalRange;
 
 /// Selects the repositories that a test restore reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_domain::backup::BackupCoverage;
+use quorate_domain::state::backup::BackupCoverage;
 use quorate_types::{Lsn, WallMillis};
 
 use super::{CHECK_PREFIX, FOLDER, TestRestoreRecord, TestRestoreVerdict, evaluate, read_record};
 use crate::base::BackupSummary;
 use crate::check::{CheckReport, RepositoryReport};
-use crate::log::{TimelineLsn, WalChunk, WalRange};
+use crate::wal::{TimelineLsn, WalChunk, WalRange};
 use crate::{Cipher, Error, Repositories};
 
 /// Damage that was repaired stays an alarm for this long, or until a check finds none.
@@ -200,7 +200,7 @@ impl Verification {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trial::SkippedTableCheck;
+    use crate::test_restore::SkippedTableCheck;
 
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn an_unread_repository_is_not_verified_and_is_due_once() {
-        let newest = crate::trial::tests::backup(1);
+        let newest = crate::test_restore::tests::backup(1);
         let mut verification =
             verification_with(vec![TestRestoreRecord::passed("b", WallMillis(10))]);
         let due = |state: &Verification| state.evaluate(Some(&newest), Some(WEEK)).due.unwrap().0;

@@ -7,11 +7,11 @@
 
 use std::ops::Range;
 
-use quorate_domain::lineage::LineageEntry;
+use quorate_domain::protocol::lineage::LineageEntry;
 use quorate_types::{Lsn, Timeline};
 use tracing::{info, warn};
 
-use super::piece::{FOLDER_BYTES, SLICE_BYTES, align_down, contiguous_end, folder, next_boundary};
+use super::chunk::{FOLDER_BYTES, SLICE_BYTES, align_down, contiguous_end, folder, next_boundary};
 use super::{WalSource, WalUploader};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};

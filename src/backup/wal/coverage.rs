@@ -5,15 +5,15 @@ mod record;
 
 use std::collections::BTreeMap;
 
-use quorate_domain::lineage::Lineage;
-use quorate_postgres::history::TimelineHistory;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, Timeline, WallMillis};
 
 pub use self::fork::usable_ancestry;
 pub(crate) use self::fork::{SearchResult, first_time, last_time_before};
 pub(crate) use self::record::segment_bytes;
-use super::gather::read_chunk;
-use super::piece::{WAL_PREFIX, WalChunk, folder};
+use super::chunk::{WAL_PREFIX, WalChunk, folder};
+use super::download::read_chunk;
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 

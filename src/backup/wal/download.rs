@@ -8,14 +8,14 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_postgres::history::{self, TimelineHistory};
 use quorate_postgres::wal::Segment;
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::piece::{FOLDER_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder};
-use super::ship::TIME_BYTES;
+use super::chunk::{FOLDER_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder};
+use super::upload::TIME_BYTES;
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
@@ -210,7 +210,7 @@ impl WalFetcher {
     /// Fetches a file, and returns its path and the end of the WAL in it.
     async fn take(&mut self, name: &str) -> Result<Option<(PathBuf, Lsn)>, Error> {
         let path = self.spool.join(name);
-        if let Some(timeline) = history::parse_file_name(name) {
+        if let Some(timeline) = timeline_history::parse_file_name(name) {
             let Some(text) = self.reader.history_file(timeline).await? else { return Ok(None) };
             write_spooled(&path, true, move |file| file.write_all(&text)).await?;
             return Ok(Some((path, Lsn(0))));

@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use quorate_postgres::probe;
+use quorate_postgres::sql::probe;
 use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
-use super::piece::align_down;
+use super::chunk::align_down;
 use super::record::{RM_XLOG, RecordReader, WalRecord, field};
 
 /// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old with nothing missing.

@@ -10,7 +10,7 @@ use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
-use super::piece::align_down;
+use super::chunk::align_down;
 
 /// `XLOG_BLCKSZ`.
 const PAGE_BYTES: u64 = 8192;

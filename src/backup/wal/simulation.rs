@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quorate_postgres::history::{self, HistoryEntry, TimelineHistory};
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::wal::timeline_history::{self, HistoryEntry, TimelineHistory};
 use quorate_postgres::wal::{self, Segment};
 use quorate_types::{Lsn, Timeline};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::piece::WAL_PREFIX;
-use super::{FOLDER_BYTES, WalFetcher, WalRange, WalSource, WalUploader, gather};
+use super::chunk::WAL_PREFIX;
+use super::{FOLDER_BYTES, WalFetcher, WalRange, WalSource, WalUploader, download};
 use crate::mutant::{ACTIVE_MUTANT, Mutant};
 use crate::{Cipher, Error, Repositories, RepositoryConfig};
 
@@ -90,7 +90,8 @@ impl SimMember {
         self.end = forks.filter(|lsn| !same(lsn)).fold(self.end, u64::min);
         self.slot_lsn = self.slot_lsn.min(self.end);
         if to.timeline > Timeline(1) {
-            fs::write(self.wal.join(history::file_name(to.timeline)), to.render()).unwrap();
+            fs::write(self.wal.join(timeline_history::file_name(to.timeline)), to.render())
+                .unwrap();
         }
         (self.history, self.is_primary, self.uploader) = (to, false, None);
     }
@@ -145,7 +146,7 @@ impl SimMember {
     fn recycle(&mut self, respects_forks: bool) {
         let Some((timeline, mut sent)) = self.archived else { return };
         if respects_forks {
-            sent = history::shared_wal_end(&self.wal, timeline, sent).unwrap();
+            sent = timeline_history::shared_wal_end(&self.wal, timeline, sent).unwrap();
         }
         self.slot_lsn = self.slot_lsn.max(sent.0.min(self.end - 1));
         self.remove_segments_before(self.slot_lsn);
@@ -325,7 +326,7 @@ impl World {
             let whole = (from / SEGMENT..to.div_ceil(SEGMENT)).map(|n| segment(history, n, to));
             let whole = whole.collect::<Vec<_>>().concat();
             let expected = &whole[(from % SEGMENT) as usize..][..chunk.bytes() as usize];
-            let got = gather::read_chunk(repositories, &cipher(), &chunk).await.map_err(text)?;
+            let got = download::read_chunk(repositories, &cipher(), &chunk).await.map_err(text)?;
             if got.is_none_or(|(_, got)| got != expected) {
                 return Err(format!("{} has another log than its timeline", chunk.name()));
             }

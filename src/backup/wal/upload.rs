@@ -11,15 +11,15 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_postgres::history::{self, TimelineHistory};
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_postgres::wal::{self, Segment};
 use quorate_types::{Lsn, Timeline, WallMillis};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::piece::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
+use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
@@ -155,7 +155,7 @@ impl WalUploader {
         let mut uploader = Self::new(repositories, cipher, source, timeline);
         let history = uploader
             .source
-            .read_as_user(move |source| history::read(&source.wal, timeline))
+            .read_as_user(move |source| timeline_history::read(&source.wal, timeline))
             .await?;
         let history = history.map_err(|e| file_error(&uploader.source, &e.to_string()))?;
         let (mut start, mut has_earlier_wal) = (Lsn(0), false);

@@ -2,13 +2,13 @@
 //! repository.
 
 use clap::Args;
-use quorate_backup::keep;
+use quorate_backup::scheduler;
 use serde::Serialize;
 
 use super::{BackupContext, failed, select_member};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::render::output::{self, Format};
 
 /// Arguments of `hactl backup accept-repository`.
 #[derive(Debug, Args)]
@@ -41,7 +41,9 @@ pub(super) async fn accept(
         "Use {repository} as it is now for the backups of cluster {}? If its file system is only not mounted, answer no.",
         member.cluster
     ))?;
-    keep::accept_repository(&member, &backup_context.repositories, index).await.map_err(failed)?;
+    scheduler::accept_repository(&member, &backup_context.repositories, index)
+        .await
+        .map_err(failed)?;
     let accepted = Accepted { cluster: member.cluster, repository };
     output::value(format, &accepted, || {
         format!("cluster {} now uses {}", accepted.cluster, accepted.repository)

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use quorate_backup::base::Progress;
 use quorate_backup::check::{self, CheckReport, CopyProblem, Options, RepositoryReport};
 use quorate_backup::daemon;
-use quorate_backup::keep::OpenRepository;
+use quorate_backup::scheduler::OpenRepository;
 use serde::Serialize;
 
 use super::list::ranges_text;
 use super::{BackupContext, failed, with_progress};
 use crate::failure::Failure;
-use crate::output::{self, Format, bytes};
+use crate::render::output::{self, Format, bytes};
 
 /// Maximum number of findings printed for one repository. JSON output has more.
 const FINDINGS_SHOWN: usize = 10;

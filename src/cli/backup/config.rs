@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{BackupContext, failed};
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::render::output::{self, Format};
 
 /// Arguments of `hactl backup config`.
 #[derive(Debug, Args)]
@@ -81,7 +81,7 @@ pub(super) async fn run(
     for ConfigVersion { saved_unix_ms, control_plane, revision, configuration } in &versions {
         let (at, body) =
             (output::time(*saved_unix_ms), toml::to_string_pretty(configuration).map_err(failed)?);
-        let body = crate::config_file::with_end_marker(&body);
+        let body = crate::config::file::with_end_marker(&body);
         texts.push(format!("# cluster {cluster}, revision {revision} of control plane {control_plane}, stored {at}\n{body}"));
     }
     output::value(format, &ConfigVersions { cluster, system, versions }, || texts.join("\n"))

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use clap::Args;
 use quorate_backup::base::BackupSummary;
 use quorate_backup::export::{self, ExportRange, WalExport};
-use quorate_backup::keep::{Catalog, UnreachableTarget};
-use quorate_backup::log::usable_ancestry;
 use quorate_backup::restore::RecoveryTarget;
+use quorate_backup::scheduler::{Catalog, UnreachableTarget};
+use quorate_backup::wal::usable_ancestry;
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
 use super::retention::SystemIdArg;
 use super::{BackupContext, failed, file_progress_text, with_progress};
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::render::output::{self, Format};
 
 const BUFFER_BYTES: usize = 1 << 20;
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::keep;
+use quorate_backup::scheduler;
 use serde::Serialize;
 
 use super::{BackupContext, failed, select_member};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::render::output::{self, Format};
 
 /// Time for the members' backup processes to poll once.
 const POLL_MARGIN: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub(super) async fn rotate(
         member.cluster
     ))?;
     let repository =
-        keep::rotate_key(&member, &backup_context.repositories).await.map_err(failed)?;
+        scheduler::rotate_key(&member, &backup_context.repositories).await.map_err(failed)?;
     // The guarantee that the old key decrypts nothing new holds only after every writer has
     // rechecked the key.
     tokio::time::sleep(repository.repositories.check_interval() + POLL_MARGIN).await;

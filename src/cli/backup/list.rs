@@ -2,18 +2,18 @@
 
 use quorate_backup::base::BackupSummary;
 use quorate_backup::check::{CheckReport, RepositoryReport, TimeRange};
-use quorate_backup::keep::{Catalog, OpenRepository, RangeEnd};
-use quorate_backup::trial::TestRestoreRecord;
-use quorate_domain::backup::BackupStatus;
-use quorate_host::small_file;
+use quorate_backup::scheduler::{Catalog, OpenRepository, RangeEnd};
+use quorate_backup::test_restore::TestRestoreRecord;
+use quorate_domain::state::backup::BackupStatus;
+use quorate_host::atomic_file;
 use quorate_types::Timeline;
 use serde::Serialize;
 
 use super::timelines::{self, TimelineRow, TimelineState};
 use super::{BackupContext, failed};
 use crate::failure::Failure;
-use crate::output::{self, Format, bytes};
-use crate::table::{CellText, Column, Screen, Tone, render};
+use crate::render::output::{self, Format, bytes};
+use crate::render::table::{CellText, Column, Screen, Tone, render};
 
 /// The backups of one cluster.
 #[derive(Debug, Serialize)]
@@ -58,7 +58,7 @@ impl BackupContext {
         let statuses = self.node.iter().flat_map(|node| {
             let members = node.members.iter().filter(|member| member.cluster.as_str() == cluster);
             members.filter_map(|member| {
-                small_file::read(&node.backup_status_path(member)).ok().flatten()
+                atomic_file::read(&node.backup_status_path(member)).ok().flatten()
             })
         });
         let archived =

@@ -2,17 +2,17 @@
 
 use clap::Args;
 use quorate_backup::daemon;
-use quorate_backup::keep::OpenRepository;
-use quorate_backup::log::{self, now};
 use quorate_backup::retention::{self, KeepReason, RetentionRules, manual};
+use quorate_backup::scheduler::OpenRepository;
+use quorate_backup::wal::{self, now};
 use serde::Serialize;
 
 use super::{BackupContext, failed};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::output::{self, Format};
-use crate::restore::select_cluster;
-use crate::table::{CellText, Column, Screen, render};
+use crate::recovery::restore::select_cluster;
+use crate::render::output::{self, Format};
+use crate::render::table::{CellText, Column, Screen, render};
 
 /// Chooses among clusters that have had the same name.
 #[derive(Debug, Args)]
@@ -188,7 +188,7 @@ async fn rules(
     Ok(RetentionRules {
         window_ms: u64::try_from(policy.window.as_millis()).unwrap_or(u64::MAX),
         counts: policy.retention_counts,
-        current: log::timelines(&repository.repositories).await.map_err(failed)?.pop_last(),
+        current: wal::timelines(&repository.repositories).await.map_err(failed)?.pop_last(),
         ..RetentionRules::default()
     })
 }

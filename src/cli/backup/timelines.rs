@@ -1,14 +1,14 @@
 //! `hactl backup timelines`: the timelines in the repositories, and what each can restore.
 
 use quorate_backup::check::TimeRange;
-use quorate_backup::keep::{Catalog, TimelineInfo};
+use quorate_backup::scheduler::{Catalog, TimelineInfo};
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
 use super::BackupContext;
 use crate::failure::Failure;
-use crate::output::{self, Format};
-use crate::table::{CellText, Column, Screen, render};
+use crate::render::output::{self, Format};
+use crate::render::table::{CellText, Column, Screen, render};
 
 #[derive(Debug, Serialize)]
 struct ClusterTimelines {

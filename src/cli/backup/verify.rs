@@ -1,14 +1,14 @@
 //! `hactl backup verify`: a test restore on this node.
 
 use quorate_backup::check::{CheckReport, RepositoryReport};
-use quorate_backup::daemon::trial::{TestRestoreEnv, TestRestoreProgress};
-use quorate_backup::trial::{RepositorySelection, TestRestoreRecord};
-use quorate_backup::{daemon, keep};
+use quorate_backup::daemon::test_restore::{TestRestoreEnv, TestRestoreProgress};
+use quorate_backup::test_restore::{RepositorySelection, TestRestoreRecord};
+use quorate_backup::{daemon, scheduler};
 use serde::Serialize;
 
 use super::{BackupContext, failed, select_member, with_progress};
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::render::output::{self, Format};
 
 #[derive(Debug, Serialize)]
 struct VerifyOutput<'a> {
@@ -32,14 +32,15 @@ pub(super) async fn verify(
     let env = TestRestoreEnv::new(settings, node, &backup_context.backup);
     // The result is recorded in all repositories, whichever are read.
     let repositories = daemon::open_repositories(&backup_context.backup).map_err(failed)?;
-    let repository = keep::open_repository(&member, &repositories).await.map_err(failed)?;
+    let repository = scheduler::open_repository(&member, &repositories).await.map_err(failed)?;
     let selection = match backup_context.repository {
         Some(index) => RepositorySelection::One(index),
         None if whole => RepositorySelection::All,
         None => RepositorySelection::InTurn,
     };
     let progress = TestRestoreProgress::default();
-    let tested = daemon::trial::verify(&member, &repository, &env, (selection, whole), &progress);
+    let tested =
+        daemon::test_restore::verify(&member, &repository, &env, (selection, whole), &progress);
     let (record, report) =
         with_progress(tested, format, || progress.summary()).await.map_err(failed)?;
     let failure = failure(&record, &report);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use quorate_api::convert;
-use quorate_domain::catalogue::edit_distance;
+use quorate_domain::spec::settings_catalog::edit_distance;
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
 use toml::{Table, Value};
@@ -15,7 +15,7 @@ use crate::failure::Failure;
 const EDIT_DISTANCE_MAX: usize = 2;
 
 /// Converts the configuration in a response to a TOML table.
-pub(super) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Failure> {
+pub(crate) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Failure> {
     let unusable = || Failure::refused("the answer holds no specification", "upgrade hactl");
     let spec = response.spec.clone().ok_or_else(unusable)?;
     // Immutable settings are not part of the document.
@@ -24,12 +24,12 @@ pub(super) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Fai
 }
 
 /// Converts the configuration in a response to TOML text.
-pub(super) fn text(response: &v1::GetSpecResponse) -> Result<String, Failure> {
+pub(crate) fn text(response: &v1::GetSpecResponse) -> Result<String, Failure> {
     toml::to_string_pretty(&from_response(response)?).map_err(|e| io::Error::other(e).into())
 }
 
 /// Parses a document. Every problem is reported with its key, its value and a hint.
-pub(super) fn read(
+pub(crate) fn read(
     table: Table,
     cluster: &str,
     members: &BTreeSet<String>,
@@ -98,7 +98,7 @@ fn parent_table<'a, 'k>(
     }
 }
 
-pub(super) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
+pub(crate) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
     let Some((key, value)) = assignment.split_once('=') else {
         let message = format!("{assignment}: write KEY=VALUE, or --unset KEY to remove it");
         return Err(Failure::Usage(message));
@@ -113,7 +113,7 @@ pub(super) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn unset(table: &mut Table, key: &str) -> Result<(), Failure> {
+pub(crate) fn unset(table: &mut Table, key: &str) -> Result<(), Failure> {
     let key = qualify_key(key)?;
     let (inner, name) = parent_table(table, &key)?;
     if inner.remove(name).is_some() {

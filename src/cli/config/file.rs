@@ -15,12 +15,12 @@ const ANNOUNCEMENT: &str = "# A complete copy has the line \"end of configuratio
 const END_MARKER: &str = "# end of configuration";
 
 /// Encloses a document in the comments by which [`parse`] detects truncation.
-pub(super) fn with_end_marker(document: &str) -> String {
+pub(crate) fn with_end_marker(document: &str) -> String {
     format!("{ANNOUNCEMENT}\n{}\n{END_MARKER}\n", document.trim_end())
 }
 
 /// Reads a file, or standard input for `-`.
-pub(super) fn read(path: &Path) -> Result<String, Failure> {
+pub(crate) fn read(path: &Path) -> Result<String, Failure> {
     let text = match path.as_os_str() == "-" {
         true => read_text(io::stdin().lock()),
         false => std::fs::File::open(path).and_then(read_text),
@@ -39,7 +39,7 @@ fn read_text(input: impl Read) -> io::Result<String> {
 }
 
 /// Parses a complete document.
-pub(super) fn parse(text: &str) -> Result<Table, Failure> {
+pub(crate) fn parse(text: &str) -> Result<Table, Failure> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let has = |wanted: &str| text.lines().any(|line| line.trim() == wanted);
     if has(ANNOUNCEMENT) && !has(END_MARKER) {

@@ -9,9 +9,10 @@ use quorate_pb::v1;
 use tokio::time::{Instant, sleep};
 use v1::{MemberRole, Reachability};
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::progress::Progress;
-use crate::{CommandContext, output};
+use crate::render::output;
+use crate::render::progress::Progress;
 
 /// Interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +33,7 @@ enum RolloutState {
 }
 
 /// Waits until all running members have applied the revision.
-pub(super) async fn wait_until_applied(
+pub(crate) async fn wait_until_applied(
     context: &mut CommandContext,
     cluster: &str,
     revision: u64,

@@ -8,21 +8,21 @@ use std::time::Duration;
 use quorate_client::{Holder, SOCKET};
 use serde::Deserialize;
 
+use crate::datetime;
 use crate::failure::Failure;
-use crate::when;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7401";
 
 /// Contents of `hactl.toml`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct HactlSettings {
+pub(crate) struct HactlSettings {
     /// Nodes to connect to, as `host:port`.
     #[serde(default)]
-    pub(super) endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     /// The default cluster.
     #[serde(default)]
-    pub(super) cluster: Option<String>,
+    pub(crate) cluster: Option<String>,
     /// An API token from `hactl access add`.
     #[serde(default)]
     key: Option<String>,
@@ -33,12 +33,12 @@ pub(super) struct HactlSettings {
 
 impl HactlSettings {
     /// Reads the first settings file that exists, or returns the defaults.
-    pub(super) fn find() -> Result<HactlSettings, Failure> {
+    pub(crate) fn find() -> Result<HactlSettings, Failure> {
         Self::read_first(&crate::settings_files())
     }
 
     /// Returns the client credentials, if an API token is configured.
-    pub(super) fn credentials(&self) -> Result<Option<Holder>, Failure> {
+    pub(crate) fn credentials(&self) -> Result<Option<Holder>, Failure> {
         match (&self.key, &self.authority) {
             (None, _) => Ok(None),
             (Some(key), Some(authority)) => {
@@ -90,7 +90,7 @@ impl HactlSettings {
 /// Endpoints from the command line or environment win. Otherwise the first of `sockets` that
 /// accepts a connection comes first, unless an API token is configured, followed by the endpoints
 /// in the file. The last resort is the default port on this machine.
-pub(super) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]) -> Vec<String> {
+pub(crate) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]) -> Vec<String> {
     let mut candidates: Vec<String> = Vec::new();
     if given.iter().all(|endpoint| endpoint.trim().is_empty()) {
         let opens = |socket: &&&str| file.key.is_none() && UnixStream::connect(socket).is_ok();
@@ -113,8 +113,8 @@ pub(super) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]
 
 /// Parses a duration such as `500ms`, `10s`, `2m` or `10` (seconds). It must be nonzero and at most
 /// one hour.
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    match when::parse_duration_ms(text, &["ms", "", "s", "m"])? {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    match datetime::parse_duration_ms(text, &["ms", "", "s", "m"])? {
         ms @ 1..=3_600_000 => Ok(Duration::from_millis(ms)),
         _ => Err("1ms to 60m is allowed".to_owned()),
     }

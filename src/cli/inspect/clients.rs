@@ -3,9 +3,10 @@
 
 use quorate_pb::v1;
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::table::{CellText, Column, Screen, render};
-use crate::{CommandContext, output};
+use crate::render::output;
+use crate::render::table::{CellText, Column, Screen, render};
 
 /// Maximum number of sessions listed in the confirmation of a switchover.
 const LISTED_SESSIONS_MAX: usize = 5;
@@ -34,7 +35,7 @@ const SESSION_COLUMNS: [Column; 7] = [
     Column::new("ENDS WITH A SWITCHOVER, SINCE").prose(),
 ];
 
-pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ListClientsRequest { cluster };
     let call =
@@ -119,7 +120,7 @@ fn describe_client(user: &str, application: &str, address: &str) -> String {
 }
 
 /// Returns lines that describe the sessions a switchover would interrupt. Empty if there are none.
-pub(super) fn switchover_impact(clients: &v1::Clients) -> Vec<String> {
+pub(crate) fn switchover_impact(clients: &v1::Clients) -> Vec<String> {
     let clusters = || clients.proxies.iter().flat_map(|proxy| &proxy.clusters);
     let count: u32 = clusters().map(|cluster| cluster.bound).sum();
     let mut lines = Vec::new();

@@ -5,19 +5,20 @@ use std::fmt::Write as _;
 use clap::Args;
 use quorate_pb::{text, v1};
 
+use crate::CommandContext;
 use crate::failure::{Failure, PROBLEMS, WARNINGS};
-use crate::leaderless::LeaderResult;
-use crate::{CommandContext, output};
+use crate::inspect::leaderless::LeaderResult;
+use crate::render::output;
 
 /// Arguments of `hactl doctor`.
 #[derive(Debug, Args)]
-pub(super) struct DoctorArgs {
+pub(crate) struct DoctorArgs {
     /// The cluster. Default: all
     #[arg(value_name = "CLUSTER")]
     of: Option<String>,
 }
 
-pub(super) async fn run(mut context: CommandContext, args: &DoctorArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &DoctorArgs) -> Result<(), Failure> {
     let cluster = args.of.clone().or(context.cluster.clone()).unwrap_or_default();
     let request = v1::DiagnoseRequest { cluster };
     let response = context
@@ -52,7 +53,7 @@ fn count(response: &v1::DiagnoseResponse, severity: v1::Severity) -> usize {
 }
 
 /// Formats each finding with its fix, followed by a summary.
-pub(super) fn report(response: &v1::DiagnoseResponse) -> String {
+pub(crate) fn report(response: &v1::DiagnoseResponse) -> String {
     let mut out = String::new();
     for finding in &response.findings {
         let mut location = vec![finding.check.as_str()];

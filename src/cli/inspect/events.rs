@@ -1,25 +1,26 @@
 //! `hactl events`: past and live events of one cluster or of all.
 
+mod cursor;
 mod follow;
-mod track;
 
 use clap::Args;
 use quorate_pb::v1;
 use serde::Serialize;
 
+use crate::CommandContext;
+use crate::datetime::{UnixMillis, parse_since};
 use crate::failure::Failure;
-use crate::output::{self, Format, time};
-use crate::table::{CellText, Column, Screen, render};
-use crate::when::{UnixMillis, parse_since};
-use crate::{CommandContext, kinds};
-use track::EventCursor;
+use crate::render::event_kinds;
+use crate::render::output::{self, Format, time};
+use crate::render::table::{CellText, Column, Screen, render};
+use cursor::EventCursor;
 
 /// Maximum number of events retained per cluster.
 const RETAINED_EVENTS_MAX: u32 = 400;
 
 /// Arguments of `hactl events`.
 #[derive(Debug, Args)]
-pub(super) struct EventsArgs {
+pub(crate) struct EventsArgs {
     /// The cluster. Default: all
     #[arg(value_name = "CLUSTER")]
     of: Option<String>,
@@ -33,14 +34,14 @@ pub(super) struct EventsArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     after: Option<UnixMillis>,
     /// Only events of this kind, such as activated or alarm-raised. May be given more than once
-    #[arg(long = "kind", value_name = "KIND", value_parser = kinds::parse_kind)]
+    #[arg(long = "kind", value_name = "KIND", value_parser = event_kinds::parse_kind)]
     kinds: Vec<String>,
 }
 
 impl EventsArgs {
     /// Checks whether an event passes the filters.
     fn matches_filters(&self, event: &v1::Event) -> bool {
-        let kind = kinds::kind_of(event);
+        let kind = event_kinds::kind_of(event);
         self.after.is_none_or(|after| event.at_unix_ms > after.0)
             && (self.kinds.is_empty() || self.kinds.contains(&kind))
     }
@@ -60,7 +61,7 @@ struct EventsOutput {
     events: Vec<ClusterEvent>,
 }
 
-pub(super) async fn run(mut context: CommandContext, args: &EventsArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &EventsArgs) -> Result<(), Failure> {
     let named = args.of.clone().or(context.cluster.clone());
     let clusters = match &named {
         Some(name) => vec![name.clone()],

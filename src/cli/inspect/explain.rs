@@ -2,11 +2,12 @@
 
 use quorate_pb::v1;
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::leaderless::{self, LeaderResult};
-use crate::{CommandContext, output};
+use crate::inspect::leaderless::{self, LeaderResult};
+use crate::render::output;
 
-pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = match context.cluster().await {
         // Without a leader, the explanation does not depend on the cluster.
         Err(_) if context.controller_states.is_some() => String::new(),
@@ -27,7 +28,7 @@ pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
 }
 
 /// Formats an explanation as text.
-pub(super) fn text(response: &v1::ExplainResponse) -> String {
+pub(crate) fn text(response: &v1::ExplainResponse) -> String {
     let mut out = format!(
         "cluster {}: {} (says {}, the leader)\n",
         response.cluster, response.summary, response.leader

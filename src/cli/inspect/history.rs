@@ -5,13 +5,13 @@ use quorate_pb::v1;
 
 use crate::CommandContext;
 use crate::failure::Failure;
-use crate::leaderless::LeaderResult;
-use crate::output::{self, Format, time};
-use crate::table::{CellText, Column, Screen, render};
+use crate::inspect::leaderless::LeaderResult;
+use crate::render::output::{self, Format, time};
+use crate::render::table::{CellText, Column, Screen, render};
 
 /// Arguments of `hactl history`.
 #[derive(Debug, Args)]
-pub(super) struct HistoryArgs {
+pub(crate) struct HistoryArgs {
     /// Keep running, and show new events
     #[arg(short, long)]
     follow: bool,
@@ -28,7 +28,7 @@ const COLUMNS: [Column; 4] = [
     Column::new("EVENT").prose(),
 ];
 
-pub(super) async fn run(mut context: CommandContext, args: &HistoryArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &HistoryArgs) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let response = match leader_history(&mut context, &cluster, args.limit).await? {
         LeaderResult::Response(response) => response,
@@ -63,7 +63,7 @@ async fn leader_history(
 }
 
 /// Formats events as a table.
-pub(super) fn table(events: &[v1::Event], screen: Screen) -> String {
+pub(crate) fn table(events: &[v1::Event], screen: Screen) -> String {
     if events.is_empty() {
         return "nothing has happened yet".to_owned();
     }

@@ -12,8 +12,9 @@ use quorate_pb::v1;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::CommandContext;
 use crate::failure::{Failure, UNREACHABLE};
-use crate::{CommandContext, output};
+use crate::render::output;
 
 /// Time to wait for the leader's response before the controllers are probed.
 const LEADER_GRACE: Duration = Duration::from_millis(700);
@@ -26,14 +27,14 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTACT_MS_MAX: u64 = 1000;
 
 /// The leader's response, or the controllers' states if there is no leader.
-pub(super) enum LeaderResult<T> {
+pub(crate) enum LeaderResult<T> {
     Response(T),
     Leaderless(ControllerStates),
 }
 
 /// The results of probing each controller individually.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ControllerStates {
+pub(crate) struct ControllerStates {
     /// Status from each node that responded, keyed by the address that was used.
     statuses: BTreeMap<String, v1::Status>,
     /// Every controller that any of those nodes knows.
@@ -52,7 +53,7 @@ struct ControllerProbe {
 }
 
 /// Waits for the leader's response as long as a leader exists or may soon be elected.
-pub(super) async fn await_leader<T>(
+pub(crate) async fn await_leader<T>(
     client: &Client,
     response: impl Future<Output = Result<T, quorate_client::Error>>,
 ) -> Result<LeaderResult<T>, Failure> {
@@ -163,7 +164,7 @@ impl ControllerStates {
 
     /// Returns the status of one cluster, or of all, from the responding node with the highest
     /// term. The leader is cleared, because that node no longer leads.
-    pub(super) async fn status(
+    pub(crate) async fn status(
         &self,
         client: &Client,
         cluster: &str,
@@ -187,7 +188,7 @@ impl ControllerStates {
     }
 
     /// Describes the unreachable controllers.
-    pub(super) fn unreachable_text(&self) -> String {
+    pub(crate) fn unreachable_text(&self) -> String {
         let unreachable = self.controllers.iter().filter(|a| a.silent.is_some());
         let names: Vec<&str> = unreachable.map(|a| a.controller.as_str()).collect();
         match names.as_slice() {
@@ -198,7 +199,7 @@ impl ControllerStates {
     }
 
     /// Returns the note shown with a status that did not come from a leader.
-    pub(super) fn note(&self) -> String {
+    pub(crate) fn note(&self) -> String {
         format!(
             "there is no leader: {}. This is what was agreed on, as far as one controller knows; what \
              the members do now is not known. `hactl explain` says what to do.",
@@ -207,7 +208,7 @@ impl ControllerStates {
     }
 
     /// Returns the missing leader as a `hactl doctor` finding.
-    pub(super) fn diagnosis(&self) -> v1::Diagnosis {
+    pub(crate) fn diagnosis(&self) -> v1::Diagnosis {
         v1::Diagnosis {
             check: "control-plane.leader".to_owned(),
             severity: v1::Severity::Problem.into(),
@@ -224,7 +225,7 @@ impl ControllerStates {
 }
 
 /// Explains why there is no leader, as far as this client can tell.
-pub(super) fn explain(context: &CommandContext, states: &ControllerStates) -> Result<(), Failure> {
+pub(crate) fn explain(context: &CommandContext, states: &ControllerStates) -> Result<(), Failure> {
     let name = states.statuses.values().next().map_or("", |s| s.control_plane.as_str());
     output::value(context.format, &states.controllers, || text(name, &states.controllers))?;
     Err(Failure::AlreadyReported(UNREACHABLE))

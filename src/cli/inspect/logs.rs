@@ -11,22 +11,22 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::CommandContext;
+use crate::datetime::{UnixMillis, parse_since};
 use crate::failure::Failure;
-use crate::output::{self, Format};
-use crate::when::{UnixMillis, parse_since};
-pub(super) use read::read_all;
+use crate::render::output::{self, Format};
+pub(crate) use read::read_all;
 use read::{LogMessage, LogReader};
 
 /// Number of lines shown if neither `--lines` nor `--since` is given.
 const DEFAULT_LINES: u32 = 100;
 /// Maximum number of lines per node.
-pub(super) const LINES_MAX: u32 = 20_000;
+pub(crate) const LINES_MAX: u32 = 20_000;
 /// Maximum number of messages queued for printing.
 const QUEUE_CAPACITY: usize = 100;
 
 /// Arguments of `hactl logs`.
 #[derive(Debug, Args)]
-pub(super) struct LogsArgs {
+pub(crate) struct LogsArgs {
     /// A member, as NAME or CLUSTER/NAME, or a node. Default: all nodes
     #[arg(value_name = "MEMBER|NODE")]
     of: Option<String>,
@@ -60,10 +60,10 @@ enum Program {
 
 /// A log line with the name of its node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct NodeLogLine {
-    pub(super) node: String,
+pub(crate) struct NodeLogLine {
+    pub(crate) node: String,
     #[serde(flatten)]
-    pub(super) line: v1::LogLine,
+    pub(crate) line: v1::LogLine,
 }
 
 /// Output without `--follow`.
@@ -80,7 +80,7 @@ struct LogTarget {
     member: Option<(String, String)>,
 }
 
-pub(super) async fn run(mut context: CommandContext, args: &LogsArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &LogsArgs) -> Result<(), Failure> {
     let (status, _) = context.status("").await?;
     let targets = targets(&status, args.of.as_deref(), context.cluster.as_deref())?;
     let several = targets.len() > 1;
@@ -175,7 +175,7 @@ fn request(target: &LogTarget, args: &LogsArgs, lines: u32) -> v1::ReadLogsReque
 }
 
 /// The nodes that have a controller or a member.
-pub(super) fn nodes(status: &v1::Status) -> BTreeSet<String> {
+pub(crate) fn nodes(status: &v1::Status) -> BTreeSet<String> {
     let controllers = status.raft.iter().flat_map(|raft| &raft.controllers).map(|c| &c.name);
     let members = status.clusters.iter().flat_map(|cluster| &cluster.members).map(|m| &m.node);
     controllers.chain(members).cloned().collect()
@@ -248,7 +248,7 @@ impl LogPrinter {
 }
 
 /// Returns the label of the program or member that wrote a line.
-pub(super) fn label(line: &NodeLogLine, several: bool) -> String {
+pub(crate) fn label(line: &NodeLogLine, several: bool) -> String {
     match (line.line.member.as_str(), several) {
         ("", false) => "hanode".to_owned(),
         ("", true) => format!("{} hanode", line.node),
@@ -258,7 +258,7 @@ pub(super) fn label(line: &NodeLogLine, several: bool) -> String {
 
 /// Replaces control characters in untrusted text, so that it cannot send escape sequences to the
 /// terminal.
-pub(super) fn sanitize(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect()
 }
 

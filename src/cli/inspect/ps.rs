@@ -12,17 +12,17 @@ use quorate_config::Config;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::output::{self, Format};
-use crate::table::{CellText, Column, Screen, render};
+use crate::render::output::{self, Format};
+use crate::render::table::{CellText, Column, Screen, render};
 
 /// Path of hanode's configuration file as installed by the packages.
-pub(super) const DEFAULT_CONFIG_PATH: &str = "/etc/quorate/hanode.toml";
+pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/quorate/hanode.toml";
 /// Extension of a guard's run directory; see `Config::guard_dir`.
 const GUARD_DIR_EXTENSION: &str = "guard";
 
 /// Arguments of `hactl ps`.
 #[derive(Debug, Args)]
-pub(super) struct PsArgs {
+pub(crate) struct PsArgs {
     /// hanode's configuration file on this node
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH, conflicts_with = "run_dirs")]
     config: PathBuf,
@@ -70,7 +70,7 @@ const COLUMNS: [Column; 5] = [
     Column::new("COMMAND").prose(),
 ];
 
-pub(super) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
+pub(crate) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
     let dirs = match args.run_dirs.as_slice() {
         [] => configured_guard_dirs(&args.config)?,
         given => {

@@ -1,9 +1,9 @@
 //! `hactl report`: collects the data needed to analyze an incident from all reachable nodes into
 //! one archive.
 
-mod archive;
-mod gather;
-mod secrets;
+mod collect;
+mod redact;
+mod tarball;
 mod timeline;
 
 use std::path::PathBuf;
@@ -13,17 +13,17 @@ use quorate_host::clock::{BootClock, Clock as _};
 use serde::Serialize;
 
 use crate::CommandContext;
+use crate::datetime::{UnixMillis, parse_since};
 use crate::failure::Failure;
-use crate::output::{self, bytes, time};
-use crate::when::{UnixMillis, parse_since};
-use archive::Tarball;
+use crate::render::output::{self, bytes, time};
+use tarball::Tarball;
 
 /// Default period of logs to include.
 const DEFAULT_LOG_PERIOD_MS: u64 = 3_600_000;
 
 /// Arguments of `hactl report`.
 #[derive(Debug, Args)]
-pub(super) struct ReportArgs {
+pub(crate) struct ReportArgs {
     /// The archive to create; it must not exist. Default: a timestamped name in the current
     /// directory
     #[arg(value_name = "FILE")]
@@ -46,7 +46,7 @@ struct ReportSummary<'a> {
     missing: &'a [String],
 }
 
-pub(super) async fn run(context: CommandContext, args: &ReportArgs) -> Result<(), Failure> {
+pub(crate) async fn run(context: CommandContext, args: &ReportArgs) -> Result<(), Failure> {
     let now_ms = BootClock.wall().0;
     let name = format!("quorate-report-{}", file_timestamp(now_ms));
     let file = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
@@ -56,7 +56,7 @@ pub(super) async fn run(context: CommandContext, args: &ReportArgs) -> Result<()
     let since_ms = args.since.map_or(now_ms.saturating_sub(DEFAULT_LOG_PERIOD_MS), |since| since.0);
     let format = context.format;
     let mut archive = Tarball::new(name, now_ms / 1000);
-    let missing = gather::collect_report(context, since_ms, args.statements, &mut archive).await?;
+    let missing = collect::collect_report(context, since_ms, args.statements, &mut archive).await?;
     archive.write(&file).map_err(|error| {
         Failure::refused(format!("{}: {error}", file.display()), "name a file that can be written")
     })?;

@@ -6,14 +6,14 @@ use v1::{MemberRole, Reachability};
 
 use crate::CommandContext;
 use crate::failure::{Failure, UNREACHABLE};
-use crate::operation::format_operation;
-use crate::output::{self, Format, age, bytes, time};
-use crate::table::{CellText, Column, Screen, Tone, render};
-use crate::topology::{replication_tree, tree_label};
+use crate::inspect::topology::{replication_tree, tree_label};
+use crate::operate::operation::format_operation;
+use crate::render::output::{self, Format, age, bytes, time};
+use crate::render::table::{CellText, Column, Screen, Tone, render};
 
 /// Arguments of `hactl status`.
 #[derive(Debug, Args)]
-pub(super) struct StatusArgs {
+pub(crate) struct StatusArgs {
     /// Keep running and show every change
     #[arg(short, long)]
     watch: bool,
@@ -22,7 +22,7 @@ pub(super) struct StatusArgs {
     topology: bool,
 }
 
-pub(super) async fn run(mut context: CommandContext, args: &StatusArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &StatusArgs) -> Result<(), Failure> {
     let cluster = context.cluster.clone().unwrap_or_default();
     if args.watch {
         return watch(context, &cluster, args.topology).await;
@@ -88,7 +88,7 @@ async fn watch(mut context: CommandContext, cluster: &str, topology: bool) -> Re
 }
 
 /// Renders a status as text. With `topology`, members are shown as a replication tree.
-pub(super) fn render_status(status: &v1::Status, topology: bool, screen: Screen) -> String {
+pub(crate) fn render_status(status: &v1::Status, topology: bool, screen: Screen) -> String {
     let mut out = headline(status);
     for cluster in &status.clusters {
         out.push('\n');
@@ -116,7 +116,7 @@ pub(super) fn render_status(status: &v1::Status, topology: bool, screen: Screen)
     out
 }
 
-pub(super) fn headline(status: &v1::Status) -> String {
+pub(crate) fn headline(status: &v1::Status) -> String {
     let raft = status.raft.clone().unwrap_or_default();
     let leader = match raft.leader.as_str() {
         "" => "no leader known".to_owned(),
@@ -142,7 +142,7 @@ pub(super) fn headline(status: &v1::Status) -> String {
     )
 }
 
-pub(super) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String {
+pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String {
     if cluster.standby.is_some() {
         let backups = cluster.backups.iter().map(|backups| format!("  {}\n", backups.summary));
         return format!(
@@ -274,7 +274,7 @@ const COLUMNS: [Column; 13] = [
     Column::new("TAGS").optional(2),
 ];
 
-pub(super) fn members_table(cluster: &v1::Cluster, topology: bool, screen: Screen) -> String {
+pub(crate) fn members_table(cluster: &v1::Cluster, topology: bool, screen: Screen) -> String {
     let order = match topology {
         true => replication_tree(cluster),
         false => cluster.members.iter().map(|m| (0, m)).collect(),

@@ -4,11 +4,11 @@
 //! `hactl` commands, with their usual confirmation prompts. The terminal is restored however the
 //! command exits.
 
-mod feed;
+mod actions;
 mod frame;
-mod keys;
-mod screen;
-mod verbs;
+mod keyboard;
+mod status_feed;
+mod terminal;
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -16,17 +16,18 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::{CommandContext, output};
+use crate::render::output;
+use actions::ActionRunner;
 use frame::{Frame, LatestStatus};
-use keys::{Key, Keyboard};
-use screen::AlternateScreen;
-use verbs::ActionRunner;
+use keyboard::{Key, Keyboard};
+use terminal::AlternateScreen;
 
 /// Interval at which the screen is redrawn to update the ages.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(context: CommandContext) -> Result<(), Failure> {
+pub(crate) async fn run(context: CommandContext) -> Result<(), Failure> {
     if !context.format.is_human_readable() {
         return Err(Failure::Usage(
             "top is for people: `hactl status --watch` has JSON".to_owned(),
@@ -41,7 +42,7 @@ pub(super) async fn run(context: CommandContext) -> Result<(), Failure> {
     client.status_of_any("").await?;
     let runner = ActionRunner::new(&context);
     let mut updates =
-        feed::spawn_watch(context.client.anew(context.client.limit()), context.cluster);
+        status_feed::spawn_watch(context.client.anew(context.client.limit()), context.cluster);
     let mut resized = signal(SignalKind::window_change())?;
     let (mut terminated, mut hangup) =
         (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
@@ -54,7 +55,7 @@ pub(super) async fn run(context: CommandContext) -> Result<(), Failure> {
     let mut help = false;
     loop {
         let latest: LatestStatus = updates.borrow_and_update().clone();
-        let (width, height) = screen::size();
+        let (width, height) = terminal::size();
         let frame = Frame { latest: &latest, selected: &selected, help, width, height };
         screen.draw(&frame.lines(output::use_colors()))?;
         let key = tokio::select! {
@@ -87,7 +88,7 @@ pub(super) async fn run(context: CommandContext) -> Result<(), Failure> {
             }
             Key::Char(c) => {
                 let cluster = latest.cluster(&name_at(at));
-                let Some(action) = verbs::action_for_key(c)
+                let Some(action) = actions::action_for_key(c)
                     .filter(|action| cluster.is_some() || !action.needs_cluster())
                 else {
                     continue;

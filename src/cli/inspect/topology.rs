@@ -7,7 +7,7 @@ use quorate_pb::v1;
 /// Returns the members with their depths, each after its upstream. The roots are the primary, then
 /// every member without an upstream, in order. A cycle, which can only be transient, starts at its
 /// first member.
-pub(super) fn replication_tree(cluster: &v1::Cluster) -> Vec<(usize, &v1::Member)> {
+pub(crate) fn replication_tree(cluster: &v1::Cluster) -> Vec<(usize, &v1::Member)> {
     let members = &cluster.members;
     let primary = members.iter().filter(|m| m.name == cluster.primary);
     let others = members.iter().filter(|m| upstream_name(cluster, m).is_empty());
@@ -46,7 +46,7 @@ fn add_subtree<'a>(
 }
 
 /// Indents a member name for its depth: `a`, `+ b`, `  + c`.
-pub(super) fn tree_label(depth: usize, name: &str) -> String {
+pub(crate) fn tree_label(depth: usize, name: &str) -> String {
     match depth {
         0 => name.to_owned(),
         _ => format!("{}+ {name}", "  ".repeat(depth - 1)),

@@ -5,13 +5,13 @@ use quorate_client::Connection;
 use quorate_pb::{text, v1};
 
 use crate::failure::Failure;
-use crate::output::{self, Format, time};
-use crate::table::{CellText, Column, Screen, Tone, render};
-use crate::{CommandContext, when};
+use crate::render::output::{self, Format, time};
+use crate::render::table::{CellText, Column, Screen, Tone, render};
+use crate::{CommandContext, datetime};
 
 /// Arguments of `hactl access`.
 #[derive(Debug, Args)]
-pub(super) struct AccessArgs {
+pub(crate) struct AccessArgs {
     #[command(subcommand)]
     verb: Option<AccessCommand>,
 }
@@ -50,7 +50,7 @@ struct AddArgs {
     #[arg(long, value_enum)]
     role: RoleArg,
     /// How long the token is valid, such as 90d or 12h. Default: forever
-    #[arg(long = "for", value_name = "TIME", value_parser = when::parse_long_duration)]
+    #[arg(long = "for", value_name = "TIME", value_parser = datetime::parse_long_duration)]
     holds: Option<std::time::Duration>,
 }
 
@@ -82,7 +82,7 @@ const AUDIT_COLUMNS: [Column; 4] = [
     Column::new("CHANGE").prose(),
 ];
 
-pub(super) async fn run(mut context: CommandContext, args: &AccessArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &AccessArgs) -> Result<(), Failure> {
     match args.verb.as_ref().unwrap_or(&AccessCommand::List) {
         AccessCommand::List => {
             let response = get_access(&mut context).await?;

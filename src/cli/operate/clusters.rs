@@ -5,16 +5,18 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use quorate_pb::v1;
 
-use crate::centre::{self, DemoteArgs, PromoteArgs};
+use crate::CommandContext;
+use crate::config::file;
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED};
-use crate::operate::{print_checks, refuse_on_problems, requested_by};
-use crate::table::{CellText, Column, Screen, render};
-use crate::{CommandContext, config_file, output};
+use crate::operate::switchover::{print_checks, refuse_on_problems, requested_by};
+use crate::recovery::standby_cluster::{self, DemoteArgs, PromoteArgs};
+use crate::render::output;
+use crate::render::table::{CellText, Column, Screen, render};
 
 /// Commands of `hactl cluster`.
 #[derive(Debug, Subcommand)]
-pub(super) enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// List the clusters, and those that were removed
     List,
     /// Create a cluster before its members register
@@ -33,7 +35,7 @@ pub(super) enum ClusterCommand {
 
 /// Arguments of `hactl cluster create`.
 #[derive(Debug, Args)]
-pub(super) struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// Name of the cluster
     name: String,
     /// The options of one [[cluster]] as TOML, without `name`; and optionally [timing]
@@ -43,7 +45,7 @@ pub(super) struct CreateArgs {
 
 /// Arguments of `hactl cluster adopt`.
 #[derive(Debug, Args)]
-pub(super) struct AdoptArgs {
+pub(crate) struct AdoptArgs {
     /// The cluster. Default: --cluster, else the only one
     name: Option<String>,
     /// The member that has the primary's data, if that cannot be determined
@@ -58,7 +60,7 @@ pub(super) struct AdoptArgs {
 
 /// Arguments of `hactl cluster remove`.
 #[derive(Debug, Args)]
-pub(super) struct RemoveArgs {
+pub(crate) struct RemoveArgs {
     /// Name of the cluster
     name: String,
     /// Remove it even if members are running or unreachable. They are stopped
@@ -80,14 +82,14 @@ const COLUMNS: [Column; 6] = [
     Column::new("STATE"),
 ];
 
-pub(super) async fn run(context: CommandContext, command: &ClusterCommand) -> Result<(), Failure> {
+pub(crate) async fn run(context: CommandContext, command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::List => list(context).await,
         ClusterCommand::Create(args) => create(context, args).await,
         ClusterCommand::Adopt(args) => adopt(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
-        ClusterCommand::Promote(args) => centre::promote(context, args).await,
-        ClusterCommand::Demote(args) => centre::demote(context, args).await,
+        ClusterCommand::Promote(args) => standby_cluster::promote(context, args).await,
+        ClusterCommand::Demote(args) => standby_cluster::demote(context, args).await,
     }
 }
 
@@ -123,10 +125,10 @@ fn rows(response: &v1::ListClustersResponse) -> Vec<Vec<CellText>> {
 }
 
 async fn create(mut context: CommandContext, args: &CreateArgs) -> Result<(), Failure> {
-    let spec_text = config_file::read(&args.file)?;
+    let spec_text = file::read(&args.file)?;
     // To the API an empty document means "the configuration before the removal". A failed export
     // must not request that by accident.
-    config_file::parse(&spec_text)?;
+    file::parse(&spec_text)?;
     let request = v1::CreateClusterRequest {
         cluster: args.name.clone(),
         specification: spec_text,
@@ -223,7 +225,7 @@ fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
     text
 }
 
-pub(super) async fn send_adoption(
+pub(crate) async fn send_adoption(
     context: &mut CommandContext,
     request: &v1::AdoptClusterRequest,
 ) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
@@ -263,7 +265,7 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     })
 }
 
-pub(super) async fn send_removal(
+pub(crate) async fn send_removal(
     context: &mut CommandContext,
     request: &v1::RemoveClusterRequest,
 ) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_config::Config;
-use quorate_host::small_file;
+use quorate_host::atomic_file;
 use quorate_pb::v1;
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::ps::DEFAULT_CONFIG_PATH;
-use crate::{CommandContext, output};
+use crate::inspect::ps::DEFAULT_CONFIG_PATH;
+use crate::render::output;
 
 /// Seconds that libpq waits for one host before it tries the next. By default it waits forever.
 const CONNECT_TIMEOUT_S: u32 = 3;
@@ -26,7 +27,7 @@ const SUPERUSER: &str = "postgres";
 
 /// Options of a connection string.
 #[derive(Debug, Clone, Args)]
-pub(super) struct DsnArgs {
+pub(crate) struct DsnArgs {
     /// Prefer a standby; use the primary if none responds
     #[arg(long)]
     read_only: bool,
@@ -47,7 +48,7 @@ pub(super) struct DsnArgs {
 
 /// Arguments of `hactl psql`.
 #[derive(Debug, Args)]
-pub(super) struct PsqlArgs {
+pub(crate) struct PsqlArgs {
     #[command(flatten)]
     dsn: DsnArgs,
     /// hanode's configuration, on a node with a member: root needs no password there
@@ -65,14 +66,14 @@ struct DsnOutput<'a> {
     hosts: &'a [v1::Host],
 }
 
-pub(super) async fn dsn(mut context: CommandContext, args: &DsnArgs) -> Result<(), Failure> {
+pub(crate) async fn dsn(mut context: CommandContext, args: &DsnArgs) -> Result<(), Failure> {
     let connection = get_connection(&mut context, args).await?;
     let dsn = uri(&connection.hosts, args);
     let result = DsnOutput { cluster: &connection.cluster, dsn: &dsn, hosts: &connection.hosts };
     output::value(context.format, &result, || dsn.clone())
 }
 
-pub(super) async fn psql(mut context: CommandContext, args: &PsqlArgs) -> Result<(), Failure> {
+pub(crate) async fn psql(mut context: CommandContext, args: &PsqlArgs) -> Result<(), Failure> {
     let mut connection = get_connection(&mut context, &args.dsn).await?;
     let mut command = std::process::Command::new("psql");
     let mut dsn_args = args.dsn.clone();
@@ -143,7 +144,7 @@ async fn get_connection(
         return Err(Failure::refused(message, "see `hactl explain`"));
     }
     if let Some(file) = &args.root_cert {
-        small_file::write(file, &response.authority, 0o644)?;
+        atomic_file::write(file, &response.authority, 0o644)?;
     }
     Ok(response)
 }

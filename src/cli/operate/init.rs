@@ -13,15 +13,16 @@ use clap::Args;
 use quorate_config::{Address, Config};
 use quorate_types::NodeName;
 
+use crate::confirm;
 use crate::failure::Failure;
-use crate::{confirm, output};
+use crate::render::output;
 
 /// Number of random bytes in the secret, which gives 64 hexadecimal digits.
 const SECRET_BYTES: usize = 32;
 
 /// Arguments of `hactl init`.
 #[derive(Debug, Args)]
-pub(super) struct InitArgs {
+pub(crate) struct InitArgs {
     /// A node that runs PostgreSQL, such as n1=10.0.0.1. Repeat it for each node; without any you
     /// are prompted
     #[arg(long = "node", value_name = "NAME=HOST")]
@@ -59,7 +60,7 @@ struct InitNode {
     has_postgres: bool,
 }
 
-pub(super) fn run(args: &InitArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     let nodes = nodes(args)?;
     let files = nodes
         .iter()

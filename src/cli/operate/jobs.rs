@@ -7,14 +7,17 @@ use quorate_pb::v1;
 
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::follow::{WaitArgs, await_operation};
-use crate::operate::{print_dry_run, refuse_on_problems, requested_by, unlogged_warning};
-use crate::operation::format_operation;
-use crate::{CommandContext, output, when};
+use crate::operate::operation::format_operation;
+use crate::operate::operation_wait::{WaitArgs, await_operation};
+use crate::operate::switchover::{
+    print_dry_run, refuse_on_problems, requested_by, unlogged_warning,
+};
+use crate::render::output;
+use crate::{CommandContext, datetime};
 
 /// Arguments of `hactl restart`.
 #[derive(Debug, Args)]
-pub(super) struct RestartArgs {
+pub(crate) struct RestartArgs {
     /// The member
     #[arg(value_name = "MEMBER", required_unless_present = "rolling")]
     member: Option<String>,
@@ -29,10 +32,10 @@ pub(super) struct RestartArgs {
     in_place: bool,
     /// When to start, such as 2026-11-23T02:00:00Z or +2h. The restart begins within five minutes
     /// of that time, or not at all
-    #[arg(long, value_parser = when::parse_schedule_time, value_name = "TIME")]
+    #[arg(long, value_parser = datetime::parse_schedule_time, value_name = "TIME")]
     at: Option<u64>,
     /// Abort after this long, such as 90s, 10m or 2h
-    #[arg(long, value_parser = when::parse_long_duration, value_name = "TIME", conflicts_with = "at")]
+    #[arg(long, value_parser = datetime::parse_long_duration, value_name = "TIME", conflicts_with = "at")]
     deadline: Option<Duration>,
     /// Only check, and change nothing
     #[arg(long)]
@@ -45,7 +48,7 @@ pub(super) struct RestartArgs {
 
 /// Arguments of `hactl reload`.
 #[derive(Debug, Args)]
-pub(super) struct ReloadArgs {
+pub(crate) struct ReloadArgs {
     /// The member. Default: all
     #[arg(value_name = "MEMBER")]
     member: Option<String>,
@@ -55,12 +58,12 @@ pub(super) struct ReloadArgs {
 
 /// Arguments of `hactl reinit`.
 #[derive(Debug, Args)]
-pub(super) struct ReinitArgs {
+pub(crate) struct ReinitArgs {
     /// The standby
     #[arg(value_name = "MEMBER")]
     member: String,
     /// Abort after this long, such as 90s, 10m or 2h
-    #[arg(long, value_parser = when::parse_long_duration, value_name = "TIME")]
+    #[arg(long, value_parser = datetime::parse_long_duration, value_name = "TIME")]
     deadline: Option<Duration>,
     /// Only check, and change nothing
     #[arg(long)]
@@ -73,12 +76,12 @@ pub(super) struct ReinitArgs {
 
 /// Arguments of `hactl pause`.
 #[derive(Debug, Args)]
-pub(super) struct PauseArgs {
+pub(crate) struct PauseArgs {
     /// End the pause after this long, such as 90s, 10m or 2h
-    #[arg(long = "for", value_parser = when::parse_long_duration, value_name = "TIME", conflicts_with = "until")]
+    #[arg(long = "for", value_parser = datetime::parse_long_duration, value_name = "TIME", conflicts_with = "until")]
     length: Option<Duration>,
     /// End the pause at this time, such as 2026-11-23T02:00:00Z
-    #[arg(long, value_parser = when::parse_schedule_time, value_name = "TIME")]
+    #[arg(long, value_parser = datetime::parse_schedule_time, value_name = "TIME")]
     until: Option<u64>,
     #[command(flatten)]
     consent: Consent,
@@ -88,7 +91,7 @@ fn millis(length: Option<Duration>) -> u64 {
     length.map_or(0, |l| u64::try_from(l.as_millis()).unwrap_or(u64::MAX))
 }
 
-pub(super) async fn restart(
+pub(crate) async fn restart(
     mut context: CommandContext,
     args: &RestartArgs,
 ) -> Result<(), Failure> {
@@ -167,7 +170,7 @@ fn completion_text(what: &str, finished: &v1::Operation) -> String {
     }
 }
 
-pub(super) async fn reload(mut context: CommandContext, args: &ReloadArgs) -> Result<(), Failure> {
+pub(crate) async fn reload(mut context: CommandContext, args: &ReloadArgs) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ReloadRequest {
         cluster,
@@ -207,7 +210,7 @@ pub(super) async fn reload(mut context: CommandContext, args: &ReloadArgs) -> Re
     }
 }
 
-pub(super) async fn reinit(mut context: CommandContext, args: &ReinitArgs) -> Result<(), Failure> {
+pub(crate) async fn reinit(mut context: CommandContext, args: &ReinitArgs) -> Result<(), Failure> {
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
@@ -241,7 +244,7 @@ pub(super) async fn reinit(mut context: CommandContext, args: &ReinitArgs) -> Re
     .await
 }
 
-pub(super) async fn pause(mut context: CommandContext, args: &PauseArgs) -> Result<(), Failure> {
+pub(crate) async fn pause(mut context: CommandContext, args: &PauseArgs) -> Result<(), Failure> {
     args.consent.require_promptable()?;
     let cluster = context.cluster().await?;
     let until = match args.length {
@@ -272,7 +275,7 @@ pub(super) async fn pause(mut context: CommandContext, args: &PauseArgs) -> Resu
     output::value(context.format, &response, || format!("cluster {cluster} is paused {end}"))
 }
 
-pub(super) async fn resume(mut context: CommandContext) -> Result<(), Failure> {
+pub(crate) async fn resume(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ResumeRequest {
         cluster: cluster.clone(),

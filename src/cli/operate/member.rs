@@ -7,16 +7,16 @@ use tokio::time::{Duration, Instant, sleep};
 use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::operate::{print_checks, refuse_on_problems, requested_by};
-use crate::output::{self, Format};
-use crate::table::{CellText, Column, Screen, render};
+use crate::operate::switchover::{print_checks, refuse_on_problems, requested_by};
+use crate::render::output::{self, Format};
+use crate::render::table::{CellText, Column, Screen, render};
 
 /// Interval between status requests while a member is being removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Commands of `hactl member`.
 #[derive(Debug, Subcommand)]
-pub(super) enum MemberCommand {
+pub(crate) enum MemberCommand {
     /// List the members, including those that are leaving or were removed
     List,
     /// Allow a removed member to rejoin, or cancel a removal in progress
@@ -29,7 +29,7 @@ pub(super) enum MemberCommand {
 
 /// Arguments of `hactl member add`.
 #[derive(Debug, Args)]
-pub(super) struct AddArgs {
+pub(crate) struct AddArgs {
     /// The member, preceded by the cluster unless --cluster names it or there is only one
     #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
     names: Vec<String>,
@@ -37,7 +37,7 @@ pub(super) struct AddArgs {
 
 /// Arguments of `hactl member remove`.
 #[derive(Debug, Args)]
-pub(super) struct RemoveArgs {
+pub(crate) struct RemoveArgs {
     /// The member, preceded by the cluster unless --cluster names it or there is only one
     #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
     names: Vec<String>,
@@ -57,7 +57,7 @@ const COLUMNS: [Column; 6] = [
     Column::new("BY").optional(2),
 ];
 
-pub(super) async fn run(context: CommandContext, command: &MemberCommand) -> Result<(), Failure> {
+pub(crate) async fn run(context: CommandContext, command: &MemberCommand) -> Result<(), Failure> {
     match command {
         MemberCommand::List => list(context).await,
         MemberCommand::Add(args) => add(context, args).await,

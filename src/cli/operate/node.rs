@@ -13,10 +13,10 @@ use quorate_pb::v1;
 use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::leaderless::LeaderResult;
-use crate::operate::requested_by;
-use crate::output::{self, Format, age, time};
-use crate::table::{CellText, Column, Screen, Tone, render};
+use crate::inspect::leaderless::LeaderResult;
+use crate::operate::switchover::requested_by;
+use crate::render::output::{self, Format, age, time};
+use crate::render::table::{CellText, Column, Screen, Tone, render};
 
 /// Default path of the secret, as in the example configuration.
 const SECRET_FILE: &str = "/etc/quorate/secret";
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `hactl node`.
 #[derive(Debug, Args)]
-pub(super) struct NodeArgs {
+pub(crate) struct NodeArgs {
     #[command(subcommand)]
     verb: NodeCommand,
 }
@@ -113,7 +113,7 @@ const EVENT_COLUMNS: [Column; 4] = [
     Column::new("EVENT").prose(),
 ];
 
-pub(super) async fn run(context: CommandContext, args: &NodeArgs) -> Result<(), Failure> {
+pub(crate) async fn run(context: CommandContext, args: &NodeArgs) -> Result<(), Failure> {
     match &args.verb {
         NodeCommand::List => list(context).await,
         NodeCommand::Add(args) => add(context, args).await,

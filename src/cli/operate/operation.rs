@@ -5,14 +5,14 @@ use quorate_pb::{text, v1};
 
 use crate::CommandContext;
 use crate::failure::Failure;
-use crate::follow::{WaitArgs, await_operation};
-use crate::operate::requested_by;
-use crate::output::{self, time};
-use crate::table::{CellText, Column, Screen, Tone, render};
+use crate::operate::operation_wait::{WaitArgs, await_operation};
+use crate::operate::switchover::requested_by;
+use crate::render::output::{self, time};
+use crate::render::table::{CellText, Column, Screen, Tone, render};
 
 /// Arguments of `hactl operation`.
 #[derive(Debug, Args)]
-pub(super) struct OperationArgs {
+pub(crate) struct OperationArgs {
     #[command(subcommand)]
     verb: OperationCommand,
 }
@@ -54,7 +54,7 @@ const COLUMNS: [Column; 6] = [
     Column::new("RESULT").prose(),
 ];
 
-pub(super) async fn run(mut context: CommandContext, args: &OperationArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &OperationArgs) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     match args.verb {
         OperationCommand::List { all } => {
@@ -100,7 +100,7 @@ pub(super) async fn run(mut context: CommandContext, args: &OperationArgs) -> Re
 }
 
 /// Returns a short description of an operation, such as `switchover to b`.
-pub(super) fn describe_operation(operation: &v1::Operation) -> String {
+pub(crate) fn describe_operation(operation: &v1::Operation) -> String {
     let name = |kind: i32| text::of::<v1::OperationKind>(kind);
     let mut out = match operation.later() {
         v1::OperationKind::Unspecified => name(operation.kind),
@@ -126,7 +126,7 @@ fn progress_or_result(operation: &v1::Operation) -> String {
 }
 
 /// Formats an operation as one line.
-pub(super) fn format_operation(operation: &v1::Operation) -> String {
+pub(crate) fn format_operation(operation: &v1::Operation) -> String {
     let state = text::of::<v1::OperationState>(operation.state);
     let mut out = format!("operation {}: {}, {state}", operation.id, describe_operation(operation));
     if operation.state() == v1::OperationState::Scheduled {

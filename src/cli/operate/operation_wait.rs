@@ -9,25 +9,26 @@ use clap::Args;
 use quorate_pb::v1;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::operation::{describe_operation, format_operation};
-use crate::progress::Progress;
-use crate::{CommandContext, output};
+use crate::operate::operation::{describe_operation, format_operation};
+use crate::render::output;
+use crate::render::progress::Progress;
 
 /// Interval at which the elapsed time in the progress line is updated.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The `--no-wait` option.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(super) struct WaitArgs {
+pub(crate) struct WaitArgs {
     /// Return as soon as the operation has started
     #[arg(long)]
-    pub(super) no_wait: bool,
+    pub(crate) no_wait: bool,
 }
 
 /// Waits for an operation to complete and prints its result. `done` formats the human-readable text
 /// on success. SIGINT and the deadline stop the wait, not the operation.
-pub(super) async fn await_operation(
+pub(crate) async fn await_operation(
     mut context: CommandContext,
     started: Option<v1::Operation>,
     wait: &WaitArgs,

@@ -6,11 +6,12 @@ use clap::{Args, Subcommand};
 use quorate_client::Connection;
 use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 
+use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED, UNKNOWN};
-use crate::proxy_tables::{self, counted};
-use crate::table::Screen;
-use crate::{CommandContext, output};
+use crate::operate::proxy_tables::{self, counted};
+use crate::render::output;
+use crate::render::table::Screen;
 
 /// Time that the leader may need in addition to the command's own wait.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,7 +20,7 @@ const WAIT_MS_MAX: u32 = 600_000;
 
 /// Arguments of `hactl proxy`.
 #[derive(Debug, Args)]
-pub(super) struct ProxyArgs {
+pub(crate) struct ProxyArgs {
     /// Only the proxy on this node or host. Default: all proxies of the cluster
     #[arg(long, global = true, value_name = "NAME", value_parser = non_empty)]
     proxy: Option<String>,
@@ -98,7 +99,7 @@ fn non_empty(text: &str) -> Result<String, &'static str> {
 
 impl ProxyArgs {
     /// Whether the command waits for transactions, and so gets the timeout of an operation.
-    pub(super) fn is_operation(&self) -> bool {
+    pub(crate) fn is_operation(&self) -> bool {
         matches!(self.command, ProxyCommand::Pause { .. })
     }
 }
@@ -167,7 +168,7 @@ impl ProxyCommand {
     }
 }
 
-pub(super) async fn run(mut context: CommandContext, args: &ProxyArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &ProxyArgs) -> Result<(), Failure> {
     let confirmation = args.command.confirmation();
     if let Some((consent, _)) = &confirmation {
         consent.require_promptable()?;

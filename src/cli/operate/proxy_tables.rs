@@ -2,8 +2,8 @@
 
 use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 
-use crate::output;
-use crate::table::{CellText, Column, Screen, render};
+use crate::render::output;
+use crate::render::table::{CellText, Column, Screen, render};
 
 const POOLS: [Column; 13] = [
     Column::new("PROXY"),
@@ -49,7 +49,7 @@ const SERVERS: [Column; 10] = [
 ];
 
 /// Renders a table of the returned rows and one summary line per proxy that executed the command.
-pub(super) fn render_results(
+pub(crate) fn render_results(
     command: &v1::ProxyCommand,
     results: &[v1::ProxyResult],
     screen: Screen,
@@ -97,7 +97,7 @@ fn summary(command: &v1::ProxyCommand, result: &v1::ProxyResult) -> Option<Strin
     })
 }
 
-pub(super) fn counted(count: u32, noun: &str) -> String {
+pub(crate) fn counted(count: u32, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

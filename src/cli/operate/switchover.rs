@@ -6,13 +6,13 @@ use clap::Args;
 use quorate_pb::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::switchover_impact;
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED};
-use crate::follow::{WaitArgs, await_operation};
-use crate::output::{self, Format};
-use crate::progress::Progress;
-use crate::{CommandContext, when};
+use crate::inspect::clients::switchover_impact;
+use crate::operate::operation_wait::{WaitArgs, await_operation};
+use crate::render::output::{self, Format};
+use crate::render::progress::Progress;
+use crate::{CommandContext, datetime};
 
 /// Maximum wait for the target to have the replication slots that clients use. PostgreSQL
 /// synchronizes a logical slot within half a minute.
@@ -21,13 +21,13 @@ const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `hactl switchover`.
 #[derive(Debug, Args)]
-pub(super) struct SwitchoverArgs {
+pub(crate) struct SwitchoverArgs {
     /// The member to promote. Default: the best standby
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
     /// Start time, such as 2026-11-23T02:00:00Z or +2h. The switchover starts within five minutes
     /// of that time or not at all
-    #[arg(long, value_parser = when::parse_schedule_time, value_name = "TIME")]
+    #[arg(long, value_parser = datetime::parse_schedule_time, value_name = "TIME")]
     at: Option<u64>,
     /// Proceed even if the new primary lacks replication slots that clients use. Those clients must
     /// start over
@@ -44,7 +44,7 @@ pub(super) struct SwitchoverArgs {
 
 /// Arguments of `hactl failover`.
 #[derive(Debug, Args)]
-pub(super) struct FailoverArgs {
+pub(crate) struct FailoverArgs {
     /// The member to promote. Default: the best member
     #[arg(long, value_name = "MEMBER")]
     to: Option<String>,
@@ -60,7 +60,7 @@ pub(super) struct FailoverArgs {
     wait: WaitArgs,
 }
 
-pub(super) async fn switchover(
+pub(crate) async fn switchover(
     mut context: CommandContext,
     args: &SwitchoverArgs,
 ) -> Result<(), Failure> {
@@ -134,7 +134,7 @@ async fn await_slots(
 }
 
 /// A line to append that names the unlogged tables; empty if there are none.
-pub(super) fn unlogged_warning(tables: &[String]) -> String {
+pub(crate) fn unlogged_warning(tables: &[String]) -> String {
     match tables {
         [] => String::new(),
         _ => format!("\nThese unlogged tables lose all their rows: {}.", tables.join(", ")),
@@ -152,7 +152,7 @@ fn missing_slots_clause(checked: &v1::SwitchoverResponse) -> String {
     }
 }
 
-pub(super) async fn failover(
+pub(crate) async fn failover(
     mut context: CommandContext,
     args: &FailoverArgs,
 ) -> Result<(), Failure> {
@@ -208,7 +208,7 @@ fn promotion_preview(target: &str) -> String {
 }
 
 /// Prints the result of a dry run, with `would` describing the effect. Fails if a check failed.
-pub(super) fn print_dry_run<T: serde::Serialize>(
+pub(crate) fn print_dry_run<T: serde::Serialize>(
     format: Format,
     response: &T,
     would: &str,
@@ -228,7 +228,7 @@ pub(super) fn print_dry_run<T: serde::Serialize>(
 }
 
 /// Prints the result of a dry run of an operation that has no target. Fails if a check failed.
-pub(super) fn print_checks<T: serde::Serialize>(
+pub(crate) fn print_checks<T: serde::Serialize>(
     format: Format,
     response: &T,
     problems: &[v1::Check],
@@ -243,7 +243,7 @@ pub(super) fn print_checks<T: serde::Serialize>(
     if problems.is_empty() { Ok(()) } else { Err(Failure::AlreadyReported(REFUSED)) }
 }
 
-pub(super) fn refuse_on_problems(problems: &[v1::Check]) -> Result<(), Failure> {
+pub(crate) fn refuse_on_problems(problems: &[v1::Check]) -> Result<(), Failure> {
     match problems {
         [] => Ok(()),
         [first, ..] => {
@@ -258,7 +258,7 @@ pub(super) fn refuse_on_problems(problems: &[v1::Check]) -> Result<(), Failure> 
 
 /// Returns `user@host` for the event history, reduced to the characters and length that a request
 /// allows.
-pub(super) fn requested_by() -> String {
+pub(crate) fn requested_by() -> String {
     let uid = nix::unistd::getuid();
     let user = nix::unistd::User::from_uid(uid).ok().flatten();
     let user = user.map_or_else(|| format!("uid {uid}"), |u| u.name);

@@ -4,8 +4,8 @@ use quorate_pb::v1;
 
 use crate::CommandContext;
 use crate::failure::Failure;
-use crate::output::{self, bytes};
-use crate::table::{CellText, Column, Screen, render};
+use crate::render::output::{self, bytes};
+use crate::render::table::{CellText, Column, Screen, render};
 
 const COLUMNS: [Column; 6] = [
     Column::new("MEMBER"),
@@ -16,7 +16,7 @@ const COLUMNS: [Column; 6] = [
     Column::new("PATH").shrinkable(),
 ];
 
-pub(super) async fn run(mut context: CommandContext) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let status = context.client.status(&cluster).await?;
     let members: Vec<v1::Member> = status.clusters.into_iter().flat_map(|c| c.members).collect();

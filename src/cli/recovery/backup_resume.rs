@@ -9,22 +9,22 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::keep::OpenRepository;
-use quorate_backup::{Keys, RepositoryOwner, log};
+use quorate_backup::scheduler::OpenRepository;
+use quorate_backup::{Keys, RepositoryOwner, wal};
 use quorate_config::{Config, MemberConfig};
-use quorate_postgres::binaries::{Binaries, data_major_version};
-use quorate_postgres::controldata;
-use quorate_postgres::history::{self, TimelineHistory};
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::process::binaries::{Binaries, data_major_version};
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::{BackupContext, failed};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::in_place::select_local_member;
-use crate::output::{self, Format};
+use crate::recovery::in_place::select_local_member;
+use crate::render::output::{self, Format};
 
 /// Maximum wait for the member to run after an adoption that has just started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Arguments of `hactl backup resume`.
 #[derive(Debug, Args)]
-pub(super) struct ResumeArgs {
+pub(crate) struct ResumeArgs {
     /// The member on this node, if there are several
     #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
@@ -53,7 +53,7 @@ struct ResumeSummary {
     from: String,
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     args: &ResumeArgs,
     backup_config: &BackupContext,
     cluster: Option<&str>,
@@ -130,7 +130,7 @@ async fn wait_until_running(
     timeout: Duration,
 ) -> Result<(), Failure> {
     let members = quorate_backup::daemon::members(node).map_err(failed)?;
-    let is_own = |m: &quorate_backup::keep::BackupMember| m.data == local_member.data_dir;
+    let is_own = |m: &quorate_backup::scheduler::BackupMember| m.data == local_member.data_dir;
     let member =
         members.into_iter().find(is_own).ok_or_else(|| failed("this node has no such member"))?;
     let mut session = SqlSession::new(member.server, QUERY_TIMEOUT);
@@ -164,7 +164,7 @@ async fn read_data_identity(member: &MemberConfig) -> Result<(String, TimelineHi
     let control = controldata::read(&binaries.map_err(failed)?, &user, data).await;
     let control = control.map_err(failed)?;
     let timeline = control.newest_timeline();
-    let history = history::read(&data.join("pg_wal"), timeline).map_err(failed)?;
+    let history = timeline_history::read(&data.join("pg_wal"), timeline).map_err(failed)?;
     let history = history.unwrap_or(TimelineHistory { timeline, entries: Vec::new() });
     Ok((control.system_id.to_string(), history))
 }
@@ -176,7 +176,7 @@ async fn check_timeline_continues(
     local_history: &TimelineHistory,
 ) -> Result<(), Failure> {
     let hint = "if the cluster that wrote it is gone, restore once more; else give this one another path in `address`";
-    let Some(newest) = log::timelines(&repository.repositories).await.map_err(failed)?.pop_last()
+    let Some(newest) = wal::timelines(&repository.repositories).await.map_err(failed)?.pop_last()
     else {
         return Ok(());
     };
@@ -190,7 +190,7 @@ async fn check_timeline_continues(
     // The newest timeline that both sides have also covers all earlier ones.
     for entry in local_history.entries.iter().rev() {
         if let Some(archived_history) =
-            log::history(&repository.repositories, entry.timeline).await.map_err(failed)?
+            wal::history(&repository.repositories, entry.timeline).await.map_err(failed)?
         {
             if local_history.lineage().contradicts(&archived_history.lineage()) {
                 let text = format!("the sites have another timeline {}", entry.timeline);

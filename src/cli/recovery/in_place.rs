@@ -10,22 +10,24 @@ use quorate_config::MemberConfig;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::disk::space;
 use quorate_pb::v1;
-use quorate_postgres::binaries::{Binaries, data_major_version};
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::{controldata, files};
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::{Binaries, data_major_version};
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata;
 use serde::Serialize;
 
+use crate::CommandContext;
 use crate::backup::{BackupContext, failed};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::follow::{WaitArgs, await_operation};
-use crate::operate::{print_dry_run, refuse_on_problems, requested_by};
-use crate::restore::{
+use crate::operate::operation_wait::{WaitArgs, await_operation};
+use crate::operate::switchover::{print_dry_run, refuse_on_problems, requested_by};
+use crate::recovery::restore::{
     RestoreArgs, RestoreDestination, RestoreEndState, RestoreSelection, restore_and_replay,
     select_cluster,
 };
-use crate::{CommandContext, output};
+use crate::render::output;
 
 /// Assumed restore throughput, for estimating the duration.
 const ESTIMATED_BYTES_PER_SECOND: u64 = 100 << 20;
@@ -36,11 +38,11 @@ const UNLOGGED_WARNING: &str = "Unlogged tables are emptied";
 
 /// Arguments of `hactl restore --in-place`.
 #[derive(Debug, Args)]
-pub(super) struct InPlaceArgs {
+pub(crate) struct InPlaceArgs {
     /// Restore the whole cluster in place: everything after the target is discarded. Run it on the
     /// node of a member
     #[arg(long, requires = "aim")]
-    pub(super) in_place: bool,
+    pub(crate) in_place: bool,
     /// The member of this node that gets the data and becomes the primary, if there are several
     #[arg(long, value_name = "MEMBER", requires = "in_place")]
     member: Option<String>,
@@ -67,7 +69,7 @@ struct InPlacePlan {
     problems: Vec<v1::Check>,
 }
 
-pub(super) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Result<(), Failure> {
     let InPlaceArgs { member, consent, wait, .. } = &args.in_place;
     if !args.dry_run {
         consent.require_promptable()?;
@@ -162,7 +164,7 @@ pub(super) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
 }
 
 /// Selects the member of this node that the command applies to.
-pub(super) fn select_local_member<'a>(
+pub(crate) fn select_local_member<'a>(
     backup_context: &'a BackupContext,
     cluster: Option<&str>,
     member: Option<&str>,

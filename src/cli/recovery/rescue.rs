@@ -7,19 +7,19 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_host::clock::{BootClock, Clock as _};
-use quorate_raft::offline;
-use quorate_store::rescue::file::{self, SavedSnapshot};
-use quorate_store::rescue::place::{OfflineStore, OfflineStoreError};
+use quorate_raft::storage::offline;
+use quorate_store::rescue::offline_store::{OfflineStore, OfflineStoreError};
 use quorate_store::rescue::receipt::Receipt;
 use quorate_store::rescue::recover::{self, OperatorStatement, RecoveryPlan, RecoveryRefusal};
+use quorate_store::rescue::snapshot_file::{self, SavedSnapshot};
 
 use crate::failure::Failure;
-use crate::operate::requested_by;
-use crate::output::{self, Format, time};
+use crate::operate::switchover::requested_by;
+use crate::render::output::{self, Format, time};
 
 /// The operator's statements about the other controllers.
 #[derive(Debug, Args)]
-pub(super) struct OtherControllersArgs {
+pub(crate) struct OtherControllersArgs {
     /// A receipt from `hactl retire` on another controller. Repeat for each
     #[arg(long = "receipt", value_name = "FILE")]
     receipts: Vec<PathBuf>,
@@ -40,7 +40,7 @@ pub(super) struct OtherControllersArgs {
 
 /// Arguments of `hactl recover`.
 #[derive(Debug, Args)]
-pub(super) struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// This node's data_dir, as in its configuration. Stop hanode first
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -50,7 +50,7 @@ pub(super) struct RecoverArgs {
 
 /// Arguments of `hactl retire`.
 #[derive(Debug, Args)]
-pub(super) struct RetireArgs {
+pub(crate) struct RetireArgs {
     /// This node's data_dir, as in its configuration. Stop hanode first
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -70,10 +70,10 @@ pub(super) struct RetireArgs {
 
 impl OtherControllersArgs {
     /// Reads the receipts and builds the operator's statement.
-    pub(super) fn statement(&self) -> Result<OperatorStatement, Failure> {
+    pub(crate) fn statement(&self) -> Result<OperatorStatement, Failure> {
         let mut receipts = Vec::new();
         for path in &self.receipts {
-            let bytes = file::read(path).map_err(|e| failed(&e))?;
+            let bytes = snapshot_file::read(path).map_err(|e| failed(&e))?;
             let receipt = Receipt::decode(&bytes).map_err(|e| {
                 Failure::refused(
                     format!("{}: {e}", path.display()),
@@ -88,7 +88,7 @@ impl OtherControllersArgs {
     }
 
     /// Shows the plan and asks for confirmation if needed. Returns `false` for a dry run.
-    pub(super) fn confirm_plan(
+    pub(crate) fn confirm_plan(
         &self,
         format: Format,
         plan: &RecoveryPlan,
@@ -112,7 +112,7 @@ impl OtherControllersArgs {
     }
 }
 
-pub(super) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure> {
+pub(crate) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure> {
     let statement = args.others.statement()?;
     let store = OfflineStore::open(&args.data_dir).map_err(|e| store_failed(&e))?;
     let contents = store.read().map_err(|e| store_failed(&e))?;
@@ -125,7 +125,7 @@ pub(super) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure>
     let snapshot_path = args.data_dir.join(format!("before-generation-{generation}.snapshot"));
     let snapshot = snapshot_from_store(&contents, statement.at);
     let bytes = snapshot.encode().map_err(|e| failed(&e))?;
-    file::write(&snapshot_path, &bytes).map_err(|e| failed(&e))?;
+    snapshot_file::write(&snapshot_path, &bytes).map_err(|e| failed(&e))?;
     offline::begin_generation(&**store.engine(), &plan.new_generation).map_err(|e| failed(&e))?;
     drop(store);
     output::value(format, &plan.recovery, || {
@@ -139,7 +139,7 @@ pub(super) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure>
     })
 }
 
-pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
+pub(crate) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
     let store = OfflineStore::open(&args.data_dir).map_err(|e| store_failed(&e))?;
     let contents = store.read().map_err(|e| store_failed(&e))?;
     let beneficiary =
@@ -166,7 +166,7 @@ pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
     match &args.out {
         None => output::line(String::from_utf8_lossy(&bytes).trim_end()),
         Some(path) => {
-            file::write(path, &bytes).map_err(|e| failed(&e))?;
+            snapshot_file::write(path, &bytes).map_err(|e| failed(&e))?;
             output::value(format, &receipt, || {
                 format!(
                     "{} is retired for {} at entry {} of term {}; the receipt is in {}",
@@ -182,16 +182,16 @@ pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
 }
 
 /// Converts the contents of a Raft store to a snapshot.
-pub(super) fn snapshot_from_store(
+pub(crate) fn snapshot_from_store(
     contents: &offline::StoreContents,
     at: quorate_types::WallMillis,
 ) -> SavedSnapshot {
     let voters = contents.voters.iter().flatten();
     let controller = |id: &u64| {
         let peer = contents.nodes.get(id).cloned().unwrap_or_default();
-        file::ControllerInfo { id: *id, name: peer.name, address: peer.address }
+        snapshot_file::ControllerInfo { id: *id, name: peer.name, address: peer.address }
     };
-    let mut controllers: Vec<file::ControllerInfo> = voters.map(controller).collect();
+    let mut controllers: Vec<snapshot_file::ControllerInfo> = voters.map(controller).collect();
     controllers.dedup();
     let node = contents.nodes.get(&contents.node_id).map(|p| p.name.clone());
     SavedSnapshot {
@@ -289,18 +289,18 @@ fn confirm_by_typing(what: &str, word: &str) -> Result<(), Failure> {
 }
 
 /// Converts a refusal to a failure that names its rule.
-pub(super) fn refused(refusal: &RecoveryRefusal) -> Failure {
+pub(crate) fn refused(refusal: &RecoveryRefusal) -> Failure {
     let rule = refusal.rule();
     Failure::refused(format!("{refusal} (rule {})", rule.name), rule.hint)
 }
 
 /// Converts an error to a failure without a hint.
-pub(super) fn failed(error: &dyn std::error::Error) -> Failure {
+pub(crate) fn failed(error: &dyn std::error::Error) -> Failure {
     Failure::refused(error.to_string(), "")
 }
 
 /// Converts an error from opening a data directory to a failure with a hint.
-pub(super) fn store_failed(error: &OfflineStoreError) -> Failure {
+pub(crate) fn store_failed(error: &OfflineStoreError) -> Failure {
     if let OfflineStoreError::WrongUser { owner, .. } = error {
         let arguments: Vec<String> = std::env::args().collect();
         let hint = format!("run it as that user: sudo -u '{owner}' {}", arguments.join(" "));

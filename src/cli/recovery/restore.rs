@@ -12,15 +12,16 @@ use quorate_backup::daemon::paused::PausedRestore;
 use quorate_backup::daemon::recover::{
     RecoveryJob, RecoveryProgress, recover, recover_and_pause, recover_and_truncate, shell_quote,
 };
-use quorate_backup::keep::{self, Catalog, OpenRepository, RestorePlan};
-use quorate_backup::log::{self, DamageStop, WalRange};
 use quorate_backup::restore::{self, RecoveryTarget, WallMicros};
+use quorate_backup::scheduler::{self, Catalog, OpenRepository, RestorePlan};
+use quorate_backup::wal::{self, DamageStop, WalRange};
 use quorate_client::Client;
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::restored::ExternalDirs;
-use quorate_postgres::standalone::{self, SetOverrides};
-use quorate_postgres::{controldata, history};
+use quorate_postgres::data_dir::restore_swap::ExternalDirs;
+use quorate_postgres::data_dir::standalone::{self, SetOverrides};
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::timeline_history;
 use quorate_types::{Lsn, Timeline, WallMillis};
 use serde::Serialize;
 
@@ -28,10 +29,10 @@ use crate::backup::{
     BackupConfigArgs, BackupContext, failed, file_progress_text, member_with_data_dir,
     with_progress,
 };
+use crate::datetime;
 use crate::failure::Failure;
-use crate::in_place::InPlaceArgs;
-use crate::output::{self, Format};
-use crate::when;
+use crate::recovery::in_place::InPlaceArgs;
+use crate::render::output::{self, Format};
 
 /// Timeout for the control plane, which a restore does not require.
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +45,7 @@ const TIMELINES_SKIPPED: u32 = 8;
 
 /// Arguments of `hactl restore`.
 #[derive(Debug, Args)]
-pub(super) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// The data directory: new, empty, or an old one of the same cluster, whose matching data is
     /// reused
     #[arg(
@@ -59,50 +60,50 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "DIR", conflicts_with = "in_place")]
     tablespaces: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) in_place: InPlaceArgs,
+    pub(crate) in_place: InPlaceArgs,
     #[command(flatten)]
-    pub(super) target: RestoreTargetArgs,
+    pub(crate) target: RestoreTargetArgs,
     /// Stop just before the target instead of just after it
     #[arg(long, requires = "aim")]
-    pub(super) before: bool,
+    pub(crate) before: bool,
     /// Action at the recovery target. Default: promote
     #[arg(long, value_name = "ACTION", conflicts_with = "in_place")]
     target_action: Option<TargetAction>,
     #[command(flatten)]
-    pub(super) set: SetArgs,
+    pub(crate) set: SetArgs,
     /// The timeline (epoch) to follow. Default: the newest
     #[arg(long, value_name = "NUMBER")]
-    pub(super) timeline: Option<u32>,
+    pub(crate) timeline: Option<u32>,
     /// The base backup to start from, as named by `hactl backup list`. Default: the nearest good
     /// one
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
     /// Only show which backup would be used and which range is recoverable
     #[arg(long)]
-    pub(super) dry_run: bool,
+    pub(crate) dry_run: bool,
     /// The user that PostgreSQL runs as. Default: `run_as` of the node, else postgres
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
     /// Directory of the PostgreSQL binaries, if they are not found automatically
     #[arg(long, value_name = "DIR")]
-    pub(super) bin_dir: Option<PathBuf>,
+    pub(crate) bin_dir: Option<PathBuf>,
     /// The system identifier, if several clusters had this name
     #[arg(long, value_name = "NUMBER")]
-    pub(super) system: Option<String>,
+    pub(crate) system: Option<String>,
     #[command(flatten)]
-    pub(super) file: BackupConfigArgs,
+    pub(crate) file: BackupConfigArgs,
 }
 
 /// PostgreSQL parameters for a replay.
 #[derive(Debug, Args)]
-pub(super) struct SetArgs {
+pub(crate) struct SetArgs {
     /// Set a PostgreSQL parameter for the WAL replay and the restored server, but not for a cluster. Can be repeated
     #[arg(long = "set", value_name = "NAME=VALUE")]
     parameters: Vec<String>,
 }
 
 impl SetArgs {
-    pub(super) fn settings(&self) -> Result<SetOverrides, Failure> {
+    pub(crate) fn settings(&self) -> Result<SetOverrides, Failure> {
         SetOverrides::parse(&self.parameters).map_err(|error| Failure::Usage(error.to_string()))
     }
 }
@@ -119,10 +120,10 @@ enum TargetAction {
 /// The recovery target. Without one, all WAL is replayed.
 #[derive(Debug, Args)]
 #[group(id = "aim", multiple = false)]
-pub(super) struct RestoreTargetArgs {
+pub(crate) struct RestoreTargetArgs {
     /// A point in time, such as "2026-12-01 12:00:00.123456+01", 2026-12-01T11:00:00Z or -10m
-    #[arg(long, value_name = "TIME", value_parser = when::parse_recovery_time, allow_hyphen_values = true)]
-    time: Option<when::UnixMicros>,
+    #[arg(long, value_name = "TIME", value_parser = datetime::parse_recovery_time, allow_hyphen_values = true)]
+    time: Option<datetime::UnixMicros>,
     /// An LSN, such as 0/3000148
     #[arg(long, value_name = "LSN")]
     lsn: Option<Lsn>,
@@ -135,7 +136,7 @@ pub(super) struct RestoreTargetArgs {
 }
 
 impl RestoreTargetArgs {
-    pub(super) fn target(&self) -> RecoveryTarget {
+    pub(crate) fn target(&self) -> RecoveryTarget {
         let time = self.time.map(|at| RecoveryTarget::Time(WallMicros(at.0)));
         let name = self.name.clone().map(RecoveryTarget::Name);
         let target = time.or(self.lsn.map(RecoveryTarget::Lsn)).or(name);
@@ -195,7 +196,7 @@ impl ServerCommands {
 
 /// The state in which a restore leaves the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RestoreEndState {
+pub(crate) enum RestoreEndState {
     /// A standalone primary on a new timeline.
     Promoted,
     /// A standalone standby whose WAL ends at the target.
@@ -205,17 +206,17 @@ pub(super) enum RestoreEndState {
 }
 
 /// The destination of a restore and the state in which it is left.
-pub(super) struct RestoreDestination {
-    pub(super) data: PathBuf,
+pub(crate) struct RestoreDestination {
+    pub(crate) data: PathBuf,
     /// New locations of `pg_wal` and tablespaces, if they differ from the original ones.
-    pub(super) external_dirs: ExternalDirs,
-    pub(super) user: OsUser,
-    pub(super) bin_dir: Option<PathBuf>,
-    pub(super) end_state: RestoreEndState,
-    pub(super) settings: SetOverrides,
+    pub(crate) external_dirs: ExternalDirs,
+    pub(crate) user: OsUser,
+    pub(crate) bin_dir: Option<PathBuf>,
+    pub(crate) end_state: RestoreEndState,
+    pub(crate) settings: SetOverrides,
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     args: &RestoreArgs,
     cluster: Option<&str>,
     format: Format,
@@ -294,7 +295,7 @@ pub(super) async fn run(
 }
 
 /// Selects one cluster in the repositories. Returns its name and system identifier.
-pub(super) async fn select_cluster(
+pub(crate) async fn select_cluster(
     backup_config: &BackupContext,
     cluster: Option<&str>,
     system: Option<&str>,
@@ -316,18 +317,18 @@ pub(super) async fn select_cluster(
 }
 
 /// Returns the WAL range covered by the newest archived timeline.
-pub(super) async fn archived_wal_range(repository: &OpenRepository) -> Result<WalRange, Failure> {
+pub(crate) async fn archived_wal_range(repository: &OpenRepository) -> Result<WalRange, Failure> {
     repository.latest_wal_range().await.map_err(failed)?.ok_or_else(|| failed(NO_WAL))
 }
 
 /// The backup and the WAL that lead to a target.
-pub(super) struct RestoreSelection {
-    pub(super) plan: RestorePlan,
-    pub(super) catalog: Catalog,
+pub(crate) struct RestoreSelection {
+    pub(crate) plan: RestorePlan,
+    pub(crate) catalog: Catalog,
 }
 
 impl RestoreSelection {
-    pub(super) async fn resolve(
+    pub(crate) async fn resolve(
         args: &RestoreArgs,
         backup_config: &BackupContext,
         cluster_id: (&str, &str),
@@ -342,7 +343,7 @@ impl RestoreSelection {
             && let Some(member) =
                 node.members.iter().find(|member| member.cluster.as_str() == cluster_id.0)
         {
-            keep::archive_target(&node.backup_status_path(member), repository, &target).await;
+            scheduler::archive_target(&node.backup_status_path(member), repository, &target).await;
         }
         let mut catalog = backup_config.catalog(repository, cluster_id.0, timeline).await?;
         // The end of the WAL may be in a repository that does not respond.
@@ -406,12 +407,12 @@ async fn skip_used_timelines(
     recovery: &RecoveryJob<'_>,
     repository: &OpenRepository,
 ) -> Result<(), Failure> {
-    let newest = log::timelines(&repository.repositories).await.map_err(failed)?.pop_last();
+    let newest = wal::timelines(&repository.repositories).await.map_err(failed)?.pop_last();
     let newest = newest.unwrap_or(recovery.timeline).0;
     let next =
         repository.repositories.free_timeline(newest).await.unwrap_or(newest + TIMELINES_SKIPPED);
     let (wal, next) = (recovery.data.join("pg_wal"), Timeline(next));
-    let fill = || history::fill_history_gaps(&wal, recovery.timeline, next, recovery.user);
+    let fill = || timeline_history::fill_history_gaps(&wal, recovery.timeline, next, recovery.user);
     recovery.user.run_as(fill)?.map(drop).map_err(failed)
 }
 
@@ -430,13 +431,13 @@ async fn can_continue(
 }
 
 /// The outcome of [`restore_and_replay`].
-pub(super) struct RestoreOutcome {
+pub(crate) struct RestoreOutcome {
     binaries: Binaries,
     incomplete: bool,
 }
 
 /// Restores the files and replays WAL to the target.
-pub(super) async fn restore_and_replay(
+pub(crate) async fn restore_and_replay(
     args: &RestoreArgs,
     backup_config: &BackupContext,
     repository: &OpenRepository,

@@ -5,24 +5,27 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_pb::v1;
-use quorate_raft::offline;
-use quorate_raft::wire::StoreId;
-use quorate_store::rescue::file::{self, ControllerInfo, SavedSnapshot};
-use quorate_store::rescue::place::OfflineStore;
+use quorate_raft::storage::offline;
+use quorate_raft::transport::wire::StoreId;
+use quorate_store::rescue::offline_store::OfflineStore;
 use quorate_store::rescue::restore;
+use quorate_store::rescue::snapshot_file::{self, ControllerInfo, SavedSnapshot};
 use serde::Serialize;
 
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::output::{self, Format, bytes, time};
-use crate::rescue::{OtherControllersArgs, failed, refused, snapshot_from_store, store_failed};
-use crate::{CommandContext, masked};
+use crate::recovery::rescue::{
+    OtherControllersArgs, failed, refused, snapshot_from_store, store_failed,
+};
+use crate::render::output::{self, Format, bytes, time};
+use crate::render::redact;
 
 /// Subcommands of `hactl snapshot`.
 #[derive(Debug, Subcommand)]
-pub(super) enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Save the state of the control plane to a new file. Treat it as a secret: it contains the
     /// whole cluster configuration
     Save(SaveArgs),
@@ -35,7 +38,7 @@ pub(super) enum SnapshotCommand {
 
 /// Arguments of `hactl snapshot save`.
 #[derive(Debug, Args)]
-pub(super) struct SaveArgs {
+pub(crate) struct SaveArgs {
     /// The snapshot file; it must not exist
     file: PathBuf,
     /// Read from any node if there is no leader. The state may be outdated
@@ -48,7 +51,7 @@ pub(super) struct SaveArgs {
 
 /// Arguments of `hactl snapshot show`.
 #[derive(Debug, Args)]
-pub(super) struct ShowArgs {
+pub(crate) struct ShowArgs {
     /// The snapshot file
     file: PathBuf,
     /// Show everything except values that may be secrets
@@ -61,7 +64,7 @@ pub(super) struct ShowArgs {
 
 /// Arguments of `hactl snapshot restore`.
 #[derive(Debug, Args)]
-pub(super) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// The snapshot file
     file: PathBuf,
     /// The data_dir of the new controller's node; it must not contain a Raft store
@@ -106,7 +109,7 @@ struct SnapshotCluster {
     events: usize,
 }
 
-pub(super) async fn save(
+pub(crate) async fn save(
     context: impl FnOnce() -> Result<CommandContext, Failure>,
     args: &SaveArgs,
     format: Format,
@@ -127,7 +130,7 @@ pub(super) async fn save(
         }
     };
     let content = snapshot.encode().map_err(|e| failed(&e))?;
-    file::write(&args.file, &content).map_err(|e| failed(&e))?;
+    snapshot_file::write(&args.file, &content).map_err(|e| failed(&e))?;
     let size = bytes(content.len() as u64);
     output::value(format, &summary(&snapshot), || {
         format!(
@@ -138,20 +141,20 @@ pub(super) async fn save(
     })
 }
 
-pub(super) fn show(args: &ShowArgs, format: Format) -> Result<(), Failure> {
+pub(crate) fn show(args: &ShowArgs, format: Format) -> Result<(), Failure> {
     let snapshot = SavedSnapshot::load(&args.file).map_err(|e| failed(&e))?;
     if args.full {
         let format = if format == Format::Table { Format::Yaml } else { format };
         let mut all = serde_json::to_value(&snapshot).map_err(io::Error::other)?;
         if !args.secrets {
-            masked::mask(&mut all, masked::HIDDEN);
+            redact::mask(&mut all, redact::HIDDEN);
         }
         return output::value(format, &all, String::new);
     }
     output::value(format, &summary(&snapshot), || describe(&snapshot))
 }
 
-pub(super) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
+pub(crate) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
     let snapshot = SavedSnapshot::load(&args.file).map_err(|e| failed(&e))?;
     let listed = snapshot.controllers.iter().find(|c| c.name == args.node).cloned();
     let node = match (listed, args.id, &args.address) {

@@ -16,35 +16,36 @@ use std::time::Duration;
 use clap::Args;
 use quorate_backup::base::BackupList;
 use quorate_backup::daemon::configuration::CurrentSpec;
-use quorate_backup::daemon::follow::{belongs_to_lineage, restore_over};
 use quorate_backup::daemon::promotion::FollowerPause;
 use quorate_backup::daemon::recover::{RecoveryJob, RecoveryProgress, recover};
 use quorate_backup::daemon::spool::is_in_use;
-use quorate_backup::keep::OpenRepository;
-use quorate_backup::log::{WalRange, WalSource, WalUploader};
+use quorate_backup::daemon::standby_cluster::{belongs_to_lineage, restore_over};
 use quorate_backup::restore::{self, RecoveryTarget, select_backup_in_ranges};
+use quorate_backup::scheduler::OpenRepository;
+use quorate_backup::wal::{WalRange, WalSource, WalUploader};
 use quorate_backup::{Keys, Repositories, RepositoryOwner};
 use quorate_config::{Config, MemberConfig};
 use quorate_pb::v1::{self, ClusterPhase};
-use quorate_postgres::adopt::end_of_checkpoint;
-use quorate_postgres::binaries::{Binaries, data_major_version};
-use quorate_postgres::controldata::{self, ControlData, DbState};
-use quorate_postgres::history;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::standalone::{self, SetOverrides};
+use quorate_postgres::data_dir::adopt::end_of_checkpoint;
+use quorate_postgres::data_dir::standalone::{self, SetOverrides};
+use quorate_postgres::process::binaries::{Binaries, data_major_version};
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata::{self, ControlData, DbState};
+use quorate_postgres::wal::timeline_history;
 use quorate_types::{Epoch, Lsn, Timeline};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use self::preflight::PromotionConfig;
+use crate::CommandContext;
 use crate::backup::{BackupConfigArgs, BackupContext, failed, with_progress};
-use crate::clusters::{send_adoption, send_removal};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::in_place::select_local_member;
-use crate::operate::{refuse_on_problems, requested_by};
-use crate::restore::archived_wal_range;
-use crate::{CommandContext, output};
+use crate::operate::clusters::{send_adoption, send_removal};
+use crate::operate::switchover::{refuse_on_problems, requested_by};
+use crate::recovery::in_place::select_local_member;
+use crate::recovery::restore::archived_wal_range;
+use crate::render::output;
 
 /// Delay after which two concurrent promotions can see each other.
 const OWNERSHIP_SETTLE_DELAY: Duration = Duration::from_secs(2);
@@ -56,7 +57,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Arguments of `hactl cluster promote`.
 #[derive(Debug, Args)]
-pub(super) struct PromoteArgs {
+pub(crate) struct PromoteArgs {
     /// The cluster. Default: --cluster, else that of this node's member
     name: Option<String>,
     /// The token that `hactl cluster demote` printed in the other data center
@@ -82,7 +83,7 @@ pub(super) struct PromoteArgs {
 
 /// Arguments of `hactl cluster demote`.
 #[derive(Debug, Args)]
-pub(super) struct DemoteArgs {
+pub(crate) struct DemoteArgs {
     /// The cluster. Default: --cluster, else that of this node's member
     name: Option<String>,
     /// The member of this node, if there are several
@@ -243,7 +244,7 @@ struct PromoteOutput {
     until_unix_ms: u64,
 }
 
-pub(super) async fn promote(
+pub(crate) async fn promote(
     mut context: CommandContext,
     args: &PromoteArgs,
 ) -> Result<(), Failure> {
@@ -348,9 +349,9 @@ pub(super) async fn promote(
         let program = std::env::current_exe()?;
         let job = RecoveryJob { cut: archived.gap_lsn(), ..local.recovery_job(newest, &program) };
         let (wal, next) = (local.member.data_dir.join("pg_wal"), Timeline(newest.0 + 1));
-        match history::fill_history_gaps(&wal, newest, first.max(next), &local.user) {
+        match timeline_history::fill_history_gaps(&wal, newest, first.max(next), &local.user) {
             // An earlier attempt has used this timeline ID, so PostgreSQL takes the next one.
-            Ok(_) | Err(history::Error::TimelineInUse { .. }) => {}
+            Ok(_) | Err(timeline_history::Error::TimelineInUse { .. }) => {}
             Err(error) => return Err(failed(error)),
         }
         let replay = RecoveryProgress::default();
@@ -617,7 +618,7 @@ struct DemoteOutput {
     token: Option<String>,
 }
 
-pub(super) async fn demote(mut context: CommandContext, args: &DemoteArgs) -> Result<(), Failure> {
+pub(crate) async fn demote(mut context: CommandContext, args: &DemoteArgs) -> Result<(), Failure> {
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
@@ -795,7 +796,7 @@ async fn release_ownership(
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::lineage::Lineage;
+    use quorate_domain::protocol::lineage::Lineage;
     use quorate_types::{Epoch, WallMillis};
 
     use super::*;

@@ -6,14 +6,14 @@ use quorate_pb::{DESCRIPTORS, v1};
 
 /// Returns the kind of an event, such as "alarm-raised", or "unknown" if this version does not know
 /// it.
-pub(super) fn kind_of(event: &v1::Event) -> String {
+pub(crate) fn kind_of(event: &v1::Event) -> String {
     let value = event.kind.as_ref().and_then(|k| serde_json::to_value(k).ok());
     let name = value.as_ref().and_then(|v| v.as_object()).and_then(|o| o.keys().next().cloned());
     name.map_or_else(|| "unknown".to_owned(), |n| n.replace('_', "-"))
 }
 
 /// Parses an event kind from a command-line argument.
-pub(super) fn parse_kind(text: &str) -> Result<String, String> {
+pub(crate) fn parse_kind(text: &str) -> Result<String, String> {
     let wanted = text.trim().to_ascii_lowercase().replace('_', "-");
     let all = all_kinds();
     match all.contains(&wanted) {

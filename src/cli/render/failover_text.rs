@@ -4,14 +4,14 @@ use quorate_pb::v1;
 
 /// One phase of a failover or switchover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct FailoverPhase {
-    pub(super) name: &'static str,
+pub(crate) struct FailoverPhase {
+    pub(crate) name: &'static str,
     /// Duration in milliseconds.
-    pub(super) ms: u64,
+    pub(crate) ms: u64,
 }
 
 /// Returns the phases completed so far, in order.
-pub(super) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
+pub(crate) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
     let before = match failover.reason() {
         v1::CloseReason::LeaseLost => "nothing was heard of it",
         _ => "it was on its way out",
@@ -32,7 +32,7 @@ pub(super) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
 }
 
 /// Returns one sentence that names the old primary, the new primary and the reason.
-pub(super) fn failover_title(failover: &v1::Takeover) -> String {
+pub(crate) fn failover_title(failover: &v1::Takeover) -> String {
     let from = &failover.from;
     let reason = match failover.reason() {
         v1::CloseReason::Crashed => format!("PostgreSQL of {from} ended"),

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
+pub(crate) enum Format {
     /// Human-readable text.
     Table,
     /// Machine-readable JSON.
@@ -24,25 +24,25 @@ pub(super) enum Format {
 }
 
 impl Format {
-    pub(super) fn is_human_readable(self) -> bool {
+    pub(crate) fn is_human_readable(self) -> bool {
         matches!(self, Self::Table | Self::Toml)
     }
 }
 
 /// Writes a line to standard output.
-pub(super) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
+pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     writeln!(out, "{}", text.as_ref())?;
     Ok(out.flush()?)
 }
 
 /// Writes a message for the operator to standard error.
-pub(super) fn note(text: &str) -> Result<(), Failure> {
+pub(crate) fn note(text: &str) -> Result<(), Failure> {
     Ok(writeln!(io::stderr(), "{text}")?)
 }
 
 /// Prints `value` in `format`. Calls `table` to produce the human-readable form.
-pub(super) fn value<T: Serialize>(
+pub(crate) fn value<T: Serialize>(
     format: Format,
     value: &T,
     table: impl FnOnce() -> String,
@@ -57,7 +57,7 @@ pub(super) fn value<T: Serialize>(
 }
 
 /// Prints one value of a stream: one line of JSON, one YAML document, or the result of `text`.
-pub(super) fn item<T: Serialize>(
+pub(crate) fn item<T: Serialize>(
     format: Format,
     one: &T,
     text: impl FnOnce() -> String,
@@ -76,7 +76,7 @@ pub(super) fn item<T: Serialize>(
 
 /// When to use colors.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(super) enum ColorMode {
+pub(crate) enum ColorMode {
     /// On a terminal, where NO_COLOR is not set and TERM is not `dumb`.
     #[default]
     Auto,
@@ -89,12 +89,12 @@ pub(super) enum ColorMode {
 /// Color mode from the command line. Set once, before anything is printed.
 static COLOR_MODE: OnceLock<ColorMode> = OnceLock::new();
 
-pub(super) fn set_color_mode(when: ColorMode) {
+pub(crate) fn set_color_mode(when: ColorMode) {
     let _ = COLOR_MODE.set(when);
 }
 
 /// Checks whether colors may be used on standard output.
-pub(super) fn use_colors() -> bool {
+pub(crate) fn use_colors() -> bool {
     match COLOR_MODE.get().copied().unwrap_or_default() {
         ColorMode::Always => true,
         ColorMode::Never => false,
@@ -106,25 +106,25 @@ pub(super) fn use_colors() -> bool {
 }
 
 /// Checks whether standard output is a terminal that can be redrawn.
-pub(super) fn stdout_is_interactive() -> bool {
+pub(crate) fn stdout_is_interactive() -> bool {
     io::stdout().is_terminal() && supports_escapes()
 }
 
 /// Checks whether the terminal, if any, supports escape sequences.
-pub(super) fn supports_escapes() -> bool {
+pub(crate) fn supports_escapes() -> bool {
     std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
 /// Returns the terminal width in columns, or `None` if `to` is not a terminal or its width is
 /// unknown.
-pub(super) fn terminal_width(to: &impl AsFd) -> Option<usize> {
+pub(crate) fn terminal_width(to: &impl AsFd) -> Option<usize> {
     let (terminal_size::Width(columns), _) = terminal_size::terminal_size_of(to)?;
     (columns > 0).then_some(usize::from(columns))
 }
 
 /// Wraps lines wider than the terminal at word boundaries and indents the continuation lines. A
 /// word wider than the terminal is not split, so that it can be copied.
-pub(super) fn wrap_lines(text: &str, width: Option<usize>) -> String {
+pub(crate) fn wrap_lines(text: &str, width: Option<usize>) -> String {
     let Some(width) = width else { return text.to_owned() };
     let mut out = String::with_capacity(text.len());
     for (i, line) in text.split('\n').enumerate() {
@@ -168,7 +168,7 @@ fn visible_width(text: &str) -> usize {
 }
 
 /// Formats a size in bytes: `0 B`, `16.0 MiB`.
-pub(super) fn bytes(n: u64) -> String {
+pub(crate) fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if n < 1024 {
         return format!("{n} B");
@@ -186,7 +186,7 @@ pub(super) fn bytes(n: u64) -> String {
 }
 
 /// Formats a duration: `0.2 s`, `12 s`, `3 min`, `5 h`, `2 d`.
-pub(super) fn age(ms: u64) -> String {
+pub(crate) fn age(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{:.1} s", ms as f64 / 1000.0),
         10_000..120_000 => format!("{} s", ms / 1000),
@@ -197,7 +197,7 @@ pub(super) fn age(ms: u64) -> String {
 }
 
 /// Formats a timestamp in UTC: `2026-11-22 01:45:07.250Z`.
-pub(super) fn time(unix_ms: u64) -> String {
+pub(crate) fn time(unix_ms: u64) -> String {
     let (days, ms_of_day) = (unix_ms / 86_400_000, unix_ms % 86_400_000);
     let (year, month, day) = calendar::date(days);
     let (h, m, s, ms) =

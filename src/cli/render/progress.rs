@@ -4,7 +4,7 @@
 //! printed on its own line, so that a log of it stays readable. Progress goes to standard error and
 //! is omitted for machine-readable formats.
 //!
-//! A command that starts an operation calls [`super::follow::await_operation`], which handles progress. A
+//! A command that starts an operation calls [`crate::operate::operation_wait::await_operation`], which handles progress. A
 //! command that waits for anything else creates a [`Progress`], calls [`Progress::show`] on each
 //! update, and drops it before printing its result.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::output::{self, Format};
+use crate::render::output::{self, Format};
 
 /// Minimum time before the same line is printed again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ enum ProgressStyle {
 
 /// A progress indicator.
 #[derive(Debug)]
-pub(super) struct Progress<W: Write = io::Stderr> {
+pub(crate) struct Progress<W: Write = io::Stderr> {
     writer: W,
     style: ProgressStyle,
     text: String,
@@ -44,7 +44,7 @@ pub(super) struct Progress<W: Write = io::Stderr> {
 
 impl Progress {
     /// Creates an indicator on standard error, in the style that suits the output format.
-    pub(super) fn new(format: Format) -> Self {
+    pub(crate) fn new(format: Format) -> Self {
         let terminal = io::stderr().is_terminal() && output::supports_escapes();
         let style = match format {
             Format::Table | Format::Toml if terminal => {
@@ -65,7 +65,7 @@ impl<W: Write> Progress<W> {
 
     /// Shows the current state. Repeating the same text updates the elapsed time on a terminal and
     /// does nothing elsewhere. Write errors are ignored, because they must not abort the command.
-    pub(super) fn show(&mut self, text: &str) {
+    pub(crate) fn show(&mut self, text: &str) {
         let changed = self.text != text;
         if changed {
             text.clone_into(&mut self.text);
@@ -87,14 +87,14 @@ impl<W: Write> Progress<W> {
     }
 
     /// Updates the elapsed time.
-    pub(super) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         if let (ProgressStyle::InPlace(width), false) = (self.style, self.text.is_empty()) {
             let _ = self.draw(width);
         }
     }
 
     /// Erases the line so that something else can be printed.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         if std::mem::take(&mut self.drawn) {
             let _ = write!(self.writer, "\r\x1b[K").and_then(|()| self.writer.flush());
         }

@@ -1,14 +1,14 @@
 //! Redacts values that may contain secrets from the output.
 
-use quorate_domain::specification::{may_be_secret, without_auth_options};
+use quorate_domain::spec::{may_be_secret, without_auth_options};
 use serde_json::Value;
 
 /// Placeholder for a redacted value that `--secrets` would show.
-pub(super) const HIDDEN: &str = "(not shown; see --secrets)";
+pub(crate) const HIDDEN: &str = "(not shown; see --secrets)";
 
 /// Replaces with `hidden` the values of settings whose names suggest a secret, and the options of
 /// HBA lines.
-pub(super) fn mask(value: &mut Value, hidden: &str) {
+pub(crate) fn mask(value: &mut Value, hidden: &str) {
     match value {
         Value::Array(values) => values.iter_mut().for_each(|value| mask(value, hidden)),
         Value::Object(fields) => {

@@ -2,7 +2,7 @@
 
 use comfy_table::{Cell, CellAlignment, Color, ColumnConstraint, ContentArrangement, Table};
 
-use crate::output;
+use crate::render::output;
 
 /// Number of spaces between columns.
 const GAP: usize = 2;
@@ -11,7 +11,7 @@ const PROSE_MIN: usize = 24;
 
 /// Title and layout of a column.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Column {
+pub(crate) struct Column {
     title: &'static str,
     /// On a narrow terminal the column with the highest value is dropped first. 0 is never dropped.
     optional: u8,
@@ -22,41 +22,41 @@ pub(super) struct Column {
 
 impl Column {
     /// Creates a column that is always shown.
-    pub(super) const fn new(title: &'static str) -> Self {
+    pub(crate) const fn new(title: &'static str) -> Self {
         Self { title, optional: 0, right: false, prose: false, shrinkable: false }
     }
 
     /// Allows the column to be dropped on a narrow terminal, highest `order` first.
-    pub(super) const fn optional(self, order: u8) -> Self {
+    pub(crate) const fn optional(self, order: u8) -> Self {
         Self { optional: order, ..self }
     }
 
     /// Right-aligns the column.
-    pub(super) const fn right(self) -> Self {
+    pub(crate) const fn right(self) -> Self {
         Self { right: true, ..self }
     }
 
     /// Wraps the column if even the required columns do not fit.
-    pub(super) const fn shrinkable(self) -> Self {
+    pub(crate) const fn shrinkable(self) -> Self {
         Self { shrinkable: true, ..self }
     }
 
     /// Marks the column as prose, which wraps at word boundaries on a narrow terminal.
-    pub(super) const fn prose(self) -> Self {
+    pub(crate) const fn prose(self) -> Self {
         Self { prose: true, ..self }
     }
 }
 
 /// The text and tone of a table cell.
 #[derive(Debug, Clone)]
-pub(super) struct CellText {
+pub(crate) struct CellText {
     text: String,
     tone: Tone,
 }
 
 /// The meaning of a cell, shown as a color if colors are enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tone {
+pub(crate) enum Tone {
     Plain,
     Good,
     Changing,
@@ -64,7 +64,7 @@ pub(super) enum Tone {
 }
 
 impl CellText {
-    pub(super) fn toned(text: impl Into<String>, tone: Tone) -> Self {
+    pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Self {
         Self { text: text.into(), tone }
     }
 
@@ -81,21 +81,21 @@ impl<T: Into<String>> From<T> for CellText {
 
 /// Properties of the output that a table is rendered for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Screen {
+pub(crate) struct Screen {
     /// Width in characters. `None`, without a terminal, is unlimited.
-    pub(super) width: Option<usize>,
-    pub(super) colors: bool,
+    pub(crate) width: Option<usize>,
+    pub(crate) colors: bool,
 }
 
 impl Screen {
     /// Returns the properties of standard output.
-    pub(super) fn stdout() -> Self {
+    pub(crate) fn stdout() -> Self {
         Self { width: output::terminal_width(&std::io::stdout()), colors: output::use_colors() }
     }
 }
 
 /// Renders a table without borders. Rows shorter than `columns` are padded with empty cells.
-pub(super) fn render(columns: &[Column], rows: &[Vec<CellText>], screen: Screen) -> String {
+pub(crate) fn render(columns: &[Column], rows: &[Vec<CellText>], screen: Screen) -> String {
     let width_of = |i: usize| {
         let cells = rows.iter().filter_map(|r| r.get(i)).map(CellText::width);
         let content = cells.chain([columns[i].title.chars().count()]).max().unwrap_or(0);
@@ -152,7 +152,7 @@ pub(super) fn render(columns: &[Column], rows: &[Vec<CellText>], screen: Screen)
 }
 
 /// Colors text outside a table according to its tone.
-pub(super) fn toned(text: &str, tone: Tone, colors: bool) -> String {
+pub(crate) fn toned(text: &str, tone: Tone, colors: bool) -> String {
     let color = match tone {
         _ if !colors => return text.to_owned(),
         Tone::Plain => return text.to_owned(),

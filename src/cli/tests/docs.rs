@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
 use quorate_config::Config;
-use quorate_domain::doctor;
 use quorate_domain::rule::Rule;
-use quorate_domain::specification::{FORMERLY_CONFIGURABLE, MANAGED_SETTINGS};
+use quorate_domain::spec::{FORMERLY_CONFIGURABLE, MANAGED_SETTINGS};
+use quorate_domain::status::doctor;
 
 use crate::{Cli, failure};
 
@@ -124,7 +124,7 @@ fn the_help_and_the_reference_list_every_exit_code() {
 
 #[test]
 fn every_alarm_and_notice_is_documented() {
-    let source = include_str!("../../domain/alarm.rs");
+    let source = include_str!("../../domain/state/alarm.rs");
     let names = |enum_name: &str| -> Vec<String> {
         let arms = source.lines().filter(|l| l.trim().starts_with(&format!("{enum_name}::")));
         arms.filter_map(|l| Some(l.split_once("=> \"")?.1.split('"').next()?.to_owned())).collect()

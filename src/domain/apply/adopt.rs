@@ -3,11 +3,10 @@
 use quorate_types::WallMillis;
 
 use super::{APPLIED, bounded, expect_member, expect_promotable, phase_name, record_event};
-use crate::adoption::{AdoptedData, Adoption, AdoptionRefusal, IMPORTED_MAX};
-use crate::command::{CommandReply, Rejection};
-use crate::event::EventKind;
-use crate::invariants;
-use crate::state::{ClusterPhase, ClusterState};
+use crate::state::adoption::{AdoptedData, Adoption, AdoptionRefusal, IMPORTED_MAX};
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::event::EventKind;
+use crate::state::{ClusterPhase, ClusterState, invariants};
 
 pub(super) fn begin_adoption(
     state: &mut ClusterState,

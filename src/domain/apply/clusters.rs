@@ -3,13 +3,12 @@
 use quorate_types::{ClusterName, Epoch, WallMillis};
 
 use super::{APPLIED, bounded, expect_epoch, record_event};
-use crate::clusters::{ClustersChange, REMOVED_CLUSTERS_MAX, RemovedCluster};
-use crate::command::{CommandReply, Rejection};
-use crate::event::EventKind;
-use crate::invariants;
-use crate::level::FeatureLevel;
-use crate::membership::MembershipRefusal;
-use crate::state::{ClusterSpec, ClusterState, ControlState};
+use crate::state::clusters::{ClustersChange, REMOVED_CLUSTERS_MAX, RemovedCluster};
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::event::EventKind;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::membership::MembershipRefusal;
+use crate::state::{ClusterSpec, ClusterState, ControlState, invariants};
 
 /// Creates a cluster when its first member registers, unless an operator has removed that cluster.
 pub(super) fn create_on_registration(

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use quorate_types::MemberName;
 
-use crate::command::{Grant, GrantBasis, Rejection};
-use crate::failsafe::{is_lapsed, leaves_no_peer, sealed_promises};
-use crate::membership::MembershipRefusal;
+use crate::protocol::failsafe::{is_lapsed, leaves_no_peer, sealed_promises};
+use crate::state::command::{Grant, GrantBasis, Rejection};
+use crate::state::membership::MembershipRefusal;
 use crate::state::{ClusterState, Tenure};
 
 /// Checks that the failsafe promises to the old primary have lapsed. Lease expiry alone is not

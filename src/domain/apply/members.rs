@@ -4,12 +4,12 @@ use quorate_types::{Epoch, MemberName, WallMillis};
 
 use super::operation::expect_no_job;
 use super::{APPLIED, bounded, expect_no_operation, expect_not_paused, expect_open, record_event};
-use crate::command::{CommandReply, Rejection};
-use crate::event::EventKind;
-use crate::membership::{
+use crate::mutant::{Mutant, without};
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::event::EventKind;
+use crate::state::membership::{
     MemberTombstone, MembershipChange, MembershipRefusal, PendingRemoval, REMOVED_MAX,
 };
-use crate::mutant::{Mutant, without};
 use crate::state::{ClusterState, SynchronousMode, Tenure, TenureStage};
 
 pub(super) fn change(

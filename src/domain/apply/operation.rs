@@ -8,9 +8,9 @@ use super::{
     expect_not_paused, expect_open, expect_promotable, phase_name, record_event,
     record_operation_event, stage_name,
 };
-use crate::command::{Change, CommandReply, Rejection};
-use crate::event::EventKind;
-use crate::operation::{
+use crate::state::command::{Change, CommandReply, Rejection};
+use crate::state::event::EventKind;
+use crate::state::operation::{
     DEADLINE_MS_MAX, OperationStep, Restart, SCHEDULE_AHEAD_MS_MAX, SCHEDULED_MAX, ScheduledAction,
 };
 use crate::state::{

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use quorate_types::{MemberName, WallMillis};
 
 use super::{APPLIED, bounded, record_event};
-use crate::command::{CommandReply, Rejection};
-use crate::event::EventKind;
-use crate::specification::{
+use crate::spec::{
     CHANGES_MAX, REVISIONS_MAX, SpecChange, SpecRevision, change_problem, diff_specs,
 };
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::event::EventKind;
 use crate::state::{ClusterPhase, ClusterSpec, ClusterState};
 
 /// A setting that PostgreSQL rejected, for which the leader proposes a rollback.

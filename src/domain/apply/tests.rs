@@ -5,17 +5,17 @@
 use quorate_types::{Epoch, Lsn, SystemId};
 
 use super::{MEMBERS_MAX, RaftPosition, apply};
-use crate::command::{Change, Command, CommandReply, Grant, GrantBasis};
 use crate::fixture::{
     Bench, SYSTEM, TERM, WALL, activation, any, cluster, grant, guard, holder, m, numbered,
     promotion, register, sealed, spec, tagged, without_seq,
 };
-use crate::lineage::Lineage;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::{Change, Command, CommandReply, Grant, GrantBasis};
 use crate::state::{
     CloseReason, ControlState, HISTORY_MAX, OPERATIONS_MAX, OperationOutcome, SynchronousMode,
     TenureStage,
 };
-use crate::sync::SyncConfig;
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
 

@@ -8,9 +8,9 @@ use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 use super::{
     APPLIED, expect_closed, expect_epoch, expect_member, operation, phase_name, record_event,
 };
-use crate::command::{CommandReply, Rejection};
-use crate::event::EventKind;
-use crate::rescue::RECOVERY_EPOCH_GAP;
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::event::EventKind;
+use crate::state::recovery::RECOVERY_EPOCH_GAP;
 use crate::state::{
     CloseReason, ClusterPhase, ClusterState, EpochClosure, OperationOutcome, Tenure, TenureStage,
 };

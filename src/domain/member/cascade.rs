@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, Epoch};
 
-use crate::desired::Upstream;
+use crate::member::desired::Upstream;
 
 /// Time without streaming after which the upstream is left.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(4);

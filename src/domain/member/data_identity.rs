@@ -7,9 +7,9 @@
 use quorate_types::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
-use crate::desired::DesiredState;
-use crate::lineage::{Lineage, WalRelation};
-use crate::record::MemberRecord;
+use crate::member::desired::DesiredState;
+use crate::member::member_record::MemberRecord;
+use crate::protocol::lineage::{Lineage, WalRelation};
 
 /// Identifies the location of a directory across reboots, where device names and mount order may
 /// change. Fields that the system does not provide are empty.

@@ -2,9 +2,9 @@
 
 use quorate_types::{Epoch, GuardId, MemberName, NodeName, SystemId};
 
-use crate::lineage::Lineage;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
 use crate::state::{ClusterPhase, ClusterState, TenureStage};
-use crate::sync::SyncConfig;
 
 /// Desired state of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, Lsn};
 
-use crate::alarm::{Alarm, AlarmCode};
+use crate::state::alarm::{Alarm, AlarmCode};
 
 /// The independent probes of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,12 +4,12 @@
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
-use crate::adoption::AdoptedData;
-use crate::generation::Generation;
+use crate::member::data_identity::{DurableLsn, ExternalVolume, VolumeIdentity};
+use crate::member::restore::DisplacedData;
 use crate::mutant::{self, Mutant};
-use crate::observation::DataDirState;
-use crate::place::{DurableLsn, ExternalVolume, VolumeIdentity};
-use crate::restore::DisplacedData;
+use crate::state::adoption::AdoptedData;
+use crate::state::generation::Generation;
+use crate::state::observation::DataDirState;
 
 /// The durable record of a member. It is stored outside the data directory so that a rewind or
 /// clone does not replace it.

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use crate::alarm::{Alarm, AlarmCode};
-use crate::observation::MemberReport;
+use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::observation::MemberReport;
 
 /// The requester of restarts that the leader starts for replaced binaries.
 pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";

@@ -5,14 +5,14 @@
 
 use quorate_types::{BootTime, Epoch, GuardId, MemberName, SystemId};
 
-use crate::desired::{DesiredState, PrimaryDuty, StandbyDuty};
-use crate::lease::HolderLease;
-use crate::lineage::WalRelation;
+use crate::member::desired::{DesiredState, PrimaryDuty, StandbyDuty};
+use crate::member::member_record::{DataMark, MemberRecord};
 use crate::mutant::{self, Mutant};
-use crate::observation::{ConfirmedSync, DataDirState, SealedState};
-use crate::record::{DataMark, MemberRecord};
+use crate::protocol::lease::HolderLease;
+use crate::protocol::lineage::WalRelation;
+use crate::protocol::sync_config::SyncConfig;
 use crate::state::TenureStage;
-use crate::sync::SyncConfig;
+use crate::state::observation::{ConfirmedSync, DataDirState, SealedState};
 
 /// Actual state of a member, as known to its agent.
 #[derive(Debug, Clone, PartialEq)]

@@ -16,11 +16,11 @@
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Grant, Rejection};
-use crate::desired::DesiredState;
-use crate::observation::{DataDirState, RestoredData};
-use crate::place::DurableLsn;
-use crate::record::{DataMark, MemberRecord};
+use crate::member::data_identity::DurableLsn;
+use crate::member::desired::DesiredState;
+use crate::member::member_record::{DataMark, MemberRecord};
+use crate::state::command::{Grant, Rejection};
+use crate::state::observation::{DataDirState, RestoredData};
 use crate::state::{ClusterState, Operation, OperationKind};
 
 /// Record fields of the data that was set aside for a restore, kept while it may be put back.
@@ -136,7 +136,7 @@ impl ClusterState {
 }
 
 /// During a restore, rejects any grant except to the restoring member for its restored data.
-pub(super) fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
+pub(crate) fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
     let Some((op, member)) = state.pending_restore() else { return Ok(()) };
     let restored = grant.member == *member
         && grant.accept_data_loss == Some(op.id)

@@ -6,10 +6,10 @@
 use quorate_types::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::BackupCoverage;
-use crate::observation::MemberReport;
-use crate::present::LiveStatus;
 use crate::state::ClusterPhase;
+use crate::state::backup::BackupCoverage;
+use crate::state::observation::MemberReport;
+use crate::status::live_status::LiveStatus;
 
 /// Maximum age of the backup process's status. It reports every second, so an older one means that
 /// it hangs or has exited.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use quorate_types::{BootTime, Epoch, MemberName, SystemId};
 
 use super::{Finding, PlanPass, fresh_report};
-use crate::adoption::{self, AdoptableData, Adoption, AdoptionRefusal};
-use crate::command::Change;
-use crate::observation::{DataDirState, MemberCondition, Observations};
 use crate::state::ClusterState;
+use crate::state::adoption::{self, AdoptableData, Adoption, AdoptionRefusal};
+use crate::state::command::Change;
+use crate::state::observation::{DataDirState, MemberCondition, Observations};
 
 impl PlanPass<'_> {
     /// Adds a finding if the member reports adoptable data.

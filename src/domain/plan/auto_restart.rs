@@ -6,10 +6,10 @@ use quorate_types::MemberName;
 
 use super::PlanPass;
 use super::restart::check_restart;
-use crate::alarm::AlarmCode;
-use crate::command::Change;
-use crate::observation::MemberCondition;
-use crate::readiness::{AUTOMATIC_RESTART, has_replaced_binaries};
+use crate::member::readiness::{AUTOMATIC_RESTART, has_replaced_binaries};
+use crate::state::alarm::AlarmCode;
+use crate::state::command::Change;
+use crate::state::observation::MemberCondition;
 
 /// Minimum time before repeating a restart that failed, was canceled or did not help.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);

@@ -3,9 +3,9 @@
 use quorate_types::{Epoch, MemberName};
 
 use super::{Finding, PlanPass};
-use crate::candidate::CandidateRefusal;
-use crate::command::Change;
-use crate::observation::{DataDirState, MemberCondition, ReceivedReport};
+use crate::protocol::candidate::CandidateRefusal;
+use crate::state::command::Change;
+use crate::state::observation::{DataDirState, MemberCondition, ReceivedReport};
 
 fn is_adoptable(report: Option<&ReceivedReport>) -> bool {
     report.is_some_and(|o| matches!(o.report.condition, MemberCondition::Adoptable(_)))

@@ -4,7 +4,7 @@
 use quorate_types::MemberName;
 
 use super::{Finding, PlanPass};
-use crate::observation::SealedState;
+use crate::state::observation::SealedState;
 
 impl PlanPass<'_> {
     /// Whether a sealed member lacks WAL that was flushed in its name.

@@ -1,10 +1,10 @@
 //! Disk space checks for failover candidates.
 
-use quorate_types::space::SpaceLevel;
+use quorate_types::disk_space::SpaceLevel;
 use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::{Finding, PlanPass, tenure_guard};
-use crate::observation::SealedState;
+use crate::state::observation::SealedState;
 
 impl PlanPass<'_> {
     /// Returns false if the member's disk is known to be full. Its promotion would fail

@@ -11,13 +11,13 @@ use super::{
     DATA_LOSS_DELAY, FAILOVER_TARGET_TIMEOUT, Finding, PRIMARY_RESTART_TIMEOUT, PlanPass,
     TARGET_SEAL_TIMEOUT,
 };
-use crate::candidate::{self, GrantProof};
-use crate::catch_up::CatchUp;
-use crate::command::{Change, Grant, GrantBasis};
-use crate::failsafe::{self, Witnesses};
-use crate::level::FeatureLevel;
-use crate::observation::{MemberCondition, SealedState};
-use crate::operation::requested_primary;
+use crate::protocol::candidate::{self, GrantProof};
+use crate::protocol::catch_up::CatchUp;
+use crate::protocol::failsafe::{self, Witnesses};
+use crate::state::command::{Change, Grant, GrantBasis};
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, SealedState};
+use crate::state::operation::requested_primary;
 use crate::state::{
     CloseReason, Operation, OperationKind, OperationOutcome, SynchronousMode, Tenure,
 };

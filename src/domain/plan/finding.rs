@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 
-use crate::adoption::{AdoptableData, LastRole};
-use crate::candidate::CandidateRefusal;
-use crate::level::FeatureLevel;
+use crate::protocol::candidate::CandidateRefusal;
+use crate::protocol::sync_config::SyncConfig;
 use crate::rule::Rule;
-use crate::sync::SyncConfig;
+use crate::state::adoption::{AdoptableData, LastRole};
+use crate::state::feature_level::FeatureLevel;
 
 /// A reason why the planner did or did not act.
 #[derive(Debug, Clone, PartialEq)]
@@ -254,7 +254,7 @@ impl Finding {
     }
 
     /// Returns a hint for the operator; empty if the condition resolves itself. When a failover
-    /// waits for members, [`crate::explain`] gives more detail because it knows their state.
+    /// waits for members, [`crate::status::explain`] gives more detail because it knows their state.
     pub fn hint(&self) -> &'static str {
         match self {
             Finding::Bootstrapping { problem: None, .. }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use quorate_types::{Lsn, MemberName};
 
 use super::PlanPass;
-use crate::alarm::{ALARMS_MAX, Alarm, AlarmCode};
-use crate::command::Change;
-use crate::observation::ReportSequence;
 use crate::state::TenureStage;
+use crate::state::alarm::{ALARMS_MAX, Alarm, AlarmCode};
+use crate::state::command::Change;
+use crate::state::observation::ReportSequence;
 
 /// Interval at which the primary's LSN is recorded, if `max_lag_bytes` is set.
 const RECORD_LSN_INTERVAL_MS: u64 = 2000;

@@ -5,9 +5,9 @@ use quorate_types::{BootTime, GuardId, MemberName};
 use super::operation::check_switchover;
 use super::restart::check_restart;
 use super::{Finding, OperationProblem, PlanPass, fresh_report};
-use crate::command::Change;
-use crate::observation::{DataDirState, MemberCondition, Observations};
-use crate::operation::{OperationStep, SCHEDULE_GRACE_MS, ScheduledAction};
+use crate::state::command::Change;
+use crate::state::observation::{DataDirState, MemberCondition, Observations};
+use crate::state::operation::{OperationStep, SCHEDULE_GRACE_MS, ScheduledAction};
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome};
 
 impl PlanPass<'_> {

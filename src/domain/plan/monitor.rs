@@ -4,13 +4,13 @@
 use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::{Finding, PROMOTION_DEADLINE, PlanPass, awaiting_peers, promoting, tenure_guard};
-use crate::candidate::{self, CandidateRefusal, GrantProof};
-use crate::catch_up;
-use crate::command::Change;
-use crate::failsafe::{self, Witnesses};
-use crate::level::FeatureLevel;
 use crate::mutant::{self, Mutant};
-use crate::observation::{MemberCondition, PrimaryView, PromotionProgress, SealedState};
+use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
+use crate::protocol::catch_up;
+use crate::protocol::failsafe::{self, Witnesses};
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, PrimaryView, PromotionProgress, SealedState};
 use crate::state::{CloseReason, Tenure, TenureStage};
 
 impl PlanPass<'_> {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_types::space::SpaceLevel;
+use quorate_types::disk_space::SpaceLevel;
 use quorate_types::{BootTime, Lsn, MemberName};
 
 use super::ranking::{is_unreachable, readiness_failures};
@@ -13,12 +13,11 @@ use super::{
     FAILOVER_DEADLINE, Finding, PlanPass, REPORT_TTL, SWITCHOVER_DEADLINE,
     SWITCHOVER_LAG_BYTES_MAX, fresh_report,
 };
-use crate::candidate::CandidateRefusal;
-use crate::command::Change;
-use crate::observation::{DataDirState, MemberCondition, Observations, PrimaryView};
-use crate::operation;
+use crate::protocol::candidate::CandidateRefusal;
 use crate::rule::Rule;
-use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, Tenure};
+use crate::state::command::Change;
+use crate::state::observation::{DataDirState, MemberCondition, Observations, PrimaryView};
+use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, Tenure, operation};
 
 impl PlanPass<'_> {
     pub(super) fn plan_operation(

@@ -6,12 +6,12 @@ use std::time::Duration;
 use quorate_types::MemberName;
 
 use super::{Finding, PlanPass, REPORT_TTL};
-use crate::candidate::{self, GrantProof};
-use crate::command::Change;
-use crate::event::EventKind;
-use crate::level::FeatureLevel;
 use crate::mutant::{Mutant, without};
-use crate::observation::{PrimaryView, SealedState};
+use crate::protocol::candidate::{self, GrantProof};
+use crate::state::command::Change;
+use crate::state::event::EventKind;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{PrimaryView, SealedState};
 use crate::state::{CloseReason, Tenure};
 
 /// Minimum time for which commits wait before an unreachable primary is replaced.

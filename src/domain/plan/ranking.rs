@@ -9,15 +9,15 @@ use std::time::Duration;
 use quorate_types::{BootTime, MemberName};
 
 use super::{Finding, PlanPass, TARGET_SEAL_TIMEOUT, fresh_report};
-use crate::alarm::Alarm;
-use crate::candidate::{self, CandidateRefusal, GrantProof};
-use crate::catch_up::{self, CatchUp};
-use crate::level::FeatureLevel;
+use crate::member::readiness;
 use crate::mutant::{self, Mutant};
-use crate::observation::{MemberCondition, Observations, SealedState};
-use crate::operation::requested_primary;
-use crate::readiness;
+use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
+use crate::protocol::catch_up::{self, CatchUp};
 use crate::state::ClusterState;
+use crate::state::alarm::Alarm;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, Observations, SealedState};
+use crate::state::operation::requested_primary;
 
 /// How long a standby has to begin its catch-up.
 pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);

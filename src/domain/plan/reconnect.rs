@@ -6,8 +6,8 @@ use quorate_types::BootTime;
 
 use super::fresh_report;
 use super::operation::current_primary_view;
-use crate::observation::{MemberCondition, Observations};
 use crate::state::ClusterState;
+use crate::state::observation::{MemberCondition, Observations};
 
 /// How long after it last streamed a running standby is assumed to be reconnecting.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);

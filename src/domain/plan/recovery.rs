@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use quorate_types::{Epoch, MemberName};
 
 use super::{DATA_LOSS_DELAY, Finding, PlanPass};
-use crate::command::Change;
-use crate::observation::MemberReport;
-use crate::rescue::Verification;
+use crate::state::command::Change;
+use crate::state::observation::MemberReport;
+use crate::state::recovery::Verification;
 use crate::state::{CloseReason, ClusterPhase, Tenure};
 
 impl PlanPass<'_> {
@@ -129,7 +129,7 @@ fn verifying(verify: &Verification, missing: Vec<MemberName>) -> Finding {
 impl MemberReport {
     /// Returns the highest epoch that the member durably knows.
     pub fn highest_known_epoch(&self) -> Epoch {
-        use crate::observation::MemberCondition;
+        use crate::state::observation::MemberCondition;
         let seen = match &self.condition {
             MemberCondition::Standby(view) => {
                 let sealed = view.sealed.as_ref().map(|s| s.promised.max(s.wal_epoch));

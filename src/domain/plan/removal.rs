@@ -6,11 +6,11 @@ use quorate_types::{BootTime, MemberName};
 
 use super::operation::current_primary_view;
 use super::{Finding, PlanPass, REMOVAL_DEADLINE, fresh_report};
-use crate::command::Change;
-use crate::failsafe::leaves_no_peer;
-use crate::membership::{MembershipChange, MembershipRefusal};
 use crate::mutant::{Mutant, without};
-use crate::observation::{MemberCondition, Observations};
+use crate::protocol::failsafe::leaves_no_peer;
+use crate::state::command::Change;
+use crate::state::membership::{MembershipChange, MembershipRefusal};
+use crate::state::observation::{MemberCondition, Observations};
 use crate::state::{ClusterState, SynchronousMode, Tenure};
 
 impl PlanPass<'_> {

@@ -7,11 +7,11 @@ use quorate_types::{BootTime, GuardId, MemberName};
 use super::jobs::running_guard;
 use super::operation::{SlotPolicy, best_target, ensure_idle, standby_problems};
 use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, fresh_report};
-use crate::alarm::AlarmCode;
-use crate::command::Change;
-use crate::observation::Observations;
-use crate::operation::{OperationStep, Restart};
-use crate::readiness::has_replaced_binaries;
+use crate::member::readiness::has_replaced_binaries;
+use crate::state::alarm::AlarmCode;
+use crate::state::command::Change;
+use crate::state::observation::Observations;
+use crate::state::operation::{OperationStep, Restart};
 use crate::state::{ClusterState, Operation, OperationOutcome, Tenure};
 
 impl PlanPass<'_> {

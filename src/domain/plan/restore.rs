@@ -7,10 +7,10 @@ use quorate_types::{BootTime, MemberName};
 use super::operation::ensure_idle;
 use super::version::is_outdated;
 use super::{Finding, OperationProblem, PlanPass, REPORT_TTL, fresh_report};
-use crate::candidate;
-use crate::command::Change;
-use crate::level::FeatureLevel;
-use crate::observation::{Observations, RestoredData, SealedState};
+use crate::protocol::candidate;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{Observations, RestoredData, SealedState};
 use crate::state::{CloseReason, ClusterState, Operation, OperationOutcome, Tenure};
 
 /// How long the member may be unreachable, or fail to report on its restored data, before the

@@ -3,9 +3,9 @@
 use quorate_types::{BootTime, MemberName};
 
 use super::fresh_report;
-use crate::level::FeatureLevel;
-use crate::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
 use crate::state::ClusterState;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
 
 /// Maximum number of slot names in one message.
 const NAMES_MAX: usize = 8;

@@ -3,8 +3,8 @@
 use quorate_types::MemberName;
 
 use super::{Finding, PlanPass};
-use crate::command::Change;
-use crate::specification::RefusedSpec;
+use crate::spec::RefusedSpec;
+use crate::state::command::Change;
 
 impl PlanPass<'_> {
     /// Rolls back a revision that the active primary, or a majority of members, rejects. A single

@@ -3,8 +3,8 @@
 use quorate_types::{BootTime, MemberName};
 
 use super::operation::{OperationProblem, SlotPolicy, best_target, target_problems};
-use crate::observation::Observations;
 use crate::state::ClusterState;
+use crate::state::observation::Observations;
 
 /// A standby evaluated as a switchover target.
 #[derive(Debug, Clone, PartialEq, Eq)]

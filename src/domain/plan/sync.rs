@@ -7,15 +7,15 @@ use std::time::Duration;
 use quorate_types::{Epoch, MemberName};
 
 use super::{FIRST_SYNC_TIMEOUT, Finding, PlanPass, SYNC_WIDEN_DELAY};
-use crate::command::Change;
-use crate::health::HEALTH_ALARMS;
-use crate::level::FeatureLevel;
+use crate::member::health::HEALTH_ALARMS;
 use crate::mutant::{self, Mutant};
-use crate::observation::{
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{
     MemberCondition, PrimaryView, ReceivedReport, SealedState, StandbyProgress,
 };
 use crate::state::{SynchronousMode, Tenure, TenureStage};
-use crate::sync::SyncConfig;
 
 impl PlanPass<'_> {
     pub(super) fn finish_sync_change(

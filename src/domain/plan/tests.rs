@@ -3,12 +3,12 @@
 use quorate_types::{Epoch, WallMillis};
 
 use super::{FAILED_PROMOTION_TTL, FIRST_SYNC_TIMEOUT, PROMOTION_DEADLINE};
-use crate::command::{Change, GrantBasis};
 use crate::fixture::{
     Bench, SYSTEM, TERM, TestLeader, WALL, any, grant, guard, holder, m, numbered, primary,
     promotion, report, rules, sealed, sealed_report, spec, standby,
 };
-use crate::observation::{DataDirState, MemberCondition, MemberReport, PromotionProgress};
+use crate::state::command::{Change, GrantBasis};
+use crate::state::observation::{DataDirState, MemberCondition, MemberReport, PromotionProgress};
 use crate::state::{CloseReason, SynchronousMode};
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
@@ -184,8 +184,8 @@ fn failover_of_unreachable_primary_waits_for_lease_expiry() {
     }
 }
 
-fn timing() -> crate::lease::LeaseTiming {
-    crate::lease::LeaseTiming::default()
+fn timing() -> crate::protocol::lease::LeaseTiming {
+    crate::protocol::lease::LeaseTiming::default()
 }
 
 #[test]
@@ -441,7 +441,7 @@ fn sync_standbys_are_added_at_once_and_removed_after_a_delay() {
 
 #[test]
 fn alarm_survives_daemon_restart() {
-    use crate::alarm::{Alarm, AlarmCode};
+    use crate::state::alarm::{Alarm, AlarmCode};
     let mut bench = Bench::active("a b c", 1);
     let mut leader = TestLeader::new();
     leader.renewed(2);

@@ -8,8 +8,8 @@
 use quorate_types::MemberName;
 
 use super::{Finding, PlanPass};
-use crate::command::Change;
-use crate::observation::Observations;
+use crate::state::command::Change;
+use crate::state::observation::Observations;
 use crate::state::{CloseReason, Tenure};
 
 impl PlanPass<'_> {

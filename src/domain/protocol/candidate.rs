@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::apply::missing_from_evidence;
 use crate::mutant::{self, Mutant};
-use crate::observation::SealedState;
-use crate::operation::requested_primary;
+use crate::protocol::sync_config::{self, UncoveredConfig};
 use crate::rule::Rule;
+use crate::state::observation::SealedState;
+use crate::state::operation::requested_primary;
 use crate::state::{CloseReason, ClusterState, Operation, OperationKind, SynchronousMode, Tenure};
-use crate::sync::{self, UncoveredConfig};
 
 /// Reason why no member, or not the proposed one, can be granted the next epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -208,7 +208,7 @@ pub enum GrantProof {
 /// Returns the synchronous configurations that these sealed members do not cover.
 pub fn uncovered(state: &ClusterState, evidence: &[SealedState]) -> Vec<UncoveredConfig> {
     let counted = with_grantee_as_holder(state, evidence);
-    sync::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())
+    sync_config::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())
 }
 
 /// Whether the next epoch may be granted before the previous lease expires. The cluster must have
@@ -252,7 +252,7 @@ pub fn choose<'a>(
     }
     let uncovered = match proof {
         GrantProof::Fenced => {
-            sync::still_able_to_commit(&state.syncs, &evidence.iter().collect::<Vec<_>>())
+            sync_config::still_able_to_commit(&state.syncs, &evidence.iter().collect::<Vec<_>>())
         }
         _ => uncovered(state, evidence),
     };

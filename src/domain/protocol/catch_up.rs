@@ -11,13 +11,13 @@
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-use crate::candidate::{CandidateRefusal, evidence_problem};
-use crate::command::{CommandReply, Rejection};
-use crate::desired::StandbyDuty;
-use crate::lineage::WalRelation;
+use crate::member::desired::StandbyDuty;
 use crate::mutant::{self, Mutant};
-use crate::observation::SealedState;
+use crate::protocol::candidate::{CandidateRefusal, evidence_problem};
+use crate::protocol::lineage::WalRelation;
 use crate::state::ClusterState;
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::observation::SealedState;
 
 /// The order to fetch WAL from another sealed member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
 }
 
 /// Records the order. The caller has checked that its epoch is the closed one.
-pub(super) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
+pub(crate) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
     let own_source = (order.member == order.source.member).then_some("it is its own source");
     if let Some(reason) = own_source.or_else(|| evidence_problem(state, &order.source)) {
         let (member, reason) = (order.source.member.clone(), reason.to_owned());

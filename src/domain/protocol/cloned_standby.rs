@@ -9,8 +9,8 @@ use std::time::Duration;
 use quorate_types::{BootTime, Lsn, MemberName};
 
 use crate::mutant::{self, Mutant};
-use crate::observation::{MemberCondition, PrimaryView, ReceivedReport};
 use crate::plan::REPORT_TTL;
+use crate::state::observation::{MemberCondition, PrimaryView, ReceivedReport};
 
 /// How long the reports must disagree. A late report or a reconnecting standby explains a shorter disagreement.
 pub const DISAGREEMENT_MIN: Duration = Duration::from_secs(5);

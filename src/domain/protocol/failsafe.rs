@@ -14,9 +14,9 @@ use std::time::Duration;
 use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 
-use crate::lease::{HolderLease, LeaseTiming};
 use crate::mutant::{self, Mutant};
-use crate::observation::SealedState;
+use crate::protocol::lease::{HolderLease, LeaseTiming};
+use crate::state::observation::SealedState;
 use crate::state::{ClusterState, Tenure, TenureStage};
 
 /// Delay after a failed round of promise requests.

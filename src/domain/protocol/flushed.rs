@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Epoch, Lsn, MemberName};
 
-use crate::level::FeatureLevel;
-use crate::lineage::LineageEntry;
+use crate::member::data_identity::DurableLsn;
 use crate::mutant::{self, Mutant};
-use crate::observation::{MemberCondition, SealedState};
-use crate::place::DurableLsn;
+use crate::protocol::lineage::LineageEntry;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, SealedState};
 use crate::state::{ClusterPhase, ClusterState};
 
 /// `XLOG_BLCKSZ`.

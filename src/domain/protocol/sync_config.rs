@@ -10,7 +10,7 @@ use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
-use crate::observation::SealedState;
+use crate::state::observation::SealedState;
 
 /// `synchronous_standby_names = 'ANY W (N)'` of one primary (PostgreSQL manual, section 20.6.2).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ClusterSpec;
-use super::problems::ConfigProblem;
+use super::validation::ConfigProblem;
 
 /// Maximum length of a PostgreSQL identifier, in bytes (manual, section 4.1.1).
 const NAME_BYTES_MAX: usize = 63;

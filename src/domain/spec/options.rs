@@ -3,8 +3,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::ClusterSpec;
-use super::access;
+use super::{ClusterSpec, hba};
 
 /// An option of a `[[cluster]]` section.
 pub struct SpecOption {
@@ -116,8 +115,8 @@ pub const SPEC_OPTIONS: &[SpecOption] = &[
             set: |spec, on| spec.encryption_required = on,
         },
     },
-    lines!(hba, access::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
-    lines!(ident, access::check_ident_line, "[\"map system_user database_user\"]"),
+    lines!(hba, hba::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
+    lines!(ident, hba::check_ident_line, "[\"map system_user database_user\"]"),
     SpecOption { name: "parameters", kind: OptionKind::Parameters },
     SpecOption { name: "role", kind: OptionKind::Roles },
     SpecOption { name: "database", kind: OptionKind::Databases },

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use crate::observation::Observations;
 use crate::state::ClusterSpec;
+use crate::state::observation::Observations;
 
 /// Settings that name libraries to load (PostgreSQL manual, section 20.11.4), each with whether it
 /// searches only `$libdir/plugins`.

@@ -53,7 +53,7 @@ fn contains(name: &str, parts: &[&str]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::specification::SpecChange;
+    use crate::spec::SpecChange;
 
     #[test]
     fn secrets_are_hidden_where_they_are_shown_and_the_stored_history_is_unchanged() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::problems::ConfigProblem;
+use super::validation::ConfigProblem;
 use super::{ClusterSpec, SynchronousMode};
 
 /// A setting that `hanode` manages itself.

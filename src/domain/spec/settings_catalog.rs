@@ -99,7 +99,7 @@ impl SettingsCatalog {
     pub fn check(&self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         let lower = name.to_ascii_lowercase();
         let Some(entry) = self.entries.get(&lower) else {
-            if let Some(hint) = crate::specification::patroni_equivalent(&lower) {
+            if let Some(hint) = crate::spec::patroni_equivalent(&lower) {
                 return Err(problem(
                     "is an option of Patroni, not a parameter of PostgreSQL",
                     hint,

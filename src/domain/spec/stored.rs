@@ -9,7 +9,7 @@ use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, validate_spec};
-use crate::level::FeatureLevel;
+use crate::state::feature_level::FeatureLevel;
 
 /// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
@@ -55,7 +55,7 @@ impl StoredSpec {
     /// Describes the revision and its origin for display.
     pub fn describe(&self) -> String {
         let (plane, at) = (
-            crate::alarm::bounded(&self.control_plane),
+            crate::state::alarm::bounded(&self.control_plane),
             quorate_types::calendar::format_timestamp(self.saved_at.0),
         );
         format!("revision {} of control plane {plane}, stored {at}", self.revision)

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use super::keys::{NUMBER_MAX, OptionKind, SPEC_OPTIONS};
+use super::options::{NUMBER_MAX, OptionKind, SPEC_OPTIONS};
 use super::{ClusterSpec, OBJECTS_MAX, SPEC_BYTES_MAX, SynchronousMode, objects, settings};
 
 /// A configuration error or warning, with a hint.

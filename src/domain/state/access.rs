@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_types::{ClusterName, KeyName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CommandReply, Rejection};
 use crate::rule::Rule;
+use crate::state::command::{CommandReply, Rejection};
 
 /// Maximum number of API tokens. They are for operators and tools, not for an application's users.
 pub const KEYS_MAX: usize = 500;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
-use crate::lineage::Lineage;
+use crate::protocol::lineage::Lineage;
 use crate::rule::Rule;
 
 /// Maximum number of parameters, and of `pg_hba.conf` lines, imported into a cluster spec.
@@ -70,7 +70,7 @@ pub struct AdoptableData {
     /// The cluster incarnation to which the member last belonged; 0 if that was not an adopted one.
     #[serde(default)]
     pub life: u64,
-    /// The cluster configuration that was restored with the data, as JSON: see [`crate::specification::StoredSpec`].
+    /// The cluster configuration that was restored with the data, as JSON: see [`crate::spec::StoredSpec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<String>,
 }

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::FeatureLevel;
+use crate::state::feature_level::FeatureLevel;
 
 /// Maximum number of alarms accepted per member.
 pub const ALARMS_MAX: usize = 32;

@@ -1,10 +1,10 @@
 //! Descriptions of commands for the audit log.
 
-use crate::clusters::ClustersChange;
-use crate::command::Change;
-use crate::membership::MembershipChange;
-use crate::nodes::{NodesAction, NodesCommand};
-use crate::operation::{Restart, ScheduledAction};
+use crate::state::clusters::ClustersChange;
+use crate::state::command::Change;
+use crate::state::membership::MembershipChange;
+use crate::state::nodes::{NodesAction, NodesCommand};
+use crate::state::operation::{Restart, ScheduledAction};
 
 impl Change {
     /// Returns a human-readable description of the change.

@@ -29,7 +29,7 @@ pub struct RemovedCluster {
     /// register again.
     #[serde(default)]
     pub lifted: bool,
-    /// The cluster's configuration, for creating it again. Since [`super::level::FeatureLevel::SECOND`].
+    /// The cluster's configuration, for creating it again. Since [`super::feature_level::FeatureLevel::SECOND`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<Box<ClusterSpec>>,
 }

@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::access::AccessRejection;
-use crate::adoption::{Adoption, AdoptionRefusal};
-use crate::alarm::{Alarm, Notice};
-use crate::candidate::CandidateRefusal;
-use crate::catch_up::CatchUp;
-use crate::clusters::ClustersChange;
-use crate::lineage::Lineage;
-use crate::membership::{MembershipChange, MembershipRefusal};
-use crate::nodes::NodesRejection;
-use crate::observation::{ReportSequence, SealedState};
-use crate::operation::{OperationStep, Restart, ScheduledAction};
+use crate::protocol::candidate::CandidateRefusal;
+use crate::protocol::catch_up::CatchUp;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
 use crate::rule::Rule;
+use crate::state::access::AccessRejection;
+use crate::state::adoption::{Adoption, AdoptionRefusal};
+use crate::state::alarm::{Alarm, Notice};
+use crate::state::clusters::ClustersChange;
+use crate::state::membership::{MembershipChange, MembershipRefusal};
+use crate::state::nodes::NodesRejection;
+use crate::state::observation::{ReportSequence, SealedState};
+use crate::state::operation::{OperationStep, Restart, ScheduledAction};
+use crate::state::request_token::RequestToken;
 use crate::state::{CloseReason, ClusterSpec, OperationOutcome, Tags};
-use crate::sync::SyncConfig;
-use crate::token::RequestToken;
 
 /// A command for one cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -165,7 +165,7 @@ pub enum Change {
         by: String,
     },
     /// Continues the cluster from data that was restored on a member. Since
-    /// [`super::level::FeatureLevel::SECOND`].
+    /// [`super::feature_level::FeatureLevel::SECOND`].
     StartRestore {
         /// The highest granted epoch.
         expect_epoch: Epoch,
@@ -210,7 +210,7 @@ pub enum Change {
         by: String,
     },
     /// Applies a change at most once: a repeated request gets the first reply. Since
-    /// [`super::level::FeatureLevel::SECOND`].
+    /// [`super::feature_level::FeatureLevel::SECOND`].
     Requested {
         /// Idempotency key of the request.
         token: RequestToken,
@@ -315,7 +315,7 @@ pub enum GrantBasis {
     },
     /// The holder may still run but cannot acknowledge commits: in every synchronous configuration
     /// in force, so many standbys are sealed that the rest cannot form a write quorum. Requires
-    /// early failover in the cluster configuration, and [`super::level::FeatureLevel::SECOND`].
+    /// early failover in the cluster configuration, and [`super::feature_level::FeatureLevel::SECOND`].
     Sealed,
 }
 

@@ -76,9 +76,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for CowArc<T> {
 mod tests {
     use quorate_types::ClusterName;
 
-    use crate::command::Change;
     use crate::fixture::{Bench, cluster};
     use crate::state::ControlState;
+    use crate::state::command::Change;
 
     #[test]
     fn command_copies_only_the_changed_cluster() {

@@ -3,13 +3,13 @@
 use quorate_types::{Epoch, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::access::Caller;
-use crate::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::generation::Generation;
-use crate::rescue::RecoverySource;
-use crate::specification::SpecChange;
+use crate::protocol::sync_config::{SyncConfig, UncoveredConfig};
+use crate::spec::SpecChange;
+use crate::state::access::Caller;
+use crate::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use crate::state::generation::Generation;
+use crate::state::recovery::RecoverySource;
 use crate::state::{CloseReason, Operation, OperationKind, OperationOutcome};
-use crate::sync::{SyncConfig, UncoveredConfig};
 
 /// One entry in a cluster's event history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

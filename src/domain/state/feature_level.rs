@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::CommandReply;
+use crate::state::command::CommandReply;
 
 /// A feature level. All features up to and including it may be used.
 #[derive(

@@ -16,7 +16,7 @@ use std::fmt;
 
 use quorate_types::{ClusterName, Epoch, MemberName};
 
-use crate::command::{Change, Command, GrantBasis};
+use crate::state::command::{Change, Command, GrantBasis};
 use crate::state::{ClusterPhase, ClusterSpec, ClusterState, ControlState, TenureStage};
 
 /// A broken invariant.
@@ -290,7 +290,7 @@ fn histories_bounded(s: &ClusterState) -> Result<(), String> {
     let last_fits = s.history.back().is_none_or(|e| e.id + 1 == s.next_event);
     let bounded = s.history.len() <= crate::state::HISTORY_MAX
         && s.finished.len() <= crate::state::OPERATIONS_MAX
-        && s.requests.len() <= crate::token::REQUESTS_MAX;
+        && s.requests.len() <= crate::state::request_token::REQUESTS_MAX;
     if in_order && last_fits && bounded {
         Ok(())
     } else {
@@ -318,7 +318,7 @@ fn operations_in_place(s: &ClusterState) -> Result<(), String> {
     }
     match s.scheduled.iter().find(|(id, op)| op.id != **id || op.scheduled_for().is_none()) {
         Some((id, _)) => Err(format!("operation {id} is not scheduled")),
-        None if s.scheduled.len() > crate::operation::SCHEDULED_MAX => {
+        None if s.scheduled.len() > crate::state::operation::SCHEDULED_MAX => {
             Err(format!("{} are scheduled", s.scheduled.len()))
         }
         None => Ok(()),
@@ -330,13 +330,13 @@ fn revisions_in_order(s: &ClusterState) -> Result<(), String> {
     let in_order = numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]);
     let newest = s.spec_history.back();
     let in_force = newest.is_none_or(|r| r.revision == s.spec_revision && r.spec == s.spec);
-    let bounded = numbers.len() <= crate::specification::REVISIONS_MAX;
+    let bounded = numbers.len() <= crate::spec::REVISIONS_MAX;
     if in_order && in_force && bounded { Ok(()) } else { Err(format!("{numbers:?}")) }
 }
 
 /// Returns the reason why a cluster configuration is invalid, if any.
 pub fn spec_problem(spec: &ClusterSpec) -> Option<String> {
-    crate::specification::fatal_problem(spec).map(|problem| problem.to_string())
+    crate::spec::fatal_problem(spec).map(|problem| problem.to_string())
 }
 
 #[cfg(test)]

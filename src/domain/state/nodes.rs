@@ -5,9 +5,9 @@
 //! requests arrive as a [`NodesCommand`]. Node IDs are never reused: `next_id` is above every ID
 //! that was ever in a membership or assigned.
 
-mod anew;
+mod new_generation;
+mod planner;
 mod rules;
-mod step;
 #[cfg(test)]
 mod tests;
 
@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_types::{NodeId, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
+pub use planner::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView, next_step, wait_reason};
 pub use rules::{NodesRejection, apply};
-pub use step::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView, next_step, wait_reason};
 
 /// Maximum number of control plane nodes, including learners. More voters would slow down every
 /// decision without adding useful fault tolerance.

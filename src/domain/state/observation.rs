@@ -4,28 +4,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_types::space::{Disks, SetAsideDir};
+use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::{
     BootTime, Epoch, GuardId, Lsn, MemberName, OpenTransaction, SystemId, WallMillis,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::adoption::AdoptableData;
-use crate::alarm::{Alarm, Notice};
-use crate::archive::ArchiveProgress;
-use crate::backup::BackupCoverage;
-use crate::catch_up::CatchUp;
-use crate::connectivity::Connectivity;
-use crate::flushed::FlushMarks;
-use crate::impostor::Impostors;
-use crate::level::FeatureLevel;
-use crate::lineage::Lineage;
+use crate::member::readiness::AUTOMATIC_RESTART;
 use crate::mutant::{self, Mutant};
 use crate::plan::FAILED_PROMOTION_TTL;
-use crate::readiness::AUTOMATIC_RESTART;
-use crate::specification::SettingsReport;
+use crate::protocol::catch_up::CatchUp;
+use crate::protocol::cloned_standby::Impostors;
+use crate::protocol::connectivity::Connectivity;
+use crate::protocol::flushed::FlushMarks;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
+use crate::spec::SettingsReport;
+use crate::state::adoption::AdoptableData;
+use crate::state::alarm::{Alarm, Notice};
+use crate::state::archive::ArchiveProgress;
+use crate::state::backup::BackupCoverage;
+use crate::state::feature_level::FeatureLevel;
 use crate::state::{CloseReason, ClusterState, TenureStage};
-use crate::sync::SyncConfig;
 
 /// State of a sealed member: it accepts no WAL from an epoch below its promise, and its LSN is
 /// final.

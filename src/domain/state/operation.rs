@@ -8,7 +8,7 @@
 use quorate_types::{GuardId, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::event::EventKind;
+use crate::state::event::EventKind;
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome};
 
 /// Maximum number of scheduled operations.

@@ -19,10 +19,10 @@ use std::collections::BTreeSet;
 use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::alarm::bounded;
 use crate::apply::{close_epoch, record_event};
-use crate::event::EventKind;
-use crate::generation::Generation;
+use crate::state::alarm::bounded;
+use crate::state::event::EventKind;
+use crate::state::generation::Generation;
 use crate::state::{CloseReason, ClusterPhase, ClusterState, ControlState};
 
 /// Margin by which the epoch is raised above all known epochs. An epoch known only to a member that
@@ -104,7 +104,7 @@ fn begin_verification(cluster: &mut ClusterState, recovery: &Recovery) {
         // The proven stop applies only to this epoch; a later one may have been granted since.
         tenure.stopped = false;
     }
-    crate::failsafe::assume_failsafe(cluster);
+    crate::protocol::failsafe::assume_failsafe(cluster);
     // A running switchover belongs to an epoch that is over.
     crate::apply::abandon_operation(cluster, recovery.at, "the control plane was recovered");
     let is_lost = |node: &NodeName| recovery.lost.iter().any(|lost| lost == node.as_str());

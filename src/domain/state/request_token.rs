@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CommandReply, Rejection};
 use crate::state::ClusterState;
+use crate::state::command::{CommandReply, Rejection};
 
 /// Maximum number of completed requests stored per cluster. The oldest is evicted first.
 pub const REQUESTS_MAX: usize = 50;
@@ -48,7 +48,7 @@ impl ClusterState {
     }
 
     /// Executes a request unless it was already executed.
-    pub(super) fn execute_once(
+    pub(crate) fn execute_once(
         &mut self,
         token: &RequestToken,
         execute: impl FnOnce(&mut Self) -> Result<CommandReply, Rejection>,
@@ -72,8 +72,8 @@ mod tests {
     use quorate_types::Epoch;
 
     use super::*;
-    use crate::command::Change;
     use crate::fixture::{Bench, m};
+    use crate::state::command::Change;
 
     fn with_token(id: &str, content: u64, change: Change) -> Change {
         Change::Requested {

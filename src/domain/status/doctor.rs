@@ -11,23 +11,23 @@
 mod alarm;
 mod backup;
 mod cluster;
+mod controllers;
 mod failsafe;
-mod group;
-mod long;
 mod member;
 mod proxy;
 mod remedy;
+mod stalled;
 
 use std::fmt;
 use std::time::Duration;
 
 use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
 
-use crate::observation::{Observations, ReceivedReport};
-use crate::present::LiveStatus;
 use crate::state::ClusterState;
+use crate::state::observation::{Observations, ReceivedReport};
+use crate::status::live_status::LiveStatus;
 
-pub use group::{Voter, check_controllers};
+pub use controllers::{Voter, check_controllers};
 pub use proxy::proxies;
 pub use remedy::remedy;
 
@@ -132,7 +132,7 @@ const CHECKS: &[Check] = &[
     cluster::paused,
     cluster::timing,
     cluster::synchronous,
-    long::sync_change,
+    stalled::sync_change,
     cluster::candidates,
     cluster::tags,
     cluster::crashes,
@@ -140,8 +140,8 @@ const CHECKS: &[Check] = &[
     failsafe::failsafe,
     backup::coverage,
     member::reports,
-    long::primary_role,
-    long::spec_revision,
+    stalled::primary_role,
+    stalled::spec_revision,
     member::streaming,
     member::quorum_eligibility,
     member::fencing,

@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 
 use quorate_types::MemberName;
 
-use crate::alarm::NoticeCode;
-use crate::candidate::CandidateRefusal;
-use crate::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED};
-use crate::event::EventKind;
-use crate::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::plan::Finding;
-use crate::present::{PrimaryStatus, Reachability};
+use crate::protocol::candidate::CandidateRefusal;
 use crate::rule::Rule;
 use crate::state::TenureStage;
+use crate::state::alarm::NoticeCode;
+use crate::state::event::EventKind;
+use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
+use crate::status::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED};
+use crate::status::live_status::{PrimaryStatus, Reachability};
 
 /// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
 /// primary.
@@ -36,7 +36,8 @@ pub struct Explanation {
 /// Returns everything that blocks the next step, and the problems of members.
 pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation> {
     // The planner treats a standby cluster as a cluster that awaits adoption.
-    let is_standby = crate::standby::StandbyCluster::from_status(&input.live_status()).is_some();
+    let is_standby =
+        crate::member::standby_cluster::StandbyCluster::from_status(&input.live_status()).is_some();
     let mut reasons: Vec<Explanation> = findings
         .iter()
         .filter(|finding| is_about_decision(finding) && !is_standby)
@@ -68,7 +69,7 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
             member: Some(member.clone()),
         });
     }
-    for diagnosis in crate::doctor::members(input) {
+    for diagnosis in crate::status::doctor::members(input) {
         let reason = explain_diagnosis(diagnosis);
         if !reasons.iter().any(|r| r.text == reason.text) {
             reasons.push(reason);
@@ -237,7 +238,7 @@ fn blocking_error(report: &MemberReport) -> Option<(&str, Option<&'static str>)>
     let alarms = report.alarms.iter().map(|a| &a.text);
     let messages: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();
     let with_hint =
-        messages.iter().find_map(|text| Some((*text, Some(crate::doctor::remedy(text)?))));
+        messages.iter().find_map(|text| Some((*text, Some(crate::status::doctor::remedy(text)?))));
     let crash_loop =
         || messages.iter().find(|text| text.starts_with(POSTGRES_EXITED)).map(|text| (*text, None));
     with_hint.or_else(crash_loop)

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use crate::alarm::{Alarm, AlarmCode};
-use crate::observation::{
+use crate::plan::REPORT_TTL;
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::observation::{
     MemberCondition, Observations, PrimaryView, PromotionProgress, ReceivedReport, StandbyView,
 };
-use crate::plan::REPORT_TTL;
 use crate::state::{ClusterState, Tenure, TenureStage};
-use crate::sync::SyncConfig;
 
 /// Time after an election during which a missing report is expected. Agents find a new leader
 /// within a second or two.

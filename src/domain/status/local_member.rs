@@ -3,8 +3,8 @@
 
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
 
-use crate::lease::HolderLease;
-use crate::observation::MemberReport;
+use crate::protocol::lease::HolderLease;
+use crate::state::observation::MemberReport;
 
 /// Status of a member on this node.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,14 +3,14 @@
 //! The status API, the web UI and the CLI all use this module, so they agree. It is pure and
 //! decides nothing.
 
+mod failover;
+mod fault_tolerance;
 mod sentence;
-mod survival;
-mod takeover;
 
+pub use failover::{FAILOVERS_MAX, FailoverRecord, recent_failovers};
+pub use fault_tolerance::losses_survived;
 pub(crate) use sentence::format_duration;
 pub use sentence::{summarize, summarize_without_leader};
-pub use survival::losses_survived;
-pub use takeover::{FAILOVERS_MAX, FailoverRecord, recent_failovers};
 
 /// How urgently a cluster needs attention. Greater is worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

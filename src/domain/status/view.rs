@@ -12,16 +12,16 @@ use quorate_types::{BootTime, ClusterName, Lsn, MemberName, NodeId, SystemId, Wa
 use serde::{Deserialize, Serialize};
 
 use crate::ControlState;
-use crate::access::AccessState;
-use crate::archive::ArchiveProgress;
-use crate::catalogue::SettingsCatalog;
-use crate::generation::Generation;
-use crate::level::FeatureLevel;
-use crate::nodes::RaftGroupView;
-use crate::observation::Observations;
-use crate::own::LocalMember;
 use crate::plan::Finding;
+use crate::spec::settings_catalog::SettingsCatalog;
 use crate::state::ClusterState;
+use crate::state::access::AccessState;
+use crate::state::archive::ArchiveProgress;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::generation::Generation;
+use crate::state::nodes::RaftGroupView;
+use crate::state::observation::Observations;
+use crate::status::local_member::LocalMember;
 
 /// A snapshot of this node's state.
 #[derive(Debug, Clone, Default)]
@@ -169,7 +169,7 @@ pub struct MemberPresence {
     pub welcomes: bool,
     /// The highest LSN that the member is known to have flushed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub flushed: Option<crate::place::DurableLsn>,
+    pub flushed: Option<crate::member::data_identity::DurableLsn>,
     /// Whether another server acknowledges WAL under this member's name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub impersonated: bool,

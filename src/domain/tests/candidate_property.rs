@@ -15,13 +15,13 @@ use proptest::test_runner::TestRunner;
 use quorate_types::{Epoch, GuardId, Lsn, MemberName};
 
 use super::sync_property::{NAMES, bit, bits, cases, config, covered_by_brute_force, subset};
-use crate::candidate::{CandidateRefusal, GrantProof, choose, preferred_candidate};
-use crate::command::{Change, CommandReply, Grant, GrantBasis};
 use crate::fixture::{Bench, activation, guard, holder, m, numbered, promotion, register, sealed};
-use crate::lineage::Lineage;
-use crate::observation::SealedState;
+use crate::protocol::candidate::{CandidateRefusal, GrantProof, choose, preferred_candidate};
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::{Change, CommandReply, Grant, GrantBasis};
+use crate::state::observation::SealedState;
 use crate::state::{CloseReason, SynchronousMode};
-use crate::sync::SyncConfig;
 
 // ---- ranking ----
 
@@ -566,7 +566,7 @@ impl ClusterModel {
             Change::Grant(g) if g.accept_data_loss.is_some() => {
                 let has = |s: &SealedState| (s.wal_epoch, s.lsn);
                 let chosen = g.evidence.iter().find(|s| s.member == g.member).map(has);
-                !crate::candidate::uncovered(self.bench.state(), &g.evidence).is_empty()
+                !crate::protocol::candidate::uncovered(self.bench.state(), &g.evidence).is_empty()
                     || g.evidence.iter().any(|s| Some(has(s)) > chosen)
             }
             _ => false,

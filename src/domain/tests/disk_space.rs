@@ -1,13 +1,13 @@
 //! Tests of failover and switchover when members' disks are full.
 
-use quorate_types::space::{DiskSpace, Disks};
+use quorate_types::disk_space::{DiskSpace, Disks};
 
-use crate::command::Change;
 use crate::fixture::{Bench, TestLeader, holder, m, report, rules, sealed, sealed_report, standby};
-use crate::observation::{MemberCondition, MemberReport};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
 use crate::plan::{Finding, OperationProblem, Plan, check_switchover};
 use crate::state::CloseReason;
+use crate::state::command::Change;
+use crate::state::observation::{MemberCondition, MemberReport};
 
 const MIB: u64 = 1 << 20;
 

@@ -2,14 +2,14 @@
 
 use quorate_types::{Epoch, Lsn};
 
-use crate::command::{Change, Grant, GrantBasis};
 use crate::fixture::{
     Bench, TERM, TestLeader, any, grant, holder, m, numbered, rules, sealed, sealed_report, standby,
 };
-use crate::level::FeatureLevel;
-use crate::observation::{MemberCondition, SealedState};
 use crate::plan::tests::healthy_cluster;
 use crate::state::CloseReason;
+use crate::state::command::{Change, Grant, GrantBasis};
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, SealedState};
 
 /// Enables or disables early failover.
 fn set_early_failover(bench: &mut Bench, early: bool) {

@@ -4,18 +4,18 @@
 use quorate_types::{Epoch, Lsn};
 
 use crate::apply::check_spec;
-use crate::command::{Change, Command, Grant, GrantBasis};
-use crate::failsafe::Witnesses;
 use crate::fixture::{
     Bench, QUIET_MS, SYSTEM, TERM, TestLeader, WALL, activation, any, cluster, grant, guard,
     holder, m, names, numbered, promotion, register, report, rules, sealed, sealed_report, spec,
     standby,
 };
-use crate::generation::Generation;
-use crate::lineage::Lineage;
-use crate::membership::MembershipChange;
-use crate::observation::{MemberCondition, MemberReport, SealedState};
-use crate::rescue::{Recovery, RecoverySource, recover};
+use crate::protocol::failsafe::Witnesses;
+use crate::protocol::lineage::Lineage;
+use crate::state::command::{Change, Command, Grant, GrantBasis};
+use crate::state::generation::Generation;
+use crate::state::membership::MembershipChange;
+use crate::state::observation::{MemberCondition, MemberReport, SealedState};
+use crate::state::recovery::{Recovery, RecoverySource, recover};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
 const EPOCH: Epoch = Epoch(2);

@@ -9,17 +9,17 @@ use std::sync::OnceLock;
 
 use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 
-use crate::candidate::{self, GrantProof};
-use crate::command::{Change, GrantBasis};
-use crate::desired::{DesiredState, desired};
-use crate::failsafe::{Abstention, PromiseRequest, check_request, extendable_tenure};
 use crate::fixture::{
     Bench, SYSTEM, activation, any, at_ms, cluster, grant, guard, holder, m, names, numbered,
     promotion, register, sealed, spec,
 };
-use crate::lease::{HolderLease, LeaderLedger, LeaseTiming};
-use crate::lineage::Lineage;
-use crate::observation::SealedState;
+use crate::member::desired::{DesiredState, desired};
+use crate::protocol::candidate::{self, GrantProof};
+use crate::protocol::failsafe::{Abstention, PromiseRequest, check_request, extendable_tenure};
+use crate::protocol::lease::{HolderLease, LeaderLedger, LeaseTiming};
+use crate::protocol::lineage::Lineage;
+use crate::state::command::{Change, GrantBasis};
+use crate::state::observation::SealedState;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode};
 
 const EPOCH: Epoch = Epoch(2);

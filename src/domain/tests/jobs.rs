@@ -3,16 +3,16 @@
 
 use quorate_types::{Epoch, WallMillis};
 
-use crate::command::{Change, CommandReply, Rejection};
-use crate::desired::{DesiredState, desired};
 use crate::fixture::{
     Bench, TestLeader, activation, any, guard, holder, m, numbered, promotion, register, report,
     rules, sealed, sealed_report, standby,
 };
-use crate::observation::{DataDirState, MemberCondition, MemberReport, ReloadResult};
-use crate::operation::{OperationStep, Restart, SCHEDULE_GRACE_MS, ScheduledAction};
+use crate::member::desired::{DesiredState, desired};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
 use crate::plan::{OperationProblem, PRIMARY_RESTART_TIMEOUT, check_reinitialize, check_restart};
+use crate::state::command::{Change, CommandReply, Rejection};
+use crate::state::observation::{DataDirState, MemberCondition, MemberReport, ReloadResult};
+use crate::state::operation::{OperationStep, Restart, SCHEDULE_GRACE_MS, ScheduledAction};
 use crate::state::{CloseReason, OperationKind, OperationOutcome};
 
 const BY: &str = "test";
@@ -547,7 +547,7 @@ fn invalid_schedules_are_rejected() {
     assert_eq!(refused(&mut bench, far), "schedule.valid");
     let unknown = later(1000, Some("x"), &bench);
     assert_eq!(refused(&mut bench, unknown), "member.exists");
-    for _ in 0..crate::operation::SCHEDULED_MAX {
+    for _ in 0..crate::state::operation::SCHEDULED_MAX {
         schedule_switchover(&mut bench, 1000);
     }
     let more = later(1000, None, &bench);

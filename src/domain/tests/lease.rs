@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quorate_types::{BootTime, Epoch};
 
 use crate::fixture::{at_ms, cluster};
-use crate::lease::{HolderLease, LeaderLedger, LeaseTiming};
+use crate::protocol::lease::{HolderLease, LeaderLedger, LeaseTiming};
 
 /// Returns the reading, at the true time `true_ns`, of a clock with this rate error.
 fn clock_reading(true_ns: u64, ppm: i64) -> BootTime {

@@ -2,21 +2,21 @@
 
 use quorate_types::Epoch;
 
-use crate::command::Change;
-use crate::desired::{DesiredState, desired};
-use crate::event::EventKind;
 use crate::fixture::{
     Bench, SYSTEM, TestLeader, any, at_ms, cluster, guard, m, promotion, report, rules, sealed,
     sealed_report, standby, standby_duty,
 };
-use crate::level::FeatureLevel;
-use crate::observation::{DataDirState, MemberCondition, MemberReport, SealedState};
-use crate::place::may_discard_data;
+use crate::member::data_identity::may_discard_data;
+use crate::member::desired::{DesiredState, desired};
+use crate::member::member_record::{DataMark, MemberRecord};
+use crate::member::reconcile::{Action, LocalState, ProcessState, reconcile};
 use crate::plan::check_reinitialize;
 use crate::plan::tests::healthy_cluster;
-use crate::reconcile::{Action, LocalState, ProcessState, reconcile};
-use crate::record::{DataMark, MemberRecord};
 use crate::state::CloseReason;
+use crate::state::command::Change;
+use crate::state::event::EventKind;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{DataDirState, MemberCondition, MemberReport, SealedState};
 
 /// Builds the report of a sealed member whose data counts in no quorum.
 fn uncounted(s: &SealedState) -> MemberReport {
@@ -202,7 +202,11 @@ fn a_lost_disk_is_replaced_though_commits_wait_for_its_member() {
     let mut record = MemberRecord::new(cluster(), m("b"));
     record.system_id = Some(SYSTEM);
     let desired_with = |active| {
-        let duty = crate::desired::StandbyDuty { reinitialize: Some(3), active, ..standby_duty(2) };
+        let duty = crate::member::desired::StandbyDuty {
+            reinitialize: Some(3),
+            active,
+            ..standby_duty(2)
+        };
         DesiredState::Follow(duty)
     };
     assert!(may_discard_data(&desired_with(true), &record, true));

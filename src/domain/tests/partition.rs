@@ -2,17 +2,17 @@
 
 use quorate_types::Epoch;
 
-use crate::command::Change;
-use crate::connectivity::BlockedReplication;
 use crate::fixture::{
     Bench, TestLeader, activation, any, grant, holder, m, names, primary, promotion, rules, sealed,
     sealed_report, standby,
 };
-use crate::level::FeatureLevel;
-use crate::observation::MemberCondition;
 use crate::plan::Plan;
 use crate::plan::tests::healthy_cluster;
+use crate::protocol::connectivity::BlockedReplication;
 use crate::state::CloseReason;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::MemberCondition;
 
 /// Plans after `ms` during which the primary renews its lease and no standby streams. `blocked`
 /// lists the standbys that cannot connect to it, each with the members that it can reach.

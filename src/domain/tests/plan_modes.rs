@@ -2,17 +2,17 @@
 
 use quorate_types::{Epoch, Lsn};
 
-use crate::candidate::CandidateRefusal;
-use crate::command::{Change, Grant};
-use crate::event::EventKind;
 use crate::fixture::{
     Bench, TestLeader, activation, any, grant, holder, m, primary, promotion, register, rules,
     sealed, sealed_report, standby, tagged, without_seq,
 };
-use crate::level::FeatureLevel;
-use crate::observation::{MemberCondition, MemberReport};
+use crate::protocol::candidate::CandidateRefusal;
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::{Change, Grant};
+use crate::state::event::EventKind;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, MemberReport};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
-use crate::sync::SyncConfig;
 
 /// A test cluster whose first member is active in epoch 2, driven by the planner from the grant on.
 pub(crate) struct Scenario {
@@ -513,7 +513,7 @@ fn max_lag_bytes_never_overrides_a_synchronous_config() {
         assert_eq!(refused.rule().name, "takeover.read-quorum");
         assert!(matches!(
             refused,
-            crate::command::Rejection::Candidate(CandidateRefusal::NotCovered { .. })
+            crate::state::command::Rejection::Candidate(CandidateRefusal::NotCovered { .. })
         ));
     }
 }

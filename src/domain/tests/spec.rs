@@ -2,11 +2,11 @@
 //! synchronous mode.
 
 use super::plan_modes::Scenario;
-use crate::command::{Change, Rejection};
-use crate::event::EventKind;
 use crate::fixture::{Bench, TestLeader, any, m, report, rules, without_seq};
-use crate::observation::MemberCondition;
-use crate::specification::{REVISIONS_MAX, RefusedSpec};
+use crate::spec::{REVISIONS_MAX, RefusedSpec};
+use crate::state::command::{Change, Rejection};
+use crate::state::event::EventKind;
+use crate::state::observation::MemberCondition;
 use crate::state::{ClusterSpec, SynchronousMode};
 
 fn bench() -> Bench {

@@ -8,17 +8,17 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use quorate_types::{Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 
-use crate::alarm::{Alarm, AlarmCode};
-use crate::candidate::{GrantProof, choose};
-use crate::command::{Change, CommandReply, Grant, GrantBasis};
 use crate::fixture::{
     self, Bench, SYSTEM, TERM, activation, grant, guard, holder, m, numbered, promotion, sealed,
     spec,
 };
-use crate::lineage::Lineage;
-use crate::observation::{ReportSequence, SealedState};
+use crate::protocol::candidate::{GrantProof, choose};
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::{SyncConfig, configs_to_cover, still_able_to_commit, uncovered};
+use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::command::{Change, CommandReply, Grant, GrantBasis};
+use crate::state::observation::{ReportSequence, SealedState};
 use crate::state::{CloseReason, ClusterPhase, OperationOutcome, SynchronousMode, Tags};
-use crate::sync::{SyncConfig, configs_to_cover, still_able_to_commit, uncovered};
 
 /// Member names, in bit mask order.
 pub const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];

@@ -3,17 +3,17 @@
 
 use quorate_types::Epoch;
 
-use crate::command::Change;
 use crate::fixture::{
     Bench, TestLeader, any, grant, holder, m, names, primary, promotion, rules, sealed,
     sealed_report, standby,
 };
-use crate::level::FeatureLevel;
-use crate::observation::{MemberReport, NodeInfo};
 use crate::plan::tests::{ended_report, healthy_cluster};
 use crate::plan::{OperationProblem, PROMOTION_DEADLINE, check_failover, check_switchover};
+use crate::protocol::sync_config::SyncConfig;
 use crate::state::CloseReason;
-use crate::sync::SyncConfig;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberReport, NodeInfo};
 
 /// Converts a report into one from an agent that predates the active feature level.
 fn outdated(report: MemberReport) -> MemberReport {

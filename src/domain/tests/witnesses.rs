@@ -3,15 +3,15 @@
 
 use quorate_types::{Epoch, Lsn};
 
-use crate::command::Change;
 use crate::fixture::{
     Bench, TestLeader, holder, m, names, primary, report, sealed, sealed_report, standby,
 };
-use crate::flushed::record_end;
-use crate::level::FeatureLevel;
-use crate::observation::{MemberCondition, MemberReport};
 use crate::plan::tests::{grantee, healthy_cluster};
+use crate::protocol::flushed::record_end;
 use crate::state::CloseReason;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, MemberReport};
 
 fn send_report(leader: &mut TestLeader, name: &str, mut report: MemberReport) {
     report.about.level = FeatureLevel::SECOND;

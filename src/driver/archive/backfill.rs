@@ -9,24 +9,26 @@
 use std::cmp::Reverse;
 
 use quorate_agent::driver::Error;
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::archive::{ArchiveGap, ArchiveProgress};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::archive::{ArchiveGap, ArchiveProgress};
 use quorate_host::clock::{BootClock, Clock};
-use quorate_postgres::archive::{ArchiveDir, ArchiveStatus, set_status};
-use quorate_postgres::history::{self, TimelineHistory};
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::set_aside;
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::basebackup;
 use quorate_postgres::wal::Segment;
-use quorate_postgres::{aside, basebackup, files};
+use quorate_postgres::wal::archive_status::{ArchiveDir, ArchiveStatus, set_status};
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::{Epoch, Lsn, Timeline};
 use tracing::{info, warn};
 
+use crate::archive::retry::StatusChanges;
 use crate::archive::{ArchiveMode, ArchiveRecord};
-use crate::doubts::StatusChanges;
 use crate::error::{self, Result};
 
 /// Inputs for backfilling the archive from one member's `pg_wal`.
-pub(super) struct ArchiveBackfill {
+pub(crate) struct ArchiveBackfill {
     pub layout: Layout,
     pub segment_bytes: u64,
     pub user: OsUser,
@@ -44,7 +46,8 @@ impl ArchiveBackfill {
     }
 
     fn history(&self, timeline: Timeline) -> Result<Option<TimelineHistory>> {
-        history::read(&self.layout.wal_dir(), timeline).map_err(|e| Error::Failed(e.to_string()))
+        timeline_history::read(&self.layout.wal_dir(), timeline)
+            .map_err(|e| Error::Failed(e.to_string()))
     }
 
     pub fn apply_statuses(&self, marks: &StatusChanges) -> Result<()> {
@@ -74,7 +77,7 @@ impl ArchiveBackfill {
                 || self.history(timeline)?.is_some_and(|history| history.is_placeholder());
             let wanted = if needs_archiving { ArchiveStatus::Ready } else { ArchiveStatus::Done };
             if mark != Some(wanted) {
-                marks.insert(history::file_name(timeline), Some(wanted));
+                marks.insert(timeline_history::file_name(timeline), Some(wanted));
             }
         }
         Ok(marks)
@@ -136,7 +139,7 @@ impl ArchiveBackfill {
             // Some were queued before the promotion.
             let before = archive_dir.histories(Timeline(1), epoch.timeline());
             let waits = before.filter(|(_, mark)| *mark == Some(ArchiveStatus::Ready));
-            let waits: Vec<String> = waits.map(|(t, _)| history::file_name(t)).collect();
+            let waits: Vec<String> = waits.map(|(t, _)| timeline_history::file_name(t)).collect();
             record.doubts.add(waits.iter());
             record.histories_of = epoch;
         }
@@ -220,7 +223,7 @@ impl ArchiveBackfill {
         let rejected = marks.iter().filter(|(_, mark)| **mark == Some(ArchiveStatus::Done));
         let rejected: Vec<String> = rejected.map(|(name, _)| name.clone()).collect();
         for name in rejected {
-            if let Some(timeline) = history::parse_file_name(&name)
+            if let Some(timeline) = timeline_history::parse_file_name(&name)
                 && self.history(timeline)?.is_none_or(|history| history.is_placeholder())
             {
                 continue;
@@ -239,7 +242,7 @@ impl ArchiveBackfill {
             Some(dir) => dir,
             None => self
                 .layout
-                .aside_path(BootClock.wall(), aside::REFUSED_BY_ARCHIVE)
+                .aside_path(BootClock.wall(), set_aside::REFUSED_BY_ARCHIVE)
                 .map_err(error::directory)?,
         };
         let to = dir.join(name);
@@ -388,7 +391,7 @@ impl ArchiveBackfill {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::backup::BackupStatus;
+    use quorate_domain::state::backup::BackupStatus;
 
     use super::*;
     use crate::archive::{ArchiveState, WalRetention};
@@ -410,7 +413,7 @@ mod tests {
         };
         let start = Lsn(13 * MIB + 77);
         write("00000003.history", format!("2\t{}\ta\n", Lsn(MIB)), true);
-        history::fill_history_gaps(wal, Timeline(3), Timeline(6), &user).unwrap();
+        timeline_history::fill_history_gaps(wal, Timeline(3), Timeline(6), &user).unwrap();
         let text = format!("2\t{}\ta\n3\t{start}\tb\n", Lsn(MIB));
         write("00000006.history", text, true);
         for number in 8..14 {

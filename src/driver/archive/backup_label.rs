@@ -19,7 +19,7 @@ impl PgDatabase {
     /// Renames a leftover label, as PostgreSQL does on a clean shutdown. Call this after the
     /// guard's process tree has exited. Only then, and only for a primary, is the label's origin
     /// known: a base backup needs its label, including one that the operator has put there since.
-    pub(super) async fn retire_backup_label(&self, guard: &GuardId) -> Result<()> {
+    pub(crate) async fn retire_backup_label(&self, guard: &GuardId) -> Result<()> {
         if self.binaries.major() > EXCLUSIVE_MAJOR_MAX {
             return Ok(());
         }

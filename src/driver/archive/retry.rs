@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_postgres::archive::{ArchiveDir, ArchiveStatus};
-use quorate_postgres::connect::Error;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::sql::connection::Error;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::wal::archive_status::{ArchiveDir, ArchiveStatus};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -30,7 +30,7 @@ const NAMES_MAX: usize = 4;
 
 /// Archiver counters since their last reset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ArchiverStats {
+pub(crate) struct ArchiverStats {
     /// Number of archived files.
     archived: u64,
     /// Number of failed attempts.
@@ -46,7 +46,7 @@ SELECT archived_count AS archived, failed_count AS failed,
 FROM pg_stat_get_archiver()";
 
 impl ArchiverStats {
-    pub(super) async fn query(session: &mut SqlSession) -> Result<Self, Error> {
+    pub(crate) async fn query(session: &mut SqlSession) -> Result<Self, Error> {
         let row = session.row(ARCHIVER_STATS_QUERY).await?;
         let failing = row.optional("failing")?.map(str::to_owned);
         Ok(Self { archived: row.parse("archived")?, failed: row.parse("failed")?, failing })
@@ -85,7 +85,7 @@ impl FileRetry {
 
 /// Files that may already be archived, by name, in archiving order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MaybeArchived {
+pub(crate) struct MaybeArchived {
     files: BTreeMap<String, FileRetry>,
     /// The failing file, and the failure count before it started to fail.
     #[serde(skip)]
@@ -95,20 +95,20 @@ pub(super) struct MaybeArchived {
 }
 
 /// Archive status changes to apply, by file name.
-pub(super) type StatusChanges = BTreeMap<String, Option<ArchiveStatus>>;
+pub(crate) type StatusChanges = BTreeMap<String, Option<ArchiveStatus>>;
 
 impl MaybeArchived {
-    pub(super) fn add<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
+    pub(crate) fn add<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
         self.files.extend(names.map(|name| (name.clone(), FileRetry::default())));
     }
 
     #[cfg(test)]
-    pub(super) fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.files.contains_key(name)
     }
 
     /// Updates the retry state and returns the status changes to apply.
-    pub(super) fn evaluate(
+    pub(crate) fn evaluate(
         &mut self,
         archive_dir: &ArchiveDir,
         stats: &ArchiverStats,
@@ -152,7 +152,7 @@ impl MaybeArchived {
     }
 
     /// Formats the segments that the archive rejects, for an alarm.
-    pub(super) fn rejected_segments(&self) -> Option<String> {
+    pub(crate) fn rejected_segments(&self) -> Option<String> {
         let refused =
             |(name, retry): &(&String, &FileRetry)| retry.refused >= 2 && !is_history(name);
         let names: Vec<&str> = self.files.iter().filter(refused).map(|(n, _)| n.as_str()).collect();
@@ -198,8 +198,8 @@ fn is_history(name: &str) -> bool {
 mod tests {
     use std::collections::BTreeSet;
 
-    use quorate_postgres::archive::set_status;
-    use quorate_postgres::os_user::OsUser;
+    use quorate_postgres::process::os_user::OsUser;
+    use quorate_postgres::wal::archive_status::set_status;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 //! The archiver query returns one row and runs as often as slot maintenance.
 
 use quorate_agent::steps::slots::ARCHIVE_SLOT;
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::connect::{self, Row};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::{PrimaryStatus, ReplicationSlot};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::sql::connection::{self, Row};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::{PrimaryStatus, ReplicationSlot};
 use quorate_types::Lsn;
 
 use crate::error::{self, Result};
@@ -28,7 +28,7 @@ SELECT last_failed_wal, failed_count::text AS failed,
 FROM pg_stat_get_archiver()";
 
 impl PgDatabase {
-    pub(super) async fn wal_retention_alarms(
+    pub(crate) async fn wal_retention_alarms(
         &self,
         session: &mut SqlSession,
         status: &PrimaryStatus,
@@ -76,7 +76,7 @@ fn slot_alarm(slot: &ReplicationSlot, end: Lsn) -> Option<Alarm> {
     ))
 }
 
-fn archiver_alarm(row: &Row) -> std::result::Result<Option<Alarm>, connect::Error> {
+fn archiver_alarm(row: &Row) -> std::result::Result<Option<Alarm>, connection::Error> {
     if row.optional("fails")? != Some("true") {
         return Ok(None);
     }

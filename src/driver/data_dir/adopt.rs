@@ -1,18 +1,21 @@
 //! Adoption of a data directory that Quorate did not create: inspection and conversion.
 
 use quorate_agent::driver::Error;
-use quorate_domain::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
-use quorate_domain::specification::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
-use quorate_postgres::controldata::{self, DbState};
-use quorate_postgres::distribution::HostServices;
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::{adopt, files, history, start};
+use quorate_domain::spec::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
+use quorate_domain::state::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
+use quorate_postgres::data_dir::adopt;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::files;
+use quorate_postgres::process::autostart::HostServices;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::process::start;
+use quorate_postgres::tools::controldata::{self, DbState};
+use quorate_postgres::wal::timeline_history;
 use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
 
+use crate::data_dir::disk_usage::ScanGuard;
 use crate::error::{self, Result};
-use crate::survey::ScanGuard;
 use crate::{PgDatabase, blocking};
 
 /// Oldest supported major version.
@@ -20,7 +23,7 @@ const MAJOR_MIN: u32 = 13;
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::inspect_for_adoption`].
-    pub(super) async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
+    pub(crate) async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
         let layout = &self.settings.layout;
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata)
             .await
@@ -42,8 +45,8 @@ impl PgDatabase {
                     &adopt::locate_config(&dirs.pgdata, &HostServices::default()),
                 )
             });
-            let history = history::read(&dirs.wal_dir(), timeline);
-            ((problems, steps), found, history, history::list(&dirs.wal_dir()))
+            let history = timeline_history::read(&dirs.wal_dir(), timeline);
+            ((problems, steps), found, history, timeline_history::list(&dirs.wal_dir()))
         })
         .await?;
         if self.binaries.major() < MAJOR_MIN {
@@ -116,7 +119,7 @@ impl PgDatabase {
                 LastRole::Standby | LastRole::Unclear => control.replayed_lsn(),
             },
             was: last_role,
-            lineage: crate::seal::lineage(timeline, timelines.as_ref()),
+            lineage: crate::lifecycle::seal::lineage(timeline, timelines.as_ref()),
             problems,
             steps,
             parameters: found.parameters,
@@ -133,7 +136,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::adopt`].
-    pub(super) async fn adopt(&self, system_id: SystemId, epoch: Epoch) -> Result<()> {
+    pub(crate) async fn adopt(&self, system_id: SystemId, epoch: Epoch) -> Result<()> {
         self.ensure_stopped()?;
         let found = self.inspect_for_adoption().await?;
         if let Some(reason) = found.refusal(system_id, epoch) {
@@ -164,7 +167,7 @@ impl PgDatabase {
     /// See [`crate::agent::driver::Database::save_original_config`]. Otherwise this member's own
     /// settings, such as a library that no longer exists, would stay in effect wherever the cluster
     /// does not override them.
-    pub(super) async fn save_original_config(&self) -> Result<()> {
+    pub(crate) async fn save_original_config(&self) -> Result<()> {
         self.save_config_files().await?;
         self.clear_config_files().await
     }
@@ -185,7 +188,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::disable_autostart`].
-    pub(super) async fn disable_autostart(&self) -> Result<Option<String>> {
+    pub(crate) async fn disable_autostart(&self) -> Result<Option<String>> {
         // Another server may have been started in the meantime. Do not disrupt it.
         if let Some(pid) = self.foreign_postmaster_pid().await? {
             return Err(Error::Failed(format!("PostgreSQL runs (process {pid}): stop it")));
@@ -200,13 +203,13 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::holds_wal_from`].
-    pub(super) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
+    pub(crate) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         let wal = self.settings.layout.wal_dir();
         adopt::has_wal_from(&self.binaries, &self.user, &wal, timeline, lsn).await.map_err(failed)
     }
 
     /// See [`quorate_agent::driver::Database::foreign_postmaster_pid`].
-    pub(super) async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
+    pub(crate) async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
         let layout = self.settings.layout.clone();
         blocking(move || start::unmanaged_postmaster_pid(&layout)).await?.map_err(error::file)
     }

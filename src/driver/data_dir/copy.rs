@@ -11,19 +11,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, ProgressCallback};
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::StandbyDuty;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::{BootClock, Clock};
-use quorate_postgres::basebackup::{self, CustomCommand};
-use quorate_postgres::layout::Layout;
-use quorate_postgres::made::CopyDirsGuard;
-use quorate_postgres::remote::{RemoteServer, RemoteSlot};
+use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::sql::remote::{RemoteServer, RemoteSlot};
+use quorate_postgres::tools::basebackup::{self, CustomCommand};
 use quorate_types::SystemId;
 use tracing::{info, warn};
 
+use crate::data_dir::disk_space;
+use crate::data_dir::replica::QUERY_TIMEOUT;
 use crate::error::{self, Result};
-use crate::replica::QUERY_TIMEOUT;
-use crate::{PgDatabase, blocking, disk_space, lock};
+use crate::{PgDatabase, blocking, lock};
 
 /// Interval between liveness checks of the source while the clone makes no progress, and the
 /// maximum number of consecutive failed checks.
@@ -47,7 +48,7 @@ struct CopyDirs {
 impl PgDatabase {
     /// See [`crate::agent::driver::Database::clone_from`]. Prefers the backups, which puts no load
     /// on other members, and falls back to cloning a member.
-    pub(super) async fn clone_from(
+    pub(crate) async fn clone_from(
         &self,
         duty: &StandbyDuty,
         progress: ProgressCallback,
@@ -226,7 +227,7 @@ impl PgDatabase {
 
     /// Removes the oldest set-aside data directories that exceed the limits. Runs in the
     /// background, and a failure is only logged.
-    pub(super) fn prune_set_aside(&self) {
+    pub(crate) fn prune_set_aside(&self) {
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let (count, bytes) = (self.settings.aside_count_max, self.settings.aside_bytes_max);
         let memory = self.state.clone();

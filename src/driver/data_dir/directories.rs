@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use quorate_agent::driver::Error;
-use quorate_domain::place::{ExternalVolume, VolumeIdentity};
+use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
+use quorate_postgres::data_dir::external_dirs::{self, ExternalDir};
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::volume::{self, Volume};
 use quorate_postgres::files;
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::outlying::{self, ExternalDir};
-use quorate_postgres::volume::{self, Volume};
+use quorate_postgres::process::os_user::OsUser;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
@@ -23,7 +23,7 @@ use crate::{PgDatabase, Settings, blocking};
 
 /// The member's settings with the resolved data directory. The location can change: new data in a
 /// mount point gets its own subdirectory, and a symlink can appear when its volume is mounted.
-pub(super) struct ResolvedSettings {
+pub(crate) struct ResolvedSettings {
     /// The data directory as configured.
     pub configured_pgdata: PathBuf,
     settings: Settings,
@@ -79,7 +79,7 @@ impl ResolvedSettings {
 impl PgDatabase {
     /// Resolves the data directory again. A volume may have been mounted since, either with a
     /// symlink on it or as the mount point that holds the data in a subdirectory.
-    pub(super) async fn resolve_data_dir(&self) -> Result<()> {
+    pub(crate) async fn resolve_data_dir(&self) -> Result<()> {
         if self.client().is_some() {
             // A running server stays where it was started.
             return Ok(());
@@ -91,17 +91,18 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::external_dirs`].
-    pub(super) async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
+    pub(crate) async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
-            let parts = outlying::find_all(&pgdata)?.into_iter().map(|o| describe_external_dir(&o));
+            let parts =
+                external_dirs::find_all(&pgdata)?.into_iter().map(|o| describe_external_dir(&o));
             parts.collect::<std::result::Result<Vec<_>, files::Error>>()
         });
         found.await?.map_err(error::file)
     }
 
     /// See [`quorate_agent::driver::Database::data_location`].
-    pub(super) async fn data_location(&self) -> Result<(VolumeIdentity, bool)> {
+    pub(crate) async fn data_location(&self) -> Result<(VolumeIdentity, bool)> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
             let has_data = match std::fs::read_dir(&pgdata) {
@@ -117,7 +118,7 @@ impl PgDatabase {
 
     /// Creates what the member needs before its data is inspected: the state directories and the
     /// password files.
-    pub(super) async fn prepare_state_dirs(&self) -> Result<()> {
+    pub(crate) async fn prepare_state_dirs(&self) -> Result<()> {
         let (settings, user, owner) =
             (self.settings.clone(), self.user.clone(), self.owner.clone());
         blocking(move || {
@@ -139,7 +140,7 @@ impl PgDatabase {
 
     /// Creates the password files and every directory except the data directory. The data
     /// directory's parents are created only here, before data is created or started.
-    pub(super) async fn prepare_dirs(&self) -> Result<()> {
+    pub(crate) async fn prepare_dirs(&self) -> Result<()> {
         self.prepare_state_dirs().await?;
         let (settings, user) = (self.settings.clone(), self.user.clone());
         blocking(move || {
@@ -166,7 +167,7 @@ fn describe_external_dir(
             let name = entry.map(|e| e.file_name());
             // Ignore files that PostgreSQL recreates automatically.
             name.is_ok_and(|name| match wal {
-                true => outlying::is_segment(&name),
+                true => external_dirs::is_segment(&name),
                 false => name.to_string_lossy().starts_with("PG_"),
             })
         }),

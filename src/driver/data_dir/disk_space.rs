@@ -9,19 +9,20 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{CopySpace, Error};
-use quorate_domain::desired::StandbyDuty;
+use quorate_domain::member::desired::StandbyDuty;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_host::disk::space;
-use quorate_postgres::layout::Layout;
-use quorate_postgres::made::CopyDirsGuard;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::{files, outlying};
-use quorate_types::space::CRITICAL_BYTES_MIN;
+use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
+use quorate_postgres::data_dir::external_dirs;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_types::disk_space::CRITICAL_BYTES_MIN;
 use tracing::{info, warn};
 
+use crate::data_dir::disk_usage::nearest_existing;
+use crate::data_dir::replica::QUERY_TIMEOUT;
 use crate::error::{self, Result};
-use crate::replica::QUERY_TIMEOUT;
-use crate::survey::nearest_existing;
 use crate::{PgDatabase, blocking, lock};
 
 /// Timeout for measuring the primary's data size.
@@ -31,7 +32,7 @@ const MEASUREMENT_TTL: Duration = Duration::from_secs(60);
 
 /// Measured size of a primary's data.
 #[derive(Clone)]
-pub(super) struct SourceSize {
+pub(crate) struct SourceSize {
     address: String,
     at: Instant,
     /// Bytes in the data directory, and in each tablespace.
@@ -65,7 +66,7 @@ impl DiskDemand {
 }
 
 impl PgDatabase {
-    pub(super) async fn space_for_copy(&self, duty: &StandbyDuty) -> Result<CopySpace> {
+    pub(crate) async fn space_for_copy(&self, duty: &StandbyDuty) -> Result<CopySpace> {
         let size = self.source_size(duty).await?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let count_max = self.settings.aside_count_max;
@@ -160,19 +161,19 @@ fn add_demand(demands: &mut Vec<DiskDemand>, path: &Path, bytes: u64) {
 /// Returns the external WAL directory of `old` if its file system is full. On a dedicated disk, the
 /// operator could not free any space.
 fn full_wal_disk(old: &Path) -> Option<PathBuf> {
-    let all = outlying::find_all(old).ok()?;
+    let all = external_dirs::find_all(old).ok()?;
     let dir = all.into_iter().find(|o| o.tablespace.is_none())?.dir;
     space(&dir).is_ok_and(|space| space.is_short_for_wal()).then_some(dir)
 }
 
 /// Returns the bytes of WAL that must move into the old data directory to free the WAL disk.
 fn wal_bytes_to_move(old: &Path) -> u64 {
-    full_wal_disk(old).map_or(0, |dir| outlying::wal_bytes(&dir))
+    full_wal_disk(old).map_or(0, |dir| external_dirs::wal_bytes(&dir))
 }
 
 /// Frees a full WAL disk by moving the WAL of `old` into its data directory, and records the disk's
 /// location.
-pub(super) fn free_wal_disk(
+pub(crate) fn free_wal_disk(
     layout: &Layout,
     old: &Path,
     user: &OsUser,
@@ -180,33 +181,33 @@ pub(super) fn free_wal_disk(
     let Some(dir) = full_wal_disk(old) else { return Ok(()) };
     info!(dir = %dir.display(), "the WAL disk is full: its WAL moves to the disk of the data");
     layout.record_wal_disk(&dir, user)?;
-    outlying::move_wal(old, None, user)
+    external_dirs::move_wal(old, None, user)
 }
 
 /// Returns the external WAL directory of `old`, even if its WAL was moved away for lack of space.
-pub(super) fn wal_disk(
+pub(crate) fn wal_disk(
     layout: &Layout,
     old: &Path,
 ) -> std::result::Result<Option<PathBuf>, files::Error> {
-    let own = outlying::find_all(old)?.into_iter().find(|o| o.tablespace.is_none());
+    let own = external_dirs::find_all(old)?.into_iter().find(|o| o.tablespace.is_none());
     own.map_or_else(|| layout.wal_disk(), |own| Ok(Some(own.dir)))
 }
 
 /// Moves displaced WAL back to its own disk, unless that disk still lacks the space.
-pub(super) fn move_wal_back(
+pub(crate) fn move_wal_back(
     layout: &Layout,
     user: &OsUser,
 ) -> std::result::Result<(), files::Error> {
     let Some(dir) = layout.wal_disk()? else { return Ok(()) };
-    if !outlying::find_all(&layout.pgdata)?.iter().any(|o| o.tablespace.is_none()) {
-        let to = outlying::allocate(&dir, true, BootClock.wall(), user)?;
-        let bytes = outlying::tree_bytes(&layout.wal_dir()) + CRITICAL_BYTES_MIN;
+    if !external_dirs::find_all(&layout.pgdata)?.iter().any(|o| o.tablespace.is_none()) {
+        let to = external_dirs::allocate(&dir, true, BootClock.wall(), user)?;
+        let bytes = external_dirs::tree_bytes(&layout.wal_dir()) + CRITICAL_BYTES_MIN;
         if (DiskDemand { path: to.clone(), bytes }).shortfall() > 0 {
-            outlying::remove_if_unused(&to, user);
+            external_dirs::remove_if_unused(&to, user);
             warn!(dir = %dir.display(), "the WAL stays on the disk of the data: its own has no room");
             return Ok(());
         }
-        outlying::move_wal(&layout.pgdata, Some(&to), user)?;
+        external_dirs::move_wal(&layout.pgdata, Some(&to), user)?;
         info!(dir = %to.display(), "the WAL is on its own disk again");
     }
     layout.clear_wal_disk()

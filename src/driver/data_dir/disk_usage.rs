@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{DiskUsage, Error};
 use quorate_host::disk::space;
-use quorate_postgres::distribution::{Autostart, HostServices};
-use quorate_postgres::layout::Layout;
-use quorate_postgres::words::{self, FatalError};
-use quorate_postgres::{aside, reserve};
-use quorate_types::space::{Disks, SetAsideDir, SpaceLevel};
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::{disk_reserve, set_aside};
+use quorate_postgres::process::autostart::{Autostart, HostServices};
+use quorate_postgres::process::exit_reason::{self, FatalError};
+use quorate_types::disk_space::{Disks, SetAsideDir, SpaceLevel};
 use tracing::{debug, warn};
 
 use crate::error::{self, Result};
@@ -30,12 +30,12 @@ const LOG_BYTES_MAX: u64 = 64 << 10;
 const NO_SPACE: &[&[u8]] = &[b"No space left on device", b"Disk quota exceeded"];
 
 /// Size of each log file at an earlier time.
-pub(super) type LogOffsets = BTreeMap<PathBuf, u64>;
+pub(crate) type LogOffsets = BTreeMap<PathBuf, u64>;
 
 /// Flags of the scans in progress, and their cached results. A hung scan keeps its flag set, so
 /// that no second one starts.
 #[derive(Default)]
-pub(super) struct DiskScanner {
+pub(crate) struct DiskScanner {
     scanning: AtomicBool,
     measuring_aside: AtomicBool,
     /// Sizes of the set-aside directories.
@@ -43,7 +43,7 @@ pub(super) struct DiskScanner {
     scanning_autostart: AtomicBool,
     autostart: Mutex<AutostartScan>,
     /// Whether data that awaits adoption is being inspected.
-    pub(super) adopting: AtomicBool,
+    pub(crate) adopting: AtomicBool,
 }
 
 /// Cached result of the scan for anything that would start a competing server.
@@ -80,17 +80,17 @@ impl AutostartScan {
 
 impl DiskScanner {
     /// Invalidates the autostart scan after Quorate has changed the units.
-    pub(super) fn invalidate_autostart(&self) {
+    pub(crate) fn invalidate_autostart(&self) {
         let mut scan = lock(&self.autostart);
         *scan = AutostartScan { round: scan.round + 1, ..AutostartScan::default() };
     }
 }
 
 /// Clears a scan's in-progress flag on drop, even if the scan fails.
-pub(super) struct ScanGuard(Arc<DiskScanner>, fn(&DiskScanner) -> &AtomicBool);
+pub(crate) struct ScanGuard(Arc<DiskScanner>, fn(&DiskScanner) -> &AtomicBool);
 
 impl ScanGuard {
-    pub(super) fn acquire(
+    pub(crate) fn acquire(
         scanner: &Arc<DiskScanner>,
         which: fn(&DiskScanner) -> &AtomicBool,
     ) -> Option<ScanGuard> {
@@ -106,7 +106,7 @@ impl Drop for ScanGuard {
 }
 
 impl PgDatabase {
-    pub(super) async fn scan_disks(&self) -> Result<DiskUsage> {
+    pub(crate) async fn scan_disks(&self) -> Result<DiskUsage> {
         let Some(guard) = ScanGuard::acquire(&self.disk_scanner, |s| &s.scanning) else {
             return Err(Error::NotReady("an earlier look at the disks hangs".to_owned()));
         };
@@ -118,7 +118,7 @@ impl PgDatabase {
             let has_data = layout.pgdata.join("PG_VERSION").exists();
             if has_data
                 && disks.level() > SpaceLevel::Critical
-                && let Err(error) = reserve::ensure(&layout.pgdata, &user)
+                && let Err(error) = disk_reserve::ensure(&layout.pgdata, &user)
             {
                 debug!(%error, "no reserve is kept in the data directory");
             }
@@ -135,7 +135,7 @@ impl PgDatabase {
             self.measure_set_aside(&aside);
         }
         let known_sizes = known_sizes.unwrap_or_else(|| vec![0; aside.len()]);
-        let shown = |(a, bytes): (aside::SetAsideDir, u64)| SetAsideDir {
+        let shown = |(a, bytes): (set_aside::SetAsideDir, u64)| SetAsideDir {
             bytes,
             at_unix_ms: a.at_unix_ms(),
             path: a.path.display().to_string(),
@@ -176,7 +176,7 @@ impl PgDatabase {
     }
 
     /// Measures the set-aside directories in the background, once per list. This can take minutes.
-    fn measure_set_aside(&self, aside: &[aside::SetAsideDir]) {
+    fn measure_set_aside(&self, aside: &[set_aside::SetAsideDir]) {
         if aside.is_empty() {
             return;
         }
@@ -197,14 +197,14 @@ impl PgDatabase {
     }
 
     /// Records the sizes of the log files before a start.
-    pub(super) async fn record_log_offsets(&self) -> Result<()> {
+    pub(crate) async fn record_log_offsets(&self) -> Result<()> {
         let dir = self.settings.layout.log_dir.clone();
         let offsets = blocking(move || log_sizes(&dir)).await?;
         lock(&self.state).log_marks = offsets;
         Ok(())
     }
 
-    pub(super) async fn logged_disk_full(&self) -> Result<bool> {
+    pub(crate) async fn logged_disk_full(&self) -> Result<bool> {
         let dir = self.settings.layout.log_dir.clone();
         let offsets = lock(&self.state).log_marks.clone();
         blocking(move || logged_disk_full(&dir, &offsets)).await
@@ -222,7 +222,7 @@ fn disks(layout: &Layout) -> Disks {
 }
 
 /// Returns the nearest existing ancestor of `path`, or `path` itself.
-pub(super) fn nearest_existing(path: &Path) -> &Path {
+pub(crate) fn nearest_existing(path: &Path) -> &Path {
     path.ancestors().find(|at| at.exists()).unwrap_or(Path::new("/"))
 }
 
@@ -247,12 +247,12 @@ fn logged_disk_full(dir: &Path, offsets: &LogOffsets) -> bool {
 
 /// Returns the end of what was appended to each text log since `offsets`, most recently modified file
 /// last.
-pub(super) fn new_log_tails(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
+pub(crate) fn new_log_tails(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
     read_new_logs(dir, offsets, |from, to| from.max(to.saturating_sub(LOG_BYTES_MAX)))
 }
 
 /// Returns the beginning of what was appended to each text log since `offsets`.
-pub(super) fn new_log_heads(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
+pub(crate) fn new_log_heads(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
     read_new_logs(dir, offsets, |from, _| from)
 }
 
@@ -276,13 +276,13 @@ fn read_new_logs(dir: &Path, offsets: &LogOffsets, begin: impl Fn(u64, u64) -> u
 
 /// Finds PostgreSQL's last fatal error logged since `offsets`. Messages that identify their sender
 /// take precedence.
-pub(super) fn find_fatal_error(dir: &Path, offsets: &LogOffsets, mark: &str) -> Option<FatalError> {
+pub(crate) fn find_fatal_error(dir: &Path, offsets: &LogOffsets, mark: &str) -> Option<FatalError> {
     let mut last: Option<FatalError> = None;
     for (path, now) in log_sizes(dir) {
         let before = offsets.get(&path).copied().unwrap_or(0);
         let from = if now < before { 0 } else { before };
         let Ok(text) = read_tail(&path, from, now) else { continue };
-        let fatal = words::last_fatal_error(&path, &String::from_utf8_lossy(&text), mark);
+        let fatal = exit_reason::last_fatal_error(&path, &String::from_utf8_lossy(&text), mark);
         let is_own =
             |candidate: &Option<FatalError>| candidate.as_ref().is_some_and(|w| w.has_marker);
         if fatal.is_some() && (is_own(&fatal) || !is_own(&last)) {

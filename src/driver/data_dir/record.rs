@@ -7,8 +7,9 @@
 use std::path::PathBuf;
 
 use quorate_agent::driver::{Error, RunState};
-use quorate_domain::record::MemberRecord;
-use quorate_postgres::{files, reserve};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_postgres::data_dir::disk_reserve;
+use quorate_postgres::files;
 use quorate_types::{GuardId, SystemId};
 use serde::de::DeserializeOwned;
 
@@ -18,7 +19,7 @@ use crate::{PgDatabase, blocking};
 impl PgDatabase {
     /// Reads a JSON file that describes the current data, and returns it with the data's system
     /// identifier. A file that is invalid or describes other data is treated as absent.
-    pub(super) async fn read_state_file<T: DeserializeOwned>(
+    pub(crate) async fn read_state_file<T: DeserializeOwned>(
         &self,
         path: PathBuf,
         system_id_of: impl Fn(&T) -> Option<SystemId>,
@@ -29,7 +30,7 @@ impl PgDatabase {
         Ok((found.filter(|found| system_id_of(found) == system_id), system_id))
     }
 
-    pub(super) async fn load_record(&self) -> Result<Option<MemberRecord>> {
+    pub(crate) async fn load_record(&self) -> Result<Option<MemberRecord>> {
         let path = self.settings.record_file();
         let read = blocking(move || {
             let bytes = files::read_if_exists(&path)?;
@@ -64,30 +65,30 @@ impl PgDatabase {
         Ok(Some(record))
     }
 
-    pub(super) async fn save_record(&self, record: &MemberRecord) -> Result<()> {
+    pub(crate) async fn save_record(&self, record: &MemberRecord) -> Result<()> {
         let path = self.settings.record_file();
         let bytes = to_json(record)?;
         let owner = self.owner.clone();
         // This must work on a full disk too, or the end of an epoch could not be proven.
         self.record_writes
-            .write(move || reserve::write_preallocated(&path, &bytes, true, &owner))
+            .write(move || disk_reserve::write_preallocated(&path, &bytes, true, &owner))
             .await?
             .map_err(error::file)
     }
 
-    pub(super) async fn save_run(&self, run: &RunState) -> Result<()> {
+    pub(crate) async fn save_run(&self, run: &RunState) -> Result<()> {
         let path = self.settings.run_file();
         let bytes = to_json(run)?;
         let owner = self.owner.clone();
         // Serialize the writes: a canceled one on a slow disk must not overwrite a later one.
         self.run_state_writes
-            .write(move || reserve::write_preallocated(&path, &bytes, false, &owner))
+            .write(move || disk_reserve::write_preallocated(&path, &bytes, false, &owner))
             .await?
             .map_err(error::file)
     }
 
     /// Reads the run state, if one was saved for `guard`.
-    pub(super) async fn read_run(&self, guard: &GuardId) -> Option<RunState> {
+    pub(crate) async fn read_run(&self, guard: &GuardId) -> Option<RunState> {
         let path = self.settings.run_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await.ok()?.ok()??;
         // The file is not synced, so it may be torn after a host crash. In that case nothing is

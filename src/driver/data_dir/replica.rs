@@ -9,21 +9,24 @@ use quorate_agent::driver::{ControlInfo, Error};
 use quorate_agent::steps::following::FollowProgress;
 use tracing::info;
 
-use crate::conf::{ReplicationRole, host_and_port};
 use crate::error::{self, Result, timed_out};
+use crate::parameters::conf::{ReplicationRole, host_and_port};
 use crate::{PgDatabase, awake, blocking, lock};
-pub(super) use quorate_agent::steps::source::QUERY_TIMEOUT;
+pub(crate) use quorate_agent::steps::source::QUERY_TIMEOUT;
 use quorate_agent::steps::{MonotonicTime, source};
-use quorate_domain::desired::{StandbyDuty, Upstream};
-use quorate_domain::observation::DataDirState;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
+use quorate_domain::member::member_record::DataMark;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::observation::DataDirState;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::basebackup::SourceServer;
-use quorate_postgres::controldata::{self, DataDirectory, DbState};
-use quorate_postgres::remote::{RemoteServer, UpstreamInfo, WalPosition};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{files, history, initdb, volume, wal};
+use quorate_postgres::data_dir::volume;
+use quorate_postgres::sql::remote::{RemoteServer, UpstreamInfo, WalPosition};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::basebackup::SourceServer;
+use quorate_postgres::tools::controldata::{self, DataDirectory, DbState};
+use quorate_postgres::tools::initdb;
+use quorate_postgres::wal::timeline_history;
+use quorate_postgres::{files, wal};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
 /// Timeout for a reload to reach the agent's session.
@@ -31,7 +34,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl PgDatabase {
-    pub(super) async fn inspect(&self) -> Result<DataDirState> {
+    pub(crate) async fn inspect(&self) -> Result<DataDirState> {
         self.rewind_task.finished().await?;
         self.resolve_data_dir().await?;
         let layout = &self.settings.layout;
@@ -81,7 +84,7 @@ impl PgDatabase {
         })
     }
 
-    pub(super) async fn initialize(&self, spec: &ClusterSpec) -> Result<SystemId> {
+    pub(crate) async fn initialize(&self, spec: &ClusterSpec) -> Result<SystemId> {
         self.ensure_stopped()?;
         self.prepare_dirs().await?;
         let was_initializing =
@@ -111,14 +114,14 @@ impl PgDatabase {
         Ok(control.system_id)
     }
 
-    pub(super) fn ensure_stopped(&self) -> Result<()> {
+    pub(crate) fn ensure_stopped(&self) -> Result<()> {
         match self.client() {
             Some(_) => Err(Error::Failed("a process tree is there".to_owned())),
             None => Ok(()),
         }
     }
 
-    pub(super) async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
+    pub(crate) async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         self.ensure_on_lineage(duty).await?;
         lock(&self.state).process.only_sealed = false;
@@ -141,7 +144,8 @@ impl PgDatabase {
         let wal = self.settings.layout.wal_dir();
         let bytes = self.segment_bytes().await?;
         let lineage = duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect();
-        let found = blocking(move || history::stray_timelines(&wal, &lineage, bytes)).await?;
+        let found =
+            blocking(move || timeline_history::stray_timelines(&wal, &lineage, bytes)).await?;
         let found = found.map_err(|e| Error::Failed(e.to_string()))?;
         if found.is_empty() {
             return Ok(());
@@ -150,14 +154,14 @@ impl PgDatabase {
         Err(Error::WrongTimeline(format!("timeline {}", named.join(", "))))
     }
 
-    pub(super) fn remote(&self, address: &str) -> Result<RemoteServer> {
+    pub(crate) fn remote(&self, address: &str) -> Result<RemoteServer> {
         let (host, port) = host_and_port(address)?;
         let login = self.settings.keyring.logins.active().rewind.clone();
         Ok(RemoteServer { host, port, login, encrypted: self.requires_tls() })
     }
 
     /// See [`quorate_agent::driver::Database::control_info`].
-    pub(super) async fn control_info(&self) -> Result<ControlInfo> {
+    pub(crate) async fn control_info(&self) -> Result<ControlInfo> {
         let pgdata = &self.settings.layout.pgdata;
         let control =
             controldata::read(&self.binaries, &self.user, pgdata).await.map_err(error::control)?;
@@ -174,7 +178,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::check_standby`].
-    pub(super) async fn check_standby(
+    pub(crate) async fn check_standby(
         &self,
         duty: &StandbyDuty,
         standby: &Upstream,
@@ -183,7 +187,7 @@ impl PgDatabase {
         source::check_standby(self, duty, standby, spec).await
     }
 
-    pub(super) async fn check_promise(
+    pub(crate) async fn check_promise(
         &self,
         duty: &StandbyDuty,
         standby: &Upstream,
@@ -191,9 +195,9 @@ impl PgDatabase {
         source::check_promise(self, duty, standby).await
     }
 
-    pub(super) async fn source(&self, address: &str, user: &str) -> Result<SourceServer> {
+    pub(crate) async fn source(&self, address: &str, user: &str) -> Result<SourceServer> {
         let (mut host, port) = host_and_port(address)?;
-        let mut connection = quorate_postgres::conf::connection(self.requires_tls());
+        let mut connection = quorate_postgres::config::conf::connection(self.requires_tls());
         let addresses = self.resolve_host(&host).await;
         if !addresses.is_empty() {
             // Repeat the host name for each address, as in the walreceiver's connection string.
@@ -205,11 +209,11 @@ impl PgDatabase {
         Ok(SourceServer { host, port, user: user.to_owned(), passfile, connection })
     }
 
-    pub(super) async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+    pub(crate) async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
         source::primary_lsn(self, duty).await
     }
 
-    pub(super) async fn await_primary(
+    pub(crate) async fn await_primary(
         &self,
         duty: &StandbyDuty,
         checkpoint: bool,
@@ -217,7 +221,7 @@ impl PgDatabase {
         source::await_primary::<BootRuntime>(self, duty, checkpoint).await
     }
 
-    pub(super) async fn check_system_id(&self, found: SystemId) -> Result<()> {
+    pub(crate) async fn check_system_id(&self, found: SystemId) -> Result<()> {
         source::check_system_id(self, found).await
     }
 }

@@ -2,15 +2,15 @@
 
 use quorate_agent::driver::Error;
 use quorate_host::clock::{BootClock, Clock};
-use quorate_postgres::layout::{self, Layout};
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::data_dir::layout::{self, Layout};
+use quorate_postgres::process::os_user::OsUser;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::check_restored_data`].
-    pub(super) async fn check_restored_data(&self) -> Result<()> {
+    pub(crate) async fn check_restored_data(&self) -> Result<()> {
         let layout = self.settings.layout.clone();
         let found = blocking(move || {
             let layout = layout.for_new_data()?;
@@ -26,7 +26,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::install_restored_data`].
-    pub(super) async fn install_restored_data(&self, operation: u64) -> Result<()> {
+    pub(crate) async fn install_restored_data(&self, operation: u64) -> Result<()> {
         let work = move |layout: &Layout, user: &OsUser| {
             layout.install_restored(operation, BootClock.wall(), user)
         };
@@ -37,7 +37,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::undo_restore`].
-    pub(super) async fn undo_restore(&self, operation: u64) -> Result<bool> {
+    pub(crate) async fn undo_restore(&self, operation: u64) -> Result<bool> {
         let work =
             move |layout: &Layout, _: &OsUser| layout.undo_restore(operation, BootClock.wall());
         self.swap_data_dir(work).await

@@ -8,20 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::driver::{Error, RewindOutcome};
-use quorate_domain::desired::StandbyDuty;
-use quorate_domain::lineage::WalRelation;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::protocol::lineage::WalRelation;
 use quorate_host::clock::{BootClock, Clock};
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::rewind::{self, PgRewindOutcome};
-use quorate_postgres::{controldata, history};
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::tools::rewind::{self, PgRewindOutcome};
+use quorate_postgres::wal::timeline_history;
 use quorate_types::{Epoch, Lsn};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use crate::data_dir::disk_space;
 use crate::error::{self, Result, timed_out};
-use crate::{PgDatabase, blocking, disk_space, lock};
+use crate::{PgDatabase, blocking, lock};
 
 /// Timeout for crash recovery and for the rewind, each.
 const REWIND_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -31,7 +33,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Tracks whether the stopped data directory is being changed by a task that may outlive its
 /// caller.
 #[derive(Clone)]
-pub(super) struct DataDirChange(Arc<watch::Sender<bool>>);
+pub(crate) struct DataDirChange(Arc<watch::Sender<bool>>);
 
 impl Default for DataDirChange {
     fn default() -> Self {
@@ -42,7 +44,7 @@ impl Default for DataDirChange {
 impl DataDirChange {
     /// Waits for a canceled change to finish. Until then the state of the data directory is
     /// unknown.
-    pub(super) async fn finished(&self) -> Result<()> {
+    pub(crate) async fn finished(&self) -> Result<()> {
         let mut in_progress = self.0.subscribe();
         let ended =
             tokio::time::timeout(CANCEL_TIMEOUT, in_progress.wait_for(|in_progress| !in_progress))
@@ -50,14 +52,14 @@ impl DataDirChange {
         ended.map(drop).map_err(|_| timed_out("the end of a rewind", CANCEL_TIMEOUT))
     }
 
-    pub(super) fn begin(&self) -> DataDirChangeGuard {
+    pub(crate) fn begin(&self) -> DataDirChangeGuard {
         self.0.send_replace(true);
         DataDirChangeGuard(self.0.clone())
     }
 }
 
 /// Marks the change as finished on drop, whatever its outcome.
-pub(super) struct DataDirChangeGuard(Arc<watch::Sender<bool>>);
+pub(crate) struct DataDirChangeGuard(Arc<watch::Sender<bool>>);
 
 impl Drop for DataDirChangeGuard {
     fn drop(&mut self) {
@@ -67,7 +69,7 @@ impl Drop for DataDirChangeGuard {
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::may_rewind`].
-    pub(super) async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
+    pub(crate) async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
         // Read this now, because the record changes once the rewind starts.
         let foreign = self.load_record().await?.is_some_and(|r| r.data == DataMark::Foreign);
         lock(&self.state).foreign = foreign;
@@ -76,7 +78,7 @@ impl PgDatabase {
 
     /// See [`crate::agent::driver::Database::prepare_rewind`]. This also runs in a task: copying
     /// the WAL runs to completion, and nothing else touches the directory until then.
-    pub(super) async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
+    pub(crate) async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
         self.ensure_stopped()?;
         self.rewind_task.finished().await?;
         self.prepare_dirs().await?;
@@ -135,7 +137,7 @@ impl PgDatabase {
         })
     }
 
-    pub(super) async fn rewind(&self, duty: &StandbyDuty) -> Result<RewindOutcome> {
+    pub(crate) async fn rewind(&self, duty: &StandbyDuty) -> Result<RewindOutcome> {
         let prepared = lock(&self.state).prepared_rewind.take();
         let prepared = match prepared.filter(|(epoch, ..)| *epoch == duty.epoch) {
             Some(prepared) => Some(prepared),
@@ -213,9 +215,9 @@ impl PgDatabase {
         own: Epoch,
     ) -> Result<Option<String>> {
         let wal = self.settings.layout.wal_dir();
-        let read = blocking(move || history::read(&wal, own.timeline())).await?;
+        let read = blocking(move || timeline_history::read(&wal, own.timeline())).await?;
         let history = read.map_err(|e| Error::Failed(e.to_string()))?;
-        let lineage = crate::seal::lineage(own.timeline(), history.as_ref());
+        let lineage = crate::lifecycle::seal::lineage(own.timeline(), history.as_ref());
         let granted = duty.lineage.0.iter().any(|e| e.epoch == own);
         Ok(if granted {
             Some(format!("its timeline {own} has the number of an epoch of the lineage"))

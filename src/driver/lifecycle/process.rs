@@ -10,20 +10,23 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::{AttachedTree, Error, ExitProof, ProcessTree, StartMode, StartedTree};
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::stop;
-use quorate_domain::observation::Fencing;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::observation::Fencing;
 use quorate_guard::{
     Credentials, FencingKind, GuardClient, GuardRefusal, ProcessExit, ProofError, StartSpec,
     TreeExitProof, TreeState,
 };
-use quorate_postgres::start::{self, ServerRunState, SignalFile};
-use quorate_postgres::{conf, controldata, files, shared_memory};
+use quorate_postgres::config::conf;
+use quorate_postgres::files;
+use quorate_postgres::process::shared_memory;
+use quorate_postgres::process::start::{self, ServerRunState, SignalFile};
+use quorate_postgres::tools::controldata;
 use quorate_types::{BootTime, GuardId};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::error::{self, Result, timed_out};
-use crate::specification::may_be_too_low;
+use crate::parameters::spec_settings::may_be_too_low;
 use crate::{PgDatabase, awake, blocking, lock};
 
 /// Timeout for starting a new guard.
@@ -47,7 +50,7 @@ const ASSUMED_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// A guard and the process tree that it runs.
 #[derive(Clone)]
-pub(super) struct GuardHandle {
+pub(crate) struct GuardHandle {
     pub client: GuardClient,
     pub fencing: FencingKind,
     /// Cleared when this tree is reported gone, so that its late events do not affect the next
@@ -67,11 +70,11 @@ impl PgDatabase {
     }
 
     /// Returns the client of the current guard, if there is one.
-    pub(super) fn client(&self) -> Option<GuardClient> {
+    pub(crate) fn client(&self) -> Option<GuardClient> {
         self.guarded().map(|g| g.client)
     }
 
-    pub(super) fn running(&self) -> Result<GuardClient> {
+    pub(crate) fn running(&self) -> Result<GuardClient> {
         let running = *self.tree.borrow() == ProcessTree::Running;
         self.client()
             .filter(|_| running)
@@ -106,7 +109,7 @@ impl PgDatabase {
         });
     }
 
-    pub(super) async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
+    pub(crate) async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
         if let Some(handle) = self.guarded() {
             let status = handle.client.status().await.map_err(error::guard)?;
             return Ok(Ok(self.attached(&handle, status.deadline).await));
@@ -156,7 +159,7 @@ impl PgDatabase {
         AttachedTree { guard, fencing: fencing(handle.fencing), kill_at, run }
     }
 
-    pub(super) async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
+    pub(crate) async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
         if self.client().is_some() {
             return Err(Error::Failed("a process tree is there already".to_owned()));
         }
@@ -307,7 +310,7 @@ impl PgDatabase {
         })
     }
 
-    pub(super) async fn arm(&self, guard: &GuardId, kill_at: BootTime) -> Result<()> {
+    pub(crate) async fn arm(&self, guard: &GuardId, kill_at: BootTime) -> Result<()> {
         let Some(client) = self.client().filter(|client| client.guard_id() == guard) else {
             return Err(Error::Failed(format!("no process tree of {guard:?} is there")));
         };
@@ -324,7 +327,7 @@ impl PgDatabase {
         }
     }
 
-    pub(super) async fn kill(&self) -> Result<()> {
+    pub(crate) async fn kill(&self) -> Result<()> {
         let Some(client) = self.client() else { return Ok(()) };
         let result = tokio::time::timeout(KILL_TIMEOUT, client.kill()).await;
         match result.unwrap_or(Err(quorate_guard::Error::TimedOut { after: KILL_TIMEOUT })) {
@@ -349,7 +352,7 @@ impl PgDatabase {
         }
     }
 
-    pub(super) async fn prove_empty(&self) -> Result<ExitProof> {
+    pub(crate) async fn prove_empty(&self) -> Result<ExitProof> {
         let Some(GuardHandle { client, fencing, .. }) = self.guarded() else {
             let proof = self.prove_without_guard().await?;
             self.publish_no_tree();
@@ -442,13 +445,13 @@ impl PgDatabase {
     }
 
     /// Waits up to `wait` for the postmaster to exit. Returns whether it has.
-    pub(super) async fn exits_within(&self, wait: Duration) -> bool {
+    pub(crate) async fn exits_within(&self, wait: Duration) -> bool {
         let mut tree = self.tree.subscribe();
         let ended = tree.wait_for(|t| *t != ProcessTree::Running);
         tokio::time::timeout(wait, ended).await.is_ok()
     }
 
-    pub(super) async fn stop(&self) -> Result<()> {
+    pub(crate) async fn stop(&self) -> Result<()> {
         if self.running().is_err() {
             return Ok(());
         }
@@ -460,7 +463,7 @@ impl PgDatabase {
     }
 
     /// Kills the tree and waits for the postmaster to exit.
-    pub(super) async fn kill_and_wait(&self) -> Result<()> {
+    pub(crate) async fn kill_and_wait(&self) -> Result<()> {
         self.kill().await?;
         if self.exits_within(EXIT_PROOF_TIMEOUT).await {
             Ok(())
@@ -470,7 +473,7 @@ impl PgDatabase {
     }
 
     /// Returns the WAL segment size of the data directory, in bytes.
-    pub(super) async fn segment_bytes(&self) -> Result<u64> {
+    pub(crate) async fn segment_bytes(&self) -> Result<u64> {
         let cached = lock(&self.state).segment_bytes;
         if cached != 0 {
             return Ok(cached);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use quorate_agent::steps::{confirm, open, promote};
-use quorate_domain::lineage::Lineage;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
 use tracing::warn;
 
@@ -19,7 +19,7 @@ use crate::{PgDatabase, STATEMENT_TIMEOUT, lock};
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PgDatabase {
-    pub(super) async fn promote(
+    pub(crate) async fn promote(
         &self,
         epoch: Epoch,
         sync: &SyncConfig,
@@ -36,7 +36,7 @@ impl PgDatabase {
         Ok(lineage)
     }
 
-    pub(super) async fn confirm_sync(
+    pub(crate) async fn confirm_sync(
         &self,
         epoch: Epoch,
         sync: &SyncConfig,
@@ -56,7 +56,7 @@ impl PgDatabase {
         Ok(started_us)
     }
 
-    pub(super) async fn open_writes(
+    pub(crate) async fn open_writes(
         &self,
         epoch: Epoch,
         sync: &SyncConfig,
@@ -76,7 +76,7 @@ impl PgDatabase {
 
     /// Starts a primary's first checkpoint, which `pg_rewind` on a diverged member requires. It
     /// runs in the background and ends with the server.
-    pub(super) fn checkpoint_once(&self) {
+    pub(crate) fn checkpoint_once(&self) {
         if std::mem::replace(&mut lock(&self.state).process.checkpointed, true) {
             return;
         }

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use quorate_agent::driver::{Error, SealedWalEnd};
 use quorate_agent::steps;
-use quorate_domain::lineage::Lineage;
+use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::activity::BlockDevice;
-use quorate_postgres::history::{self, TimelineHistory};
-use quorate_postgres::replay;
-use quorate_postgres::wal_tail::{self, WalTail};
-use quorate_types::shown::StandbyStatus;
+use quorate_postgres::process::proc_stats::BlockDevice;
+use quorate_postgres::wal::replay_progress;
+use quorate_postgres::wal::tail::{self, WalTail};
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
+use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{Epoch, Lsn, Timeline};
 
-use crate::conf::ReplicationRole;
 use crate::error::{self, Result};
+use crate::parameters::conf::ReplicationRole;
 use crate::server::{PgServer, StepDriver};
 use crate::{PgDatabase, blocking, lock};
 
@@ -23,12 +23,12 @@ use crate::{PgDatabase, blocking, lock};
 const PROGRESS_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Builds a timeline's lineage from its history. `None` stands for the history of a first timeline.
-pub(super) fn lineage(timeline: Timeline, history: Option<&TimelineHistory>) -> Lineage {
+pub(crate) fn lineage(timeline: Timeline, history: Option<&TimelineHistory>) -> Lineage {
     history.map_or_else(|| Lineage::root(timeline.epoch()), TimelineHistory::lineage)
 }
 
 impl PgDatabase {
-    pub(super) async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
+    pub(crate) async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.running()?;
         // Pending follower settings must not overwrite those of the seal.
         lock(&self.state).process.conf_once_streaming = None;
@@ -47,7 +47,7 @@ impl PgDatabase {
     }
 
     /// See [`steps::Driver::unreadable_wal`].
-    pub(super) async fn unreadable_wal(
+    pub(crate) async fn unreadable_wal(
         &self,
         timeline: Timeline,
         replayed: Lsn,
@@ -57,9 +57,9 @@ impl PgDatabase {
         let find = |written_here: bool| {
             let wal = self.settings.layout.wal_dir();
             blocking(move || {
-                let booted = wal_tail::boot_time();
+                let booted = tail::boot_time();
                 let tail = WalTail { timeline, replayed, received, written_here, booted };
-                wal_tail::find_damage(&wal, segment_bytes, &tail)
+                tail::find_damage(&wal, segment_bytes, &tail)
             })
         };
         let mut damage = find(false).await?.map_err(error::file)?;
@@ -76,7 +76,7 @@ impl PgDatabase {
     /// ancestor whose WAL its standbys cannot get. A restart fixes both.
     async fn ensure_no_partial_timeline_switch(&self, own: Timeline) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
-        match blocking(move || history::newest(&wal)).await? {
+        match blocking(move || timeline_history::newest(&wal)).await? {
             Ok(Some(newest)) if newest.timeline > own => {
                 Err(Error::WrongTimeline(format!("timeline {}", newest.timeline)))
             }
@@ -86,7 +86,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::idle_sealed`].
-    pub(super) async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
+    pub(crate) async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         let role = ReplicationRole::SealedIdle { promised: promise };
         let files = self.config_files_in_effect(role, self.standby_sync(), spec).await?;
@@ -98,7 +98,7 @@ impl PgDatabase {
 
     /// Checks whether a standby that is still replaying makes progress. If its processes cannot be
     /// inspected, its own status is trusted.
-    pub(super) async fn is_making_progress(&self, status: &StandbyStatus) -> bool {
+    pub(crate) async fn is_making_progress(&self, status: &StandbyStatus) -> bool {
         let Some(postmaster) = self.postmaster_pid().await else { return false };
         let pgdata = self.settings.layout.pgdata.clone();
         // The lookup can block on the file system.
@@ -108,7 +108,7 @@ impl PgDatabase {
         )
         .await;
         let disk = disk.ok().and_then(Result::ok).and_then(std::result::Result::ok).flatten();
-        replay::is_progressing(status, postmaster, disk, PROGRESS_SAMPLE_INTERVAL)
+        replay_progress::is_progressing(status, postmaster, disk, PROGRESS_SAMPLE_INTERVAL)
             .await
             .unwrap_or(true)
     }

@@ -4,27 +4,26 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_agent::driver::{PendingShutdown, StillRequested};
-use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, ready, stop};
+use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::controldata;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata;
 use quorate_types::MemberName;
-use quorate_types::shown::Walsender;
+use quorate_types::pg_status::Walsender;
 
 use crate::error::{self, Result};
-use crate::server::CheckpointSession;
-use crate::server::PgServer;
+use crate::server::{CheckpointSession, PgServer};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking, lock};
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::prepare_shutdown`].
-    pub(super) async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
+    pub(crate) async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
-        ready::prepare_shutdown::<BootRuntime, _>(self).await
+        pre_checkpoint::prepare_shutdown::<BootRuntime, _>(self).await
     }
 
-    pub(super) async fn stop_for_switchover(
+    pub(crate) async fn stop_for_switchover(
         &self,
         target: &MemberName,
         still_requested: &StillRequested,

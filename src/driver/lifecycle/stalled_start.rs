@@ -7,9 +7,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_postgres::activity;
+use quorate_postgres::process::proc_stats;
 
-use crate::survey::{LogOffsets, new_log_heads, new_log_tails};
+use crate::data_dir::disk_usage::{LogOffsets, new_log_heads, new_log_tails};
 use crate::{PgDatabase, blocking, lock};
 
 /// Time without progress after which a start counts as stalled.
@@ -28,7 +28,7 @@ const CHARS_MAX: usize = 250;
 
 /// Progress of a server start.
 #[derive(Debug, Default)]
-pub(super) struct StartProgress {
+pub(crate) struct StartProgress {
     /// Times of the latest and the first "starting" response.
     starting_responses: Option<(Instant, Instant)>,
     /// Last load sample and its time.
@@ -48,7 +48,7 @@ struct ProcessLoad {
 
 impl StartProgress {
     /// Records a "starting" response.
-    pub(super) fn record_starting(&mut self) {
+    pub(crate) fn record_starting(&mut self) {
         let now = Instant::now();
         self.starting_responses =
             Some((now, self.starting_responses.map_or(now, |(_, first)| first)));
@@ -87,7 +87,7 @@ impl StartProgress {
 
 impl PgDatabase {
     /// Describes the start if it has stalled.
-    pub(super) async fn stuck_start(&self) -> Option<String> {
+    pub(crate) async fn stuck_start(&self) -> Option<String> {
         let now = Instant::now();
         let elapsed = lock(&self.state).process.starting.elapsed(now);
         let Some(elapsed) = elapsed else {
@@ -115,8 +115,8 @@ impl PgDatabase {
 /// Sums the load of the postmaster's children. Returns `None` if the kernel does not provide it.
 fn load(postmaster: i32) -> Option<ProcessLoad> {
     let mut load = ProcessLoad { cpu: 0, in_disk_wait: false };
-    for child in activity::children(postmaster).ok()? {
-        if let Some(process) = activity::sample_process(child).ok()? {
+    for child in proc_stats::children(postmaster).ok()? {
+        if let Some(process) = proc_stats::sample_process(child).ok()? {
             load.cpu += process.cpu;
             load.in_disk_wait |= process.state == 'D';
         }

@@ -5,21 +5,22 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use quorate_postgres::words::{self, FatalError};
+use quorate_postgres::process::exit_reason::{self, FatalError};
 use tracing::warn;
 
+use crate::data_dir::disk_usage;
 use crate::error::Result;
-use crate::settings_trial::ServerSettings;
-use crate::{PgDatabase, blocking, lock, survey};
+use crate::parameters::validation::ServerSettings;
+use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
     /// Records the settings that the server is started with.
-    pub(super) fn record_start(&self, settings: ServerSettings) {
+    pub(crate) fn record_start(&self, settings: ServerSettings) {
         lock(&self.state).settings_validation.record_start(settings);
     }
 
     /// Returns the last server's fatal error, if it logged one since it was started.
-    pub(super) async fn read_fatal_error(&self) -> Result<Option<FatalError>> {
+    pub(crate) async fn read_fatal_error(&self) -> Result<Option<FatalError>> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = {
             let memory = lock(&self.state);
@@ -28,13 +29,13 @@ impl PgDatabase {
             }
             memory.log_marks.clone()
         };
-        let mark = words::log_marker(&self.settings.cluster, &self.settings.member);
-        blocking(move || survey::find_fatal_error(&dir, &marks, &mark)).await
+        let mark = exit_reason::log_marker(&self.settings.cluster, &self.settings.member);
+        blocking(move || disk_usage::find_fatal_error(&dir, &marks, &mark)).await
     }
 
     /// Counts a failed start against the settings it used, if PostgreSQL itself exited with an
     /// error that is not caused by the host.
-    pub(super) async fn record_start_failure(&self) -> Result<()> {
+    pub(crate) async fn record_start_failure(&self) -> Result<()> {
         let Some(fatal) = self.read_fatal_error().await?.filter(|w| !w.is_host_fault()) else {
             return Ok(());
         };
@@ -48,7 +49,7 @@ impl PgDatabase {
 
     /// Checks whether the data is proven to have caused the last failed start. Returns `false` if a
     /// clone made for that reason fails in the same way.
-    pub(super) async fn is_data_corrupt(&self) -> Result<bool> {
+    pub(crate) async fn is_data_corrupt(&self) -> Result<bool> {
         let Some(fatal) = self.read_fatal_error().await?.filter(FatalError::proves_data_damage)
         else {
             return Ok(false);
@@ -79,8 +80,11 @@ mod tests {
 
     #[test]
     fn missing_log_directory_has_no_fatal_error() {
-        let none =
-            survey::find_fatal_error(std::path::Path::new("/nonexistent"), &Default::default(), "");
+        let none = disk_usage::find_fatal_error(
+            std::path::Path::new("/nonexistent"),
+            &Default::default(),
+            "",
+        );
         assert_eq!(none, None);
     }
 }

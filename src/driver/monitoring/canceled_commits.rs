@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::logs::ServerLogReader;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::process::server_log::ServerLogReader;
 use tracing::debug;
 
 use crate::{PgDatabase, blocking, lock};
@@ -23,14 +23,14 @@ const WARNINGS: [&str; 2] = [
 
 /// The position in the server log, and when it last showed an interrupted wait.
 #[derive(Debug, Default)]
-pub(super) struct CanceledCommitState {
+pub(crate) struct CanceledCommitState {
     log: Option<ServerLogReader>,
     last_seen: Option<Instant>,
 }
 
 impl PgDatabase {
     /// Reads the lines logged since the last call. The first call only finds the end of the log.
-    pub(super) async fn canceled_commits(&self) -> Option<Alarm> {
+    pub(crate) async fn canceled_commits(&self) -> Option<Alarm> {
         let log = lock(&self.state).process.canceled_commits.log.take();
         let mut log =
             log.unwrap_or_else(|| ServerLogReader::new(self.settings.layout.log_dir.clone(), 0, 0));

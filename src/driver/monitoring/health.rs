@@ -8,11 +8,13 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use quorate_agent::steps::CheckpointSample;
-use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
-use quorate_postgres::activity::{self, BlockDevice, ProcessSample};
-use quorate_postgres::connect::{Error, LocalTarget};
-use quorate_postgres::probe::{self, ProbeOutcome};
-use quorate_postgres::sql::SqlSession;
+use quorate_domain::member::health::{
+    HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
+};
+use quorate_postgres::process::proc_stats::{self, BlockDevice, ProcessSample};
+use quorate_postgres::sql::connection::{Error, LocalTarget};
+use quorate_postgres::sql::probe::{self, ProbeOutcome};
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::BootTime;
 
 use crate::{PgDatabase, SessionSlot, lock};
@@ -24,7 +26,7 @@ const AUXILIARY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probe connections and cached state for one run of the server.
 #[derive(Default)]
-pub(super) struct HealthProbes {
+pub(crate) struct HealthProbes {
     held: SessionSlot,
     writer: SessionSlot,
     memory: Mutex<ProbeCache>,
@@ -48,12 +50,12 @@ struct ProbeCache {
 
 impl HealthProbes {
     /// Takes any probe session that is open.
-    pub(super) fn take_open(&self) -> Option<SqlSession> {
+    pub(crate) fn take_open(&self) -> Option<SqlSession> {
         self.held.take_open().or_else(|| self.writer.take_open())
     }
 
     /// Closes the sessions and clears the state of a server that has exited.
-    pub(super) fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.held.close();
         self.writer.close();
         *lock(&self.memory) = ProbeCache::default();
@@ -61,7 +63,7 @@ impl HealthProbes {
 }
 
 impl PgDatabase {
-    pub(super) async fn probe(&self, kind: HealthProbe, timeout: Duration) -> HealthProbeResult {
+    pub(crate) async fn probe(&self, kind: HealthProbe, timeout: Duration) -> HealthProbeResult {
         if let Err(e) = self.running() {
             return HealthProbeResult::Refused(e.to_string());
         }
@@ -145,7 +147,7 @@ impl PgDatabase {
     }
 
     /// Returns the postmaster's host PID from the guard, which holds a descriptor of the process.
-    pub(super) async fn postmaster_pid(&self) -> Option<i32> {
+    pub(crate) async fn postmaster_pid(&self) -> Option<i32> {
         let cached = lock(&self.probes.memory).postmaster;
         if cached.is_some() {
             return cached;
@@ -156,14 +158,14 @@ impl PgDatabase {
         pid
     }
 
-    pub(super) async fn vitals(&self, since: Option<BootTime>) -> ProcessSnapshot {
+    pub(crate) async fn vitals(&self, since: Option<BootTime>) -> ProcessSnapshot {
         let Some(postmaster) = self.postmaster_pid().await else { return ProcessSnapshot::UNKNOWN };
         let (held, writer, device) = {
             let memory = lock(&self.probes.memory);
             (memory.held, memory.writer, memory.device.flatten())
         };
         ProcessSnapshot {
-            postmaster: to_activity(activity::sample_process(postmaster)),
+            postmaster: to_activity(proc_stats::sample_process(postmaster)),
             new_backends: since.map(|at| new_children(postmaster, at)).unwrap_or_default(),
             held: self.child_activity(postmaster, held),
             writer: self.child_activity(postmaster, writer),
@@ -171,7 +173,7 @@ impl PgDatabase {
         }
     }
 
-    pub(super) async fn checkpointer(&self) -> (ProcessActivity, bool) {
+    pub(crate) async fn checkpointer(&self) -> (ProcessActivity, bool) {
         let (pid, overdue) = {
             let memory = lock(&self.probes.memory);
             (memory.checkpointer, memory.overdue)
@@ -183,7 +185,7 @@ impl PgDatabase {
     }
 
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
-    pub(super) async fn sample_checkpoint(&self) -> CheckpointSample {
+    pub(crate) async fn sample_checkpoint(&self) -> CheckpointSample {
         let device = lock(&self.probes.memory).device.flatten();
         CheckpointSample {
             activity: self.checkpointer().await.0,
@@ -196,15 +198,17 @@ impl PgDatabase {
         let Some(namespace_pid) = namespace_pid else { return ProcessActivity::Unknown };
         let cached = lock(&self.probes.memory).host_pids.get(&namespace_pid).copied();
         if let Some(pid) = cached {
-            match activity::sample_process(pid) {
+            match proc_stats::sample_process(pid) {
                 Ok(Some(p)) if p.inner_pid == namespace_pid => return to_activity(Ok(Some(p))),
                 Ok(_) => {}
                 Err(e) => return to_activity(Err(e)),
             }
         }
-        let Ok(children) = activity::children(postmaster) else { return ProcessActivity::Unknown };
+        let Ok(children) = proc_stats::children(postmaster) else {
+            return ProcessActivity::Unknown;
+        };
         for pid in children {
-            if let Ok(Some(process)) = activity::sample_process(pid)
+            if let Ok(Some(process)) = proc_stats::sample_process(pid)
                 && process.inner_pid == namespace_pid
             {
                 lock(&self.probes.memory).host_pids.insert(namespace_pid, pid);
@@ -248,9 +252,9 @@ fn to_probe_result(outcome: ProbeOutcome) -> HealthProbeResult {
 
 /// Returns the activity of the processes that the postmaster has started since `at`.
 fn new_children(postmaster: i32, at: BootTime) -> Vec<ProcessActivity> {
-    let at = activity::ticks(at);
-    let children = activity::children(postmaster).unwrap_or_default();
-    let processes = children.into_iter().map(activity::sample_process);
+    let at = proc_stats::ticks(at);
+    let children = proc_stats::children(postmaster).unwrap_or_default();
+    let processes = children.into_iter().map(proc_stats::sample_process);
     processes.filter(|p| matches!(p, Ok(Some(p)) if p.started >= at)).map(to_activity).collect()
 }
 

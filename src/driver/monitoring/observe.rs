@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use quorate_agent::driver::ServerStatus;
 use quorate_agent::steps::following::{self, UPSTREAM_QUERY_TIMEOUT};
-use quorate_domain::observation::StandbyProgress;
-use quorate_domain::own::{ReplicationConnection, ServerDetails};
-use quorate_postgres::connect;
-use quorate_postgres::names::{self, StandbyNames};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_domain::state::observation::StandbyProgress;
+use quorate_domain::status::local_member::{ReplicationConnection, ServerDetails};
+use quorate_postgres::config::standby_names::{self, StandbyNames};
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::{PrimaryStatus, StandbyStatus, Walsender};
 use quorate_types::{MemberName, OpenTransaction};
 
 use crate::error::{self, Result};
@@ -24,7 +24,7 @@ const WAL_WAIT_EVENTS: [&str; 2] = ["RecoveryRetrieveRetryInterval", "RecoveryWa
 
 /// Cached facts about the running server.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct LastObservation {
+pub(crate) struct LastObservation {
     /// Whether the server has ever responded.
     pub answered: bool,
     /// Whether the server was a primary at the last query.
@@ -32,12 +32,12 @@ pub(super) struct LastObservation {
 }
 
 impl PgDatabase {
-    pub(super) async fn observe(&self) -> Result<ServerStatus> {
+    pub(crate) async fn observe(&self) -> Result<ServerStatus> {
         self.running()?;
         let last = lock(&self.state).process.known_status;
         let mut session = self.observer_session.take(|| self.target());
         let mut result = query_status(&mut session, last.primary).await;
-        if matches!(result, Err(connect::Error::ConnectionLost(_))) && last.answered {
+        if matches!(result, Err(connection::Error::ConnectionLost(_))) && last.answered {
             // A terminated connection says nothing about the server.
             result = query_status(&mut session, last.primary).await;
         }
@@ -106,10 +106,10 @@ impl PgDatabase {
 }
 
 /// Checks whether this error means that the server is still starting.
-fn is_starting(error: &connect::Error, last: LastObservation) -> bool {
+fn is_starting(error: &connection::Error, last: LastObservation) -> bool {
     match error {
-        connect::Error::CannotConnectNow(_) => true,
-        connect::Error::ConnectionLost(_) => !last.answered,
+        connection::Error::CannotConnectNow(_) => true,
+        connection::Error::ConnectionLost(_) => !last.answered,
         _ => false,
     }
 }
@@ -156,7 +156,7 @@ impl RoleStatus {
 async fn query_status(
     session: &mut SqlSession,
     primary: bool,
-) -> std::result::Result<RoleStatus, connect::Error> {
+) -> std::result::Result<RoleStatus, connection::Error> {
     if primary {
         let status = session.primary_status().await?;
         if !status.in_recovery {
@@ -179,7 +179,7 @@ fn build_primary_status(
     doubted: Option<String>,
 ) -> ServerStatus {
     let listed: BTreeMap<MemberName, &str> =
-        names::parse_sync_names(&status.synchronous_standby_names)
+        standby_names::parse_sync_names(&status.synchronous_standby_names)
             .filter_map(|name| Some((names.member(name)?, name)))
             .collect();
     let mut standbys = BTreeMap::new();

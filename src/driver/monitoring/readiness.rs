@@ -9,15 +9,18 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, Installation};
 use quorate_agent::steps::following::UPSTREAM_QUERY_TIMEOUT;
-use quorate_domain::readiness::{CheckResult, NO_ANSWER, ReadinessCheck};
+use quorate_domain::member::readiness::{CheckResult, NO_ANSWER, ReadinessCheck};
 use quorate_domain::state::ClusterState;
-use quorate_postgres::binaries::{self, Binaries};
-use quorate_postgres::installation::{
+use quorate_postgres::config::dry_start;
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::{self, Binaries};
+use quorate_postgres::process::os_user;
+use quorate_postgres::process::replaced_binaries::{
     self, FileFingerprint, WAL_RECEIVER_LIBRARY, is_server_executable,
 };
-use quorate_postgres::readiness::{self, Library, WRITE_CHECK_FILE, persistent_error};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{connect, dry_start, files, os_user};
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::readiness::{self, Library, WRITE_CHECK_FILE, persistent_error};
+use quorate_postgres::sql::session::SqlSession;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
@@ -27,7 +30,7 @@ const TRIAL_START_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of the checks for one run of PostgreSQL.
 #[derive(Default)]
-pub(super) struct ReadinessCache {
+pub(crate) struct ReadinessCache {
     libdir: Option<PathBuf>,
     /// The executable and the WAL receiver's library as they were at the first check.
     original: BTreeMap<PathBuf, Option<FileFingerprint>>,
@@ -39,10 +42,10 @@ pub(super) struct ReadinessCache {
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::Database::check_installation`].
-    pub(super) async fn check_installation(&self, standby: bool) -> Result<Installation> {
+    pub(crate) async fn check_installation(&self, standby: bool) -> Result<Installation> {
         self.running()?;
         let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
-        let running = installation::loaded_binaries(&mut session).await.map_err(error::sql)?;
+        let running = replaced_binaries::loaded_binaries(&mut session).await.map_err(error::sql)?;
         self.binaries.record_version(&running.version);
         let paths = [self.binaries.program("postgres"), running.libdir.join(WAL_RECEIVER_LIBRARY)];
         let read = move || paths.map(|path| (FileFingerprint::for_path(&path), path));
@@ -60,7 +63,7 @@ impl PgDatabase {
         }
         let databases = readiness::databases(&mut session).await.map_err(error::sql)?;
         let mut receiver_error = None;
-        if standby && let Err(failed) = installation::load_wal_receiver(&mut session).await {
+        if standby && let Err(failed) = replaced_binaries::load_wal_receiver(&mut session).await {
             let message = persistent_error(&failed).map(str::to_owned);
             receiver_error = Some(message.ok_or_else(|| error::sql(failed))?);
         }
@@ -109,7 +112,7 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::Database::check_readiness`].
-    pub(super) async fn check_readiness(
+    pub(crate) async fn check_readiness(
         &self,
         check: &ReadinessCheck,
         state: &ClusterState,
@@ -145,7 +148,7 @@ impl PgDatabase {
             let path = dir.join(WRITE_CHECK_FILE);
             let written = readiness::write_file(&mut session, &path).await;
             // After a timeout the disk may hang. The next check overwrites the file.
-            if !written.as_ref().is_err_and(connect::Error::is_outcome_unknown) {
+            if !written.as_ref().is_err_and(connection::Error::is_outcome_unknown) {
                 let _ = blocking(move || files::remove_if_exists(&path)).await;
             }
             written?;
@@ -187,7 +190,7 @@ impl PgDatabase {
 
     async fn library_defect(&self, session: &mut SqlSession, library: Library) -> Defect {
         let Some(libdir) = lock(&self.state).process.readiness.libdir.clone() else {
-            return Err(connect::Error::ConnectionLost("the server was restarted".to_owned()));
+            return Err(connection::Error::ConnectionLost("the server was restarted".to_owned()));
         };
         let (pgdata, wanted) = (self.settings.layout.pgdata.clone(), library.clone());
         let find = move || {
@@ -195,7 +198,7 @@ impl PgDatabase {
             Some((FileFingerprint::for_path(&file).ok()??, file))
         };
         let found =
-            blocking(find).await.map_err(|e| connect::Error::ConnectionLost(e.to_string()))?;
+            blocking(find).await.map_err(|e| connection::Error::ConnectionLost(e.to_string()))?;
         if let Some((fingerprint, file)) = &found {
             let memory = lock(&self.state);
             // Loading runs the library's code, which is not worth the risk on a primary.
@@ -213,7 +216,7 @@ impl PgDatabase {
 }
 
 /// The description of a defect, if one was found.
-type Defect = std::result::Result<Option<String>, connect::Error>;
+type Defect = std::result::Result<Option<String>, connection::Error>;
 
 fn verdict(subject: &str, found: Defect) -> CheckResult {
     match found {

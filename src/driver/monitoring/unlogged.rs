@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use quorate_postgres::connect;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, lock};
@@ -31,10 +31,10 @@ SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER
 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1";
 
 /// The last scan of each database.
-pub(super) type Scans = BTreeMap<String, Scan>;
+pub(crate) type Scans = BTreeMap<String, Scan>;
 
 #[derive(Debug, Clone)]
-pub(super) struct Scan {
+pub(crate) struct Scan {
     at: Instant,
     took: Duration,
     /// The database's count of changed rows before the scan; `None` if the scan failed.
@@ -57,7 +57,7 @@ impl Scan {
 
 impl PgDatabase {
     /// The first few unlogged tables, followed by "and N more" if there are others.
-    pub(super) async fn unlogged_tables(&self, session: &mut SqlSession) -> Result<Vec<String>> {
+    pub(crate) async fn unlogged_tables(&self, session: &mut SqlSession) -> Result<Vec<String>> {
         let mut databases = BTreeMap::new();
         for row in session.query(DATABASES).await.map_err(error::sql)? {
             let changes: i64 = row.parse("changes").map_err(error::sql)?;
@@ -87,7 +87,7 @@ impl PgDatabase {
     }
 }
 
-async fn scan(mut session: SqlSession) -> std::result::Result<Tables, connect::Error> {
+async fn scan(mut session: SqlSession) -> std::result::Result<Tables, connection::Error> {
     let mut tables = Tables::default();
     for row in session.query(&format!("{TABLES} LIMIT {NAMES_MAX}")).await? {
         // Names are printed on the operator's terminal.

@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use quorate_agent::driver::MaintenanceInput;
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::specification::SpecChange;
-use quorate_postgres::manual_edits::AUTO_CONF_FILE;
-use quorate_postgres::words::FatalError;
-use quorate_postgres::{conf, files};
+use quorate_domain::spec::SpecChange;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::config::conf;
+use quorate_postgres::config::manual_edits::AUTO_CONF_FILE;
+use quorate_postgres::files;
+use quorate_postgres::process::exit_reason::FatalError;
 use tracing::warn;
 
-use crate::conf::parse_parameters;
 use crate::error::{self, Result};
+use crate::parameters::conf::parse_parameters;
 use crate::{PgDatabase, blocking, lock};
 
 /// Consecutive failed starts after which the server is started without these settings.
@@ -29,7 +30,7 @@ const LISTED_MAX: usize = 4;
 
 /// Tracks whether `ALTER SYSTEM` settings prevent a start.
 #[derive(Debug, Default)]
-pub(super) struct AlterSystemState {
+pub(crate) struct AlterSystemState {
     /// Consecutive failed starts with these settings.
     failures: u32,
     /// Content removed for the last start, and the previous content of the saved file.
@@ -51,7 +52,7 @@ impl PgDatabase {
     /// Handles a failed start before the next attempt. Returns whether it is attributed to `ALTER
     /// SYSTEM`. After the second failure the settings are set aside. If the server fails without
     /// them too, they are restored and ruled out.
-    pub(super) async fn blame_alter_system(&self, fatal: &FatalError) -> Result<bool> {
+    pub(crate) async fn blame_alter_system(&self, fatal: &FatalError) -> Result<bool> {
         let path = self.auto_conf_file();
         let content = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         let content = content.unwrap_or_default();
@@ -111,7 +112,7 @@ impl PgDatabase {
 
     /// Returns alarms for `ALTER SYSTEM` settings that differ from the cluster configuration, and
     /// for those that prevented a start.
-    pub(super) async fn alter_system_alarms(&self, duty: &MaintenanceInput) -> Result<Vec<Alarm>> {
+    pub(crate) async fn alter_system_alarms(&self, duty: &MaintenanceInput) -> Result<Vec<Alarm>> {
         let (path, aside) = (self.auto_conf_file(), self.saved_auto_conf_file());
         let read = move || Ok((files::read_if_exists(&path)?, files::read_if_exists(&aside)?));
         let read: std::result::Result<_, files::Error> = blocking(read).await?;

@@ -2,20 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use quorate_domain::catalogue::{SettingContext, SettingDefinition, SettingType, SettingsCatalog};
-use quorate_postgres::conf;
-use quorate_postgres::settings_view::{self, PgSettingsRow};
-use quorate_postgres::sql::SqlSession;
+use quorate_domain::spec::settings_catalog::{
+    SettingContext, SettingDefinition, SettingType, SettingsCatalog,
+};
+use quorate_postgres::config::conf;
+use quorate_postgres::config::pg_settings::{self, PgSettingsRow};
+use quorate_postgres::sql::session::SqlSession;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, STATEMENT_TIMEOUT};
 
 impl PgDatabase {
-    pub(super) async fn catalog(&self) -> Result<SettingsCatalog> {
+    pub(crate) async fn catalog(&self) -> Result<SettingsCatalog> {
         self.running()?;
         // Use a separate session: this runs concurrently with the worker.
         let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
-        let all = settings_view::catalog(&mut session).await.map_err(error::sql)?;
+        let all = pg_settings::catalog(&mut session).await.map_err(error::sql)?;
         let mut entries =
             all.into_iter().map(|s| (s.name.to_ascii_lowercase(), entry(s))).collect();
         add_former_names(&mut entries);

@@ -4,21 +4,21 @@
 //! Rejected settings are rolled back at once.
 
 use quorate_agent::driver::Error;
-use quorate_postgres::conf;
-use quorate_postgres::connect::{self, Connection};
-use quorate_postgres::settings_view::{self, ConfigFileError};
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::config::conf;
+use quorate_postgres::config::pg_settings::{self, ConfigFileError};
+use quorate_postgres::sql::connection::{self, Connection};
+use quorate_postgres::sql::session::SqlSession;
 use tracing::warn;
 
-use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_trial::{ServerSettings, SettingsRejection};
+use crate::parameters::conf::ConfigFiles;
+use crate::parameters::validation::{ServerSettings, SettingsRejection};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, lock};
 
 impl PgDatabase {
     /// Checks newly loaded settings for file errors, and that the server still accepts connections.
     /// Rejected settings are rolled back at once, using the session that is still open.
-    pub(super) async fn check_loaded_settings(
+    pub(crate) async fn check_loaded_settings(
         &self,
         session: &mut SqlSession,
         running: &ServerSettings,
@@ -71,7 +71,7 @@ impl PgDatabase {
 
     /// Rolls back settings that block all sessions. This is needed if the session that first
     /// checked them was lost before it finished.
-    pub(super) async fn recover_from_lockout(&self) -> Result<()> {
+    pub(crate) async fn recover_from_lockout(&self) -> Result<()> {
         let running = {
             let memory = lock(&self.state);
             let running = memory.process.installed.as_ref().map(ConfigFiles::server_settings);
@@ -88,7 +88,7 @@ impl PgDatabase {
     /// preload library.
     async fn detect_lockout(&self, running: &ServerSettings) -> Result<Option<SettingsRejection>> {
         match Connection::open_as_client(&self.target(), STATEMENT_TIMEOUT).await {
-            Err(connect::Error::Server { message, .. }) => {
+            Err(connection::Error::Server { message, .. }) => {
                 let setting = match running.parameter_in(&message) {
                     none if none.is_empty() => running
                         .parameters
@@ -101,14 +101,14 @@ impl PgDatabase {
                 let reason = format!("with it PostgreSQL refuses every new session: {message}");
                 Ok(Some(SettingsRejection { setting, reason }))
             }
-            Ok(_) | Err(connect::Error::TooManyConnections(_)) => Ok(None),
+            Ok(_) | Err(connection::Error::TooManyConnections(_)) => Ok(None),
             Err(e) => Err(error::sql(e)),
         }
     }
 
     /// Records the errors in the current files before new ones are written, so that the new
     /// settings are not blamed for them.
-    pub(super) async fn record_existing_file_errors(&self, session: &mut SqlSession) -> Result<()> {
+    pub(crate) async fn record_existing_file_errors(&self, session: &mut SqlSession) -> Result<()> {
         let found = self.config_file_errors(session).await?;
         lock(&self.state).settings_validation.record_existing_errors(&found);
         Ok(())
@@ -117,7 +117,7 @@ impl PgDatabase {
     /// Returns PostgreSQL's errors for the current files, without warnings. A rule that cannot
     /// match, such as a TLS rule while TLS is off, is still accepted.
     async fn config_file_errors(&self, session: &mut SqlSession) -> Result<Vec<ConfigFileError>> {
-        let found = settings_view::file_errors(session, self.binaries.major()).await;
+        let found = pg_settings::file_errors(session, self.binaries.major()).await;
         let mut found = found.map_err(error::sql)?;
         found.retain(|f| !conf::is_managed(&f.setting) && !f.is_warning());
         Ok(found)

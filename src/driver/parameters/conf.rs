@@ -9,26 +9,26 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, RunRole};
 use quorate_agent::steps::{EffectiveSettings, NAMES_CHANGED};
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::StandbyDuty;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
-use quorate_host::disk;
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_host::{disk, resolver};
 
 use crate::error::{self, Result};
-use crate::settings_trial::ServerSettings;
+use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking, lock};
-use quorate_host::resolver;
-pub(super) use quorate_postgres::conf::{ReplicationRole, SyncStandbyNames};
-use quorate_postgres::connect::{self, Connection};
-use quorate_postgres::names::StandbyNames;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::start::{self, ServerRunState};
-use quorate_postgres::{conf, files, hba, manual_edits, tls};
+pub(crate) use quorate_postgres::config::conf::{ReplicationRole, SyncStandbyNames};
+use quorate_postgres::config::standby_names::StandbyNames;
+use quorate_postgres::config::{conf, hba, manual_edits, tls};
+use quorate_postgres::files;
+use quorate_postgres::process::start::{self, ServerRunState};
+use quorate_postgres::sql::connection::{self, Connection};
+use quorate_postgres::sql::session::SqlSession;
 
 /// Equal on all members, because a standby must not have a lower value than its primary (PostgreSQL
 /// manual, section 27.4.3).
-pub(super) const WAL_SENDERS_MAX: u32 = 32;
+pub(crate) const WAL_SENDERS_MAX: u32 = 32;
 const REPLICATION_SLOTS_MAX: u32 = 32;
 
 /// Free space that exceeds the WAL written in the seconds until a standby has connected to its
@@ -44,13 +44,13 @@ const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Inputs from which the managed configuration files are rendered.
 #[derive(Clone, PartialEq)]
-pub(super) struct ConfigFiles {
+pub(crate) struct ConfigFiles {
     pub settings: conf::ManagedSettings,
     pub rules: hba::HbaConfig,
 }
 
 /// Converts a synchronous configuration to its PostgreSQL setting.
-pub(super) fn synchronous(sync: &SyncConfig, names: &StandbyNames) -> SyncStandbyNames {
+pub(crate) fn synchronous(sync: &SyncConfig, names: &StandbyNames) -> SyncStandbyNames {
     if sync.w == 0 {
         return SyncStandbyNames::Empty;
     }
@@ -63,7 +63,7 @@ pub(super) fn synchronous(sync: &SyncConfig, names: &StandbyNames) -> SyncStandb
 }
 
 /// Splits `host:port`; an IPv6 address is in brackets.
-pub(super) fn host_and_port(address: &str) -> Result<(String, u16)> {
+pub(crate) fn host_and_port(address: &str) -> Result<(String, u16)> {
     let invalid = || Error::Failed(format!("{address:?} is not an address"));
     let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
     let port = port.parse().map_err(|_| invalid())?;
@@ -75,7 +75,7 @@ impl PgDatabase {
     /// Returns the synchronous setting of a server that is not primary, which names only the server
     /// itself. It is never empty, because the checkpointer applies a change from an empty setting
     /// asynchronously. A manually promoted server also acknowledges no commits with it.
-    pub(super) fn standby_sync(&self) -> SyncStandbyNames {
+    pub(crate) fn standby_sync(&self) -> SyncStandbyNames {
         let own = &self.settings;
         SyncStandbyNames::Any {
             count: 1,
@@ -84,12 +84,12 @@ impl PgDatabase {
     }
 
     /// Renders `synchronous_standby_names` for a synchronous configuration.
-    pub(super) fn render_standby_names(&self, sync: &SyncConfig) -> String {
+    pub(crate) fn render_standby_names(&self, sync: &SyncConfig) -> String {
         synchronous(sync, &self.settings.keyring.names).render()
     }
 
     /// Builds the standby role for `duty`.
-    pub(super) async fn standby_role(
+    pub(crate) async fn standby_role(
         &self,
         duty: &StandbyDuty,
         eager: bool,
@@ -117,7 +117,7 @@ impl PgDatabase {
     }
 
     /// Rebuilds the role of a reattached standby, which connected to its primary long ago.
-    pub(super) async fn reattached_role(&self, run: &RunRole) -> Option<ReplicationRole> {
+    pub(crate) async fn reattached_role(&self, run: &RunRole) -> Option<ReplicationRole> {
         let RunRole::Following { epoch, address } = run else { return None };
         let (host, port) = host_and_port(address).ok()?;
         let own = &self.settings;
@@ -155,7 +155,7 @@ impl PgDatabase {
 
     /// Resolves another member's host, falling back to the cached addresses. PostgreSQL itself
     /// would block on an unresponsive resolver, and could neither follow nor be sealed meanwhile.
-    pub(super) async fn resolve_host(&self, host: &str) -> Vec<IpAddr> {
+    pub(crate) async fn resolve_host(&self, host: &str) -> Vec<IpAddr> {
         if host.parse::<IpAddr>().is_ok() {
             return Vec::new();
         }
@@ -164,7 +164,7 @@ impl PgDatabase {
 
     /// Periodically resolves the hosts of all other members. The next primary may be one that this
     /// member has never followed, and the DNS server may fail together with the primary.
-    pub(super) fn prefetch_addresses(&self, others: &[String]) {
+    pub(crate) fn prefetch_addresses(&self, others: &[String]) {
         {
             let memory = &mut lock(&self.state);
             if memory.addresses_resolved_at.is_some_and(|at| at.elapsed() < DNS_REFRESH_INTERVAL) {
@@ -186,7 +186,7 @@ impl PgDatabase {
     }
 
     /// Builds the configuration, using only parameters that PostgreSQL accepts.
-    pub(super) async fn config_files(
+    pub(crate) async fn config_files(
         &self,
         role: ReplicationRole,
         synchronous: SyncStandbyNames,
@@ -197,7 +197,7 @@ impl PgDatabase {
     }
 
     /// Builds the configuration for a server start.
-    pub(super) async fn config_files_at_start(
+    pub(crate) async fn config_files_at_start(
         &self,
         role: ReplicationRole,
         synchronous: SyncStandbyNames,
@@ -208,7 +208,7 @@ impl PgDatabase {
     }
 
     /// Builds the configuration with the operator settings that the running server already has.
-    pub(super) async fn config_files_in_effect(
+    pub(crate) async fn config_files_in_effect(
         &self,
         role: ReplicationRole,
         synchronous: SyncStandbyNames,
@@ -273,7 +273,7 @@ impl PgDatabase {
 
     /// Writes the running server's configuration files and reloads it. Returns before every process
     /// has read them.
-    pub(super) async fn reconfigure(
+    pub(crate) async fn reconfigure(
         &self,
         session: &mut SqlSession,
         files: &ConfigFiles,
@@ -299,7 +299,7 @@ impl PgDatabase {
 
     /// Writes the running server's configuration files without reloading. Returns the managed
     /// settings that ALTER SYSTEM overrides. Safe to cancel: the write is still recorded.
-    pub(super) fn write_config_files(
+    pub(crate) fn write_config_files(
         &self,
         files: &ConfigFiles,
     ) -> impl Future<Output = Result<Vec<String>>> + Send + use<> {
@@ -339,7 +339,7 @@ impl PgDatabase {
 
     /// Returns the settings of a *new* session. The postmaster has them too, as will every process
     /// that it starts from now on.
-    pub(super) async fn new_session_settings(&self) -> Result<EffectiveSettings> {
+    pub(crate) async fn new_session_settings(&self) -> Result<EffectiveSettings> {
         let sql = "SELECT current_setting('synchronous_standby_names') AS names, \
                    current_setting('quorate.read_only', true) AS read_only, \
                    current_setting('quorate.epoch', true) AS epoch";
@@ -347,8 +347,8 @@ impl PgDatabase {
             let connection = Connection::open(&self.target(), STATEMENT_TIMEOUT).await?;
             let rows = connection.query(sql, STATEMENT_TIMEOUT).await?;
             let row =
-                rows.first().ok_or_else(|| connect::Error::InvalidColumn("a row".to_owned()))?;
-            Ok::<_, connect::Error>(EffectiveSettings {
+                rows.first().ok_or_else(|| connection::Error::InvalidColumn("a row".to_owned()))?;
+            Ok::<_, connection::Error>(EffectiveSettings {
                 names: row.text("names")?.to_owned(),
                 held: match row.optional("read_only")? {
                     Some("on") => Some(true),
@@ -375,7 +375,7 @@ async fn resolve(host: &str) -> Vec<IpAddr> {
 
 /// Parses the output of `postgres::conf::render_operator`, omitting the defaults that it adds.
 /// Never fails.
-pub(super) fn parse_parameters(text: &str) -> BTreeMap<String, String> {
+pub(crate) fn parse_parameters(text: &str) -> BTreeMap<String, String> {
     let defaults = conf::render_operator(&BTreeMap::new()).unwrap_or_default();
     let parse = |line: &str| {
         let (name, value) = line.split_once(" = ")?;

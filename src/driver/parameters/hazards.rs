@@ -4,12 +4,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::connect::{self, Row};
-use quorate_postgres::sql::SqlSession;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::sql::connection::{self, Row};
+use quorate_postgres::sql::session::SqlSession;
 
 use crate::error::{self, Result};
-use crate::upkeep::quoted;
+use crate::maintenance::quoted;
 use crate::{PgDatabase, blocking};
 
 /// A file is created before it gets its owner, so newer ones are not reported.
@@ -31,8 +31,8 @@ WHERE lower(s.subsynccommit) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
 ORDER BY d.datname, s.subname LIMIT 8";
 
 /// Warns long before PostgreSQL stops assigning transaction IDs.
-pub(super) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>> {
-    let alarm = |row: &Row| -> std::result::Result<Alarm, connect::Error> {
+pub(crate) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>> {
+    let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {
         let (database, kind) = (row.text("datname")?, row.text("kind")?);
         // Rounded, so that the text does not change with every transaction.
         let millions = row.parse::<u64>("age")? / 10_000_000 * 10;
@@ -47,8 +47,8 @@ pub(super) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>
 
 /// Subscriptions that lose rows at a failover. They are not altered automatically: `off` may be deliberate, and
 /// waiting for standbys slows the apply worker down.
-pub(super) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Result<Vec<Alarm>> {
-    let alarm = |row: &Row| -> std::result::Result<Alarm, connect::Error> {
+pub(crate) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Result<Vec<Alarm>> {
+    let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {
         let (name, database) = (row.text("subname")?, row.text("datname")?);
         let text = format!(
             "subscription {name} has synchronous_commit = {}, so a failover can lose rows that the \
@@ -66,7 +66,7 @@ pub(super) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Resu
 
 impl PgDatabase {
     /// Warns of a file at the top of the data directory that `pg_basebackup` and `pg_rewind` would fail on.
-    pub(super) async fn unreadable_file(&self) -> Result<Option<Alarm>> {
+    pub(crate) async fn unreadable_file(&self) -> Result<Option<Alarm>> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         let found = blocking(move || first_unreadable(&pgdata, user.uid())).await?;
         Ok(found.map(|path| {

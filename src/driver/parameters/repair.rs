@@ -6,19 +6,19 @@
 use quorate_agent::driver::{Error, MaintenanceInput};
 use quorate_agent::steps::NAMES_CHANGED;
 use quorate_agent::steps::following::FollowProgress;
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::manual_edits;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::PrimaryStatus;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::config::manual_edits;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::PrimaryStatus;
 use tracing::info;
 
-use crate::conf::ReplicationRole;
 use crate::error::{self, Result};
+use crate::parameters::conf::ReplicationRole;
 use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
     /// Restores the running server's configuration files. Returns an alarm if that fails.
-    pub(super) async fn repair_settings(
+    pub(crate) async fn repair_settings(
         &self,
         session: &mut SqlSession,
         status: &PrimaryStatus,

@@ -6,15 +6,16 @@
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, MaintenanceInput};
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::specification::{PENDING_SETTINGS_MAX, PendingSetting, SettingsReport};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{conf, files, libraries, settings_view};
+use quorate_domain::spec::{PENDING_SETTINGS_MAX, PendingSetting, SettingsReport};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::config::{conf, libraries, pg_settings};
+use quorate_postgres::files;
+use quorate_postgres::sql::session::SqlSession;
 use tracing::info;
 
-use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_trial::{KnownGoodSettings, ServerSettings};
+use crate::parameters::conf::ConfigFiles;
+use crate::parameters::validation::{KnownGoodSettings, ServerSettings};
 use crate::{PgDatabase, blocking, lock};
 
 /// The command that changes a setting on a single member.
@@ -26,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl PgDatabase {
     /// Reports which cluster settings the running server has applied or rejected, and saves
     /// known-good settings.
-    pub(super) async fn settings_report(
+    pub(crate) async fn settings_report(
         &self,
         session: &mut SqlSession,
         duty: &MaintenanceInput,
@@ -47,7 +48,7 @@ impl PgDatabase {
             self.update_settings_record(|kept| kept.given_up = None).await?;
         }
         self.await_loaded(session).await?;
-        let view = settings_view::active_settings(session).await.map_err(error::sql)?;
+        let view = pg_settings::active_settings(session).await.map_err(error::sql)?;
         (report.preloaded, report.encrypts) = (view.preloaded, view.ssl_enabled);
         if let Some(libdir) = libraries::find_libdir(&self.binaries) {
             let search = view.library_path;
@@ -81,7 +82,7 @@ impl PgDatabase {
     async fn await_loaded(&self, session: &mut SqlSession) -> Result<()> {
         let requested_us = lock(&self.state).process.reloaded_us;
         let started = Instant::now();
-        while settings_view::conf_load_time_us(session).await.map_err(error::sql)? < requested_us {
+        while pg_settings::conf_load_time_us(session).await.map_err(error::sql)? < requested_us {
             if started.elapsed() >= RELOAD_TIMEOUT {
                 return Err(Error::NotReady("the settings are not read again yet".to_owned()));
             }
@@ -113,7 +114,7 @@ impl PgDatabase {
     }
 
     /// Returns why the operator's settings could not be validated, for display.
-    pub(super) fn settings_validation_error(&self, duty: &MaintenanceInput) -> Option<String> {
+    pub(crate) fn settings_validation_error(&self, duty: &MaintenanceInput) -> Option<String> {
         lock(&self.state)
             .settings_validation
             .validation_error(&ServerSettings::from_spec(&duty.spec))
@@ -121,7 +122,7 @@ impl PgDatabase {
     }
 
     /// Returns why PostgreSQL rejected the operator's settings, for display.
-    pub(super) fn settings_rejection(&self, duty: &MaintenanceInput) -> Option<String> {
+    pub(crate) fn settings_rejection(&self, duty: &MaintenanceInput) -> Option<String> {
         lock(&self.state)
             .settings_validation
             .rejection(&ServerSettings::from_spec(&duty.spec))
@@ -130,12 +131,13 @@ impl PgDatabase {
 
     /// Checks whether a standby's replay has paused because a setting is lower than on the primary.
     /// Only a restart, which raises the setting, fixes that (PostgreSQL manual, section 27.4.3).
-    pub(super) async fn insufficient_setting(
+    pub(crate) async fn insufficient_setting(
         &self,
         session: &mut SqlSession,
     ) -> Result<Option<String>> {
         let pgdata = &self.settings.layout.pgdata;
-        let control = quorate_postgres::controldata::read(&self.binaries, &self.user, pgdata);
+        let control =
+            quorate_postgres::tools::controldata::read(&self.binaries, &self.user, pgdata);
         let control = control.await.map_err(error::control)?;
         for (name, minimum) in &control.floor {
             let running = session.setting(name).await.map_err(error::sql)?;
@@ -153,9 +155,8 @@ impl PgDatabase {
 
 /// Converts a setting that is pending a restart. One changed by ALTER SYSTEM is not in the cluster
 /// configuration, and the server may fail to restart with it.
-fn pending(found: settings_view::PendingChange) -> PendingSetting {
-    let settings_view::PendingChange { name, running, wanted, from_alter_system: by_system } =
-        found;
+fn pending(found: pg_settings::PendingChange) -> PendingSetting {
+    let pg_settings::PendingChange { name, running, wanted, from_alter_system: by_system } = found;
     let first = match by_system {
         true => format!("{ALTER_SYSTEM} sets it on this member alone: {ALTER_SYSTEM} RESET {name}"),
         false => String::new(),
@@ -178,7 +179,7 @@ fn overridden_settings(wanted: &ServerSettings) -> impl Iterator<Item = PendingS
 }
 
 /// Returns alarms for settings that no restart would apply.
-pub(super) fn blocked_setting_alarms(
+pub(crate) fn blocked_setting_alarms(
     report: &SettingsReport,
 ) -> impl Iterator<Item = Alarm> + use<'_> {
     // ALTER SYSTEM settings have their own alarm.

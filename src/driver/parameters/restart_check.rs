@@ -7,14 +7,15 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{dry_start, start};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::config::dry_start;
+use quorate_postgres::process::start;
+use quorate_postgres::sql::session::SqlSession;
 use tracing::debug;
 
-use crate::conf::ConfigFiles;
 use crate::error::{self, Result};
-use crate::settings_trial::ServerSettings;
+use crate::parameters::conf::ConfigFiles;
+use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, blocking, lock};
 
 /// Interval between checks after a success.
@@ -33,7 +34,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Result of the last restart check.
 #[derive(Default)]
-pub(super) struct RestartCheck {
+pub(crate) struct RestartCheck {
     /// Current operator settings, and when they were last checked or first seen.
     last_check: Option<(ServerSettings, Instant)>,
     /// Whether a check has completed with those settings.
@@ -62,7 +63,7 @@ impl RestartCheck {
 
 impl PgDatabase {
     /// Returns an alarm if PostgreSQL would not start again.
-    pub(super) async fn restart_alarm(&self, session: &mut SqlSession) -> Result<Option<Alarm>> {
+    pub(crate) async fn restart_alarm(&self, session: &mut SqlSession) -> Result<Option<Alarm>> {
         let due = {
             let memory = &mut *lock(&self.state);
             let Some(settings) =
@@ -100,7 +101,7 @@ impl PgDatabase {
 
 impl PgDatabase {
     /// Records the listen addresses that this host does not have at this start.
-    pub(super) async fn record_absent_addresses(&self) -> Result<()> {
+    pub(crate) async fn record_absent_addresses(&self) -> Result<()> {
         let list = self.settings.listen_addresses.clone();
         let lookup = blocking(move || quorate_config::absent_addresses(&list));
         // Name resolution can be slow, and only an alarm depends on it.
@@ -113,7 +114,7 @@ impl PgDatabase {
 
     /// Returns an alarm if PostgreSQL is not listening on every configured address. It binds them
     /// only at startup.
-    pub(super) fn listen_address_alarm(&self) -> Option<Alarm> {
+    pub(crate) fn listen_address_alarm(&self) -> Option<Alarm> {
         let absent = lock(&self.state).absent_addresses.join(", ");
         let text = format!(
             "PostgreSQL does not listen at {absent}, which this machine did not have when it was \

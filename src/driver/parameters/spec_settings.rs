@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::{conf, dry_start, files, hba, start};
+use quorate_postgres::config::{conf, dry_start, hba};
+use quorate_postgres::files;
+use quorate_postgres::process::start;
 use tracing::warn;
 
-use crate::conf::{ConfigFiles, WAL_SENDERS_MAX, parse_parameters};
 use crate::error::{self, Result};
-use crate::settings_trial::{ServerSettings, SettingsRecord, SettingsRejection};
+use crate::parameters::conf::{ConfigFiles, WAL_SENDERS_MAX, parse_parameters};
+use crate::parameters::validation::{ServerSettings, SettingsRecord, SettingsRejection};
 use crate::{PgDatabase, blocking, lock};
 
 /// Validation timeouts. A maintenance round has less than twice the first. At startup the timeout
@@ -30,7 +32,7 @@ impl PgDatabase {
     /// Returns the operator's settings to write: those of `spec` if PostgreSQL accepts them,
     /// otherwise the last known-good ones. An incomplete validation is not an approval, so the
     /// files then stay unchanged.
-    pub(super) async fn server_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
+    pub(crate) async fn server_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
         let wanted = ServerSettings::from_spec(spec);
         self.load_settings_record().await?;
         let due = {
@@ -42,7 +44,7 @@ impl PgDatabase {
 
     /// Returns the operator's settings for a start, which neither fails nor waits long for
     /// validation. Rejected settings are not validated again.
-    pub(super) async fn server_settings_at_start(
+    pub(crate) async fn server_settings_at_start(
         &self,
         spec: &ClusterSpec,
     ) -> Result<ServerSettings> {
@@ -83,7 +85,7 @@ impl PgDatabase {
 
     /// Returns the operator's settings that the running server has. No others are validated or
     /// applied, so a seal or a promotion never waits for that.
-    pub(super) async fn server_settings_in_effect(
+    pub(crate) async fn server_settings_in_effect(
         &self,
         spec: &ClusterSpec,
     ) -> Result<ServerSettings> {
@@ -174,7 +176,7 @@ impl PgDatabase {
         }
     }
 
-    pub(super) async fn load_settings_record(&self) -> Result<()> {
+    pub(crate) async fn load_settings_record(&self) -> Result<()> {
         if lock(&self.state).settings_validation.record.is_some() {
             return Ok(());
         }
@@ -186,7 +188,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    pub(super) async fn update_settings_record(
+    pub(crate) async fn update_settings_record(
         &self,
         change: impl FnOnce(&mut SettingsRecord),
     ) -> Result<()> {
@@ -228,7 +230,7 @@ fn check_syntax(settings: &ServerSettings) -> Option<SettingsRejection> {
 }
 
 /// Checks, without running PostgreSQL, whether any setting may be lower than the data requires.
-pub(super) fn may_be_too_low(
+pub(crate) fn may_be_too_low(
     floor: &BTreeMap<&'static str, u64>,
     settings: &ServerSettings,
     major: u32,
@@ -257,7 +259,7 @@ pub(super) fn may_be_too_low(
 
 impl ConfigFiles {
     /// Returns the operator's settings in these files.
-    pub(super) fn server_settings(&self) -> ServerSettings {
+    pub(crate) fn server_settings(&self) -> ServerSettings {
         ServerSettings {
             parameters: self.settings.operator.clone(),
             hba: self.rules.operator.clone(),
@@ -266,7 +268,7 @@ impl ConfigFiles {
     }
 
     /// Replaces the operator's settings in these files.
-    pub(super) fn with_server_settings(mut self, settings: ServerSettings, major: u32) -> Self {
+    pub(crate) fn with_server_settings(mut self, settings: ServerSettings, major: u32) -> Self {
         self.rules.slot_sync = conf::syncs_slots(major, &settings.parameters);
         self.settings.operator = settings.parameters;
         (self.rules.operator, self.rules.ident) = (settings.hba, settings.ident);

@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use quorate_domain::specification::{RefusedSpec, SettingsReport};
+use quorate_domain::spec::{RefusedSpec, SettingsReport};
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::settings_view::ConfigFileError;
+use quorate_postgres::config::pg_settings::ConfigFileError;
 use serde::{Deserialize, Serialize};
 
 /// Consecutive failed starts with new settings after which the last known-good ones are tried.
@@ -25,20 +25,20 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The operator's settings: the parts of the cluster configuration that PostgreSQL reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ServerSettings {
+pub(crate) struct ServerSettings {
     pub parameters: BTreeMap<String, String>,
     pub hba: Vec<String>,
     pub ident: Vec<String>,
 }
 
 impl ServerSettings {
-    pub(super) fn from_spec(spec: &ClusterSpec) -> Self {
+    pub(crate) fn from_spec(spec: &ClusterSpec) -> Self {
         let ClusterSpec { parameters, hba, ident, .. } = spec.clone();
         Self { parameters, hba, ident }
     }
 
     /// Returns the parameter that `message` mentions, or an empty string.
-    pub(super) fn parameter_in(&self, message: &str) -> String {
+    pub(crate) fn parameter_in(&self, message: &str) -> String {
         let is_separator = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
         let message = message.to_ascii_lowercase();
         let mut named = message.split(is_separator).map(|word| word.trim_end_matches('.'));
@@ -49,7 +49,7 @@ impl ServerSettings {
 
 /// Settings that PostgreSQL ran with while no restart was pending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KnownGoodSettings {
+pub(crate) struct KnownGoodSettings {
     pub revision: u64,
     #[serde(rename = "operator")]
     pub settings: ServerSettings,
@@ -59,14 +59,14 @@ pub(super) struct KnownGoodSettings {
 }
 
 impl KnownGoodSettings {
-    pub(super) fn new(revision: u64, settings: ServerSettings) -> Self {
+    pub(crate) fn new(revision: u64, settings: ServerSettings) -> Self {
         Self { revision, settings, remarks: BTreeSet::new() }
     }
 }
 
 /// Persistent validation state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SettingsRecord {
+pub(crate) struct SettingsRecord {
     /// Last settings that a running server accepted.
     #[serde(default)]
     pub good: Option<KnownGoodSettings>,
@@ -98,14 +98,14 @@ impl StartFailure {
 
 /// Reason for rejecting settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SettingsRejection {
+pub(crate) struct SettingsRejection {
     pub setting: String,
     pub reason: String,
 }
 
 /// Validation state of the operator's settings.
 #[derive(Default)]
-pub(super) struct SettingsValidator {
+pub(crate) struct SettingsValidator {
     /// Persistent state, once loaded.
     pub record: Option<SettingsRecord>,
     /// Whether the last server was killed. If so it logged no fatal error, and earlier errors are
@@ -136,7 +136,7 @@ impl SettingsValidator {
     }
 
     /// Returns other settings that have worked before, best first.
-    pub(super) fn alternatives<'a, 'w>(
+    pub(crate) fn alternatives<'a, 'w>(
         &'a self,
         wanted: &'w ServerSettings,
     ) -> impl Iterator<Item = &'a KnownGoodSettings> + use<'a, 'w> {
@@ -145,7 +145,7 @@ impl SettingsValidator {
     }
 
     /// Returns the `wal_level` that the running server was started with, if known.
-    pub(super) fn running_wal_level(&self) -> Option<String> {
+    pub(crate) fn running_wal_level(&self) -> Option<String> {
         let record = || self.record.as_ref()?.started.as_ref().map(|started| &started.settings);
         let started = self.started_with.as_ref().or_else(record)?;
         let level = started.parameters.iter().find(|(k, _)| k.eq_ignore_ascii_case("wal_level"));
@@ -169,7 +169,7 @@ impl SettingsValidator {
     }
 
     /// Returns the known reason not to use these settings, without querying PostgreSQL.
-    pub(super) fn rejection(&self, wanted: &ServerSettings) -> Option<SettingsRejection> {
+    pub(crate) fn rejection(&self, wanted: &ServerSettings) -> Option<SettingsRejection> {
         if let Some((refused, rejection)) = &self.rejected
             && refused == wanted
         {
@@ -187,7 +187,7 @@ impl SettingsValidator {
     }
 
     /// Returns why the validation of these settings did not complete.
-    pub(super) fn validation_error(&self, wanted: &ServerSettings) -> Option<&str> {
+    pub(crate) fn validation_error(&self, wanted: &ServerSettings) -> Option<&str> {
         self.validation_error
             .as_ref()
             .filter(|(of, _)| of == wanted)
@@ -199,19 +199,19 @@ impl SettingsValidator {
 impl SettingsValidator {
     /// Checks whether a rejection should be reevaluated. A missing file may have been installed on
     /// this node since.
-    pub(super) fn is_stale(&self, wanted: &ServerSettings, now: Instant) -> bool {
+    pub(crate) fn is_stale(&self, wanted: &ServerSettings, now: Instant) -> bool {
         let refused = self.validated.as_ref().is_some_and(|(j, v)| j == wanted && v.is_some());
         let again = |at| now.saturating_duration_since(at) >= REVALIDATE_INTERVAL;
         refused && self.validated_at.is_none_or(again)
     }
 
     /// Checks whether these settings were validated before use.
-    pub(super) fn is_validated(&self, wanted: &ServerSettings) -> bool {
+    pub(crate) fn is_validated(&self, wanted: &ServerSettings) -> bool {
         self.validated.as_ref().is_some_and(|(validated, _)| validated == wanted)
     }
 
     /// Records the result of a validation before use. Returns the reason for a new rejection.
-    pub(super) fn record_validation(
+    pub(crate) fn record_validation(
         &mut self,
         wanted: &ServerSettings,
         rejection: Option<SettingsRejection>,
@@ -226,7 +226,7 @@ impl SettingsValidator {
     /// Chooses the settings to write, after the validation of `wanted` has completed or failed.
     /// `installed` is what the files were last written from, and `None` means their current
     /// content. An incomplete validation is not an approval, so the files then stay unchanged.
-    pub(super) fn choose(
+    pub(crate) fn choose(
         &mut self,
         wanted: &ServerSettings,
         validated: Result<(), String>,
@@ -253,12 +253,12 @@ impl SettingsValidator {
 /// Starts and failed starts.
 impl SettingsValidator {
     /// Records a start with these settings.
-    pub(super) fn record_start(&mut self, settings: ServerSettings) {
+    pub(crate) fn record_start(&mut self, settings: ServerSettings) {
         (self.started_with, self.killed, self.checked) = (Some(settings), false, None);
     }
 
     /// Records a failed start whose fatal error points to the settings.
-    pub(super) fn record_start_failure(&mut self, message: String) {
+    pub(crate) fn record_start_failure(&mut self, message: String) {
         let Some(settings) = self.started_with.clone() else { return };
         match self.failures.iter_mut().find(|d| d.settings == settings) {
             Some(failure) => {
@@ -275,7 +275,7 @@ impl SettingsValidator {
 
     /// Checks whether the settings may have caused the failed start, that is, whether others are
     /// left to try.
-    pub(super) fn may_cause_start_failure(&self) -> bool {
+    pub(crate) fn may_cause_start_failure(&self) -> bool {
         let Some(failed) = &self.started_with else { return false };
         let times = |o: &ServerSettings| {
             self.failures.iter().find(|d| d.settings == *o).map_or(0, |d| d.count)
@@ -287,7 +287,7 @@ impl SettingsValidator {
 
     /// Records that the server responds and runs with `running`. Returns whether the persistent
     /// state has changed.
-    pub(super) fn record_response(
+    pub(crate) fn record_response(
         &mut self,
         wanted: &KnownGoodSettings,
         running: &ServerSettings,
@@ -341,19 +341,19 @@ impl SettingsValidator {
 /// Checks on the running server.
 impl SettingsValidator {
     /// Checks whether these settings were verified on the running server.
-    pub(super) fn is_checked(&self, running: &ServerSettings) -> bool {
+    pub(crate) fn is_checked(&self, running: &ServerSettings) -> bool {
         self.checked.as_ref().is_some_and(|(of, _)| of == running)
     }
 
     /// Records the errors in the current files before new ones are written, so that the new
     /// settings are not blamed for them.
-    pub(super) fn record_existing_errors(&mut self, found: &[ConfigFileError]) {
+    pub(crate) fn record_existing_errors(&mut self, found: &[ConfigFileError]) {
         self.existing_errors = found.iter().map(ConfigFileError::text).collect();
     }
 
     /// Records the file errors and any lockout for newly loaded settings. Returns the reason to
     /// roll them back.
-    pub(super) fn check(
+    pub(crate) fn check(
         &mut self,
         running: &ServerSettings,
         found: Vec<ConfigFileError>,
@@ -368,7 +368,7 @@ impl SettingsValidator {
     }
 
     /// Records that the server rejects these settings. Returns the ones to fall back to.
-    pub(super) fn reject(
+    pub(crate) fn reject(
         &mut self,
         running: &ServerSettings,
         rejection: SettingsRejection,
@@ -378,14 +378,14 @@ impl SettingsValidator {
     }
 
     /// Checks whether these settings may be blocking all sessions while a fallback exists.
-    pub(super) fn may_lock_out(&self, running: &ServerSettings) -> bool {
+    pub(crate) fn may_lock_out(&self, running: &ServerSettings) -> bool {
         let worked = self.is_checked(running) && !self.is_rejected(running);
         !worked && self.fallback(running).is_some()
     }
 
     /// Fills `report` with the revision in effect and any rejection of `wanted`. Returns new
     /// known-good settings to save. `settled` is whether no reload or restart is pending.
-    pub(super) fn report(
+    pub(crate) fn report(
         &self,
         wanted: &KnownGoodSettings,
         running: &ServerSettings,

@@ -13,10 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_postgres::names::{self, StandbyNames};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::PrimaryStatus;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::config::standby_names::{self, StandbyNames};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::PrimaryStatus;
 use quorate_types::MemberName;
 
 use crate::{PgDatabase, lock};
@@ -29,7 +29,7 @@ const CLONE_AGE_MIN: Duration = Duration::from_secs(4);
 
 /// Suspected and terminated impostors.
 #[derive(Debug, Default)]
-pub(super) struct ImpostorState {
+pub(crate) struct ImpostorState {
     /// PIDs of the walsenders suspected in the last round.
     suspects: BTreeSet<i32>,
     /// The members in whose name another server streams, according to the leader.
@@ -54,7 +54,7 @@ fn suspects(status: &PrimaryStatus, names: &StandbyNames) -> BTreeMap<i32, Strin
     for walsender in &status.walsenders {
         let streams = matches!(walsender.state.as_str(), "streaming" | "catchup");
         // PostgreSQL compares names case-insensitively.
-        let name = names::parse_sync_names(&status.synchronous_standby_names)
+        let name = standby_names::parse_sync_names(&status.synchronous_standby_names)
             .find(|n| n.eq_ignore_ascii_case(&walsender.application_name));
         if let Some(name) = name.filter(|_| streams && names.served_member(walsender).is_none()) {
             found.insert(walsender.pid, name.to_owned());
@@ -66,7 +66,7 @@ fn suspects(status: &PrimaryStatus, names: &StandbyNames) -> BTreeMap<i32, Strin
 impl PgDatabase {
     /// Terminates walsenders that were suspected twice in a row, because slots and walsenders are
     /// not read atomically. Failures are retried in the next round.
-    pub(super) async fn terminate_impostors(
+    pub(crate) async fn terminate_impostors(
         &self,
         session: &mut SqlSession,
         status: &PrimaryStatus,
@@ -135,7 +135,7 @@ impl PgDatabase {
     }
 
     /// Returns alarms for recently terminated impostors.
-    pub(super) fn impostor_alarms(&self) -> Vec<Alarm> {
+    pub(crate) fn impostor_alarms(&self) -> Vec<Alarm> {
         let terminated = &mut lock(&self.state).process.impostors.terminated;
         terminated.retain(|_, e| e.last.elapsed() < ALARM_TTL);
         let alarm = |(name, e): (&String, &TerminatedImpostor)| {
@@ -164,7 +164,7 @@ impl PgDatabase {
 
 #[cfg(test)]
 mod tests {
-    use quorate_postgres::status::Walsender;
+    use quorate_postgres::sql::status::Walsender;
 
     use super::*;
 

@@ -10,7 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::{files, manual_edits, tls};
+use quorate_postgres::config::{manual_edits, tls};
+use quorate_postgres::files;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
@@ -27,7 +28,7 @@ const REATTACH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Cached TLS state of the member.
 #[derive(Default)]
-pub(super) struct TlsState {
+pub(crate) struct TlsState {
     /// Whether PostgreSQL was built with TLS, once known.
     built_in: Option<bool>,
     /// Certificate files that the server should use.
@@ -37,25 +38,25 @@ pub(super) struct TlsState {
 
 impl TlsState {
     /// Returns the server's certificate files, if Quorate manages TLS.
-    pub(super) fn files(&self) -> Option<tls::CertificateFiles> {
+    pub(crate) fn files(&self) -> Option<tls::CertificateFiles> {
         self.files.clone()
     }
 }
 
 impl PgDatabase {
     /// Records whether connections between members require TLS.
-    pub(super) fn record_tls_requirement(&self, spec: &ClusterSpec) {
+    pub(crate) fn record_tls_requirement(&self, spec: &ClusterSpec) {
         self.tls_required.store(spec.encryption_required, Ordering::Relaxed);
     }
 
     /// Returns whether connections between members require TLS.
-    pub(super) fn requires_tls(&self) -> bool {
+    pub(crate) fn requires_tls(&self) -> bool {
         self.tls_required.load(Ordering::Relaxed)
     }
 
     /// Ensures that the certificate exists before the settings refer to it. A failure is logged and
     /// the server runs without TLS: it never keeps a member down.
-    pub(super) async fn prepare_tls(&self) {
+    pub(crate) async fn prepare_tls(&self) {
         if lock(&self.state).encryption.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
             return;
         }
@@ -72,7 +73,7 @@ impl PgDatabase {
 
     /// Picks up a reattached server's existing certificate, so that the first settings written
     /// include it. Does nothing more, because the lease must be renewed soon.
-    pub(super) async fn restore_tls_state(&self) {
+    pub(crate) async fn restore_tls_state(&self) {
         let files = tls::CertificateFiles::in_dir(&self.settings.state_dir);
         let certificate = files.certificate.clone();
         let found =

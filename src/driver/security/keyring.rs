@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_config::Secret;
-use quorate_postgres::credentials::{Credentials, Login};
-use quorate_postgres::names::StandbyNames;
-use quorate_postgres::remote::RemoteServer;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::tls::Certificate;
-use quorate_postgres::{connect, logins, remote};
+use quorate_postgres::auth::credentials::{Credentials, Login};
+use quorate_postgres::auth::internal_roles;
+use quorate_postgres::config::standby_names::StandbyNames;
+use quorate_postgres::config::tls::Certificate;
+use quorate_postgres::sql::remote::RemoteServer;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::{connection, remote};
 use tracing::info;
 
 use crate::error::{self, Result};
@@ -42,7 +43,7 @@ struct PasswordSets {
 }
 
 impl RolePasswords {
-    pub(super) fn new(credentials: Credentials) -> Self {
+    pub(crate) fn new(credentials: Credentials) -> Self {
         let now = Arc::new(credentials);
         Self(Arc::new(RwLock::new(PasswordSets {
             target: now.clone(),
@@ -69,7 +70,7 @@ impl RolePasswords {
     }
 
     /// Returns the passwords of the current secret, which a primary must set on its roles.
-    pub(super) fn target(&self) -> Arc<Credentials> {
+    pub(crate) fn target(&self) -> Arc<Credentials> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).target.clone()
     }
 
@@ -116,7 +117,7 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    pub(super) fn new(credentials: Credentials, names: StandbyNames) -> Self {
+    pub(crate) fn new(credentials: Credentials, names: StandbyNames) -> Self {
         Self { logins: RolePasswords::new(credentials), names, certificate: Arc::default() }
     }
 
@@ -133,18 +134,18 @@ impl Keyring {
             certificate.map(Arc::new);
     }
 
-    pub(super) fn certificate(&self) -> Option<Arc<Certificate>> {
+    pub(crate) fn certificate(&self) -> Option<Arc<Certificate>> {
         self.certificate.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-fn is_wrong_password(error: &connect::Error) -> bool {
-    matches!(error, connect::Error::Server { code, .. } if code == INVALID_PASSWORD)
+fn is_wrong_password(error: &connection::Error) -> bool {
+    matches!(error, connection::Error::Server { code, .. } if code == INVALID_PASSWORD)
 }
 
 impl PgDatabase {
     /// Writes the password files for PostgreSQL's programs and for the operator.
-    pub(super) async fn write_passfiles(&self) -> Result<()> {
+    pub(crate) async fn write_passfiles(&self) -> Result<()> {
         let (settings, user) = (self.settings.clone(), self.user.clone());
         let owner = self.owner.clone();
         let write = move || {
@@ -156,13 +157,13 @@ impl PgDatabase {
     }
 
     /// On the writable primary, sets the internal roles' passwords to those of the current secret.
-    pub(super) async fn rotate_passwords(&self, session: &mut SqlSession) -> Result<()> {
+    pub(crate) async fn rotate_passwords(&self, session: &mut SqlSession) -> Result<()> {
         let logins = &self.settings.keyring.logins;
         let (wanted, Some(previous)) = (logins.target(), logins.previous_if_rotating()) else {
             return Ok(());
         };
         let target = self.target();
-        let renew = |login: &Login| logins::reset_password_sql(login);
+        let renew = |login: &Login| internal_roles::reset_password_sql(login);
         let mut changes = vec![renew(&wanted.replication), renew(&wanted.rewind)];
         // Leave the superuser's password alone if the operator has changed it.
         if remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await.is_ok() {
@@ -175,7 +176,7 @@ impl PgDatabase {
     }
 
     /// On a standby, switches to the new passwords once they have been replicated from the primary.
-    pub(super) async fn adopt_rotated_passwords(&self) -> Result<()> {
+    pub(crate) async fn adopt_rotated_passwords(&self) -> Result<()> {
         let logins = &self.settings.keyring.logins;
         let Some(wanted) = logins.pending() else { return Ok(()) };
         match remote::test_rewind_login(&self.target(), &wanted.rewind, LOGIN_TIMEOUT).await {
@@ -197,10 +198,10 @@ impl PgDatabase {
     /// Converts the result of a query to another member. If the password was rejected, the next
     /// query uses that of the other secret, because that member may rotate before or after this
     /// one.
-    pub(super) async fn handle_remote_result<T>(
+    pub(crate) async fn handle_remote_result<T>(
         &self,
         remote: &RemoteServer,
-        result: std::result::Result<T, connect::Error>,
+        result: std::result::Result<T, connection::Error>,
     ) -> Result<T> {
         if let Err(error) = &result
             && is_wrong_password(error)
@@ -216,7 +217,7 @@ impl PgDatabase {
 
 #[cfg(test)]
 mod tests {
-    use quorate_postgres::credentials::Password;
+    use quorate_postgres::auth::credentials::Password;
 
     use super::*;
 

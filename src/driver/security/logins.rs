@@ -9,13 +9,13 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_postgres::access::DEFAULT_DATABASE;
-use quorate_postgres::connect::{Error, LocalTarget};
-use quorate_postgres::credentials::{Credentials, Login};
-use quorate_postgres::logins::{self, LoginDatabaseState, RoleProblem};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{feedback, remote};
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::auth::credentials::{Credentials, Login};
+use quorate_postgres::auth::internal_roles::{self, LoginDatabaseState, RoleProblem};
+use quorate_postgres::auth::login_fallback::DEFAULT_DATABASE;
+use quorate_postgres::sql::connection::{Error, LocalTarget};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::{remote, slot_xmin};
 use quorate_types::MemberName;
 use tracing::{info, warn};
 
@@ -33,7 +33,7 @@ const CREATE_DATABASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State of the login tests.
 #[derive(Default)]
-pub(super) struct LoginState {
+pub(crate) struct LoginState {
     /// Time of the last test, and a fingerprint of the passwords at that time.
     last_test: Option<(Instant, String)>,
     /// Whether a test is in progress.
@@ -44,8 +44,8 @@ pub(super) struct LoginState {
 
 impl PgDatabase {
     /// Checks the attributes and privileges of the internal roles, and restores missing ones.
-    pub(super) async fn maintain_logins(&self, session: &mut SqlSession) -> Result<Vec<Alarm>> {
-        let found = logins::login_database_state(session).await.map_err(error::sql)?;
+    pub(crate) async fn maintain_logins(&self, session: &mut SqlSession) -> Result<Vec<Alarm>> {
+        let found = internal_roles::login_database_state(session).await.map_err(error::sql)?;
         let (entrance, others, here) = found;
         self.access.record_databases(others);
         let mut alarms = Vec::new();
@@ -63,8 +63,9 @@ impl PgDatabase {
             alarms = repaired.map_err(error::sql)?;
         }
         let credentials = self.settings.keyring.logins.target();
-        let fingerprint =
-            logins::password_fingerprint(session, &credentials).await.map_err(error::sql)?;
+        let fingerprint = internal_roles::password_fingerprint(session, &credentials)
+            .await
+            .map_err(error::sql)?;
         let state = &mut lock(&self.state).process.logins;
         let interval = if state.alarms.is_empty() { TEST_INTERVAL } else { RETRY_INTERVAL };
         let tried = state.last_test.as_ref();
@@ -80,7 +81,7 @@ impl PgDatabase {
 
     /// Repairs the standbys' login in the background while the primary is not writable yet. Without
     /// standbys it would never become writable, so the regular check would never run.
-    pub(super) fn repair_standby_logins(&self) {
+    pub(crate) fn repair_standby_logins(&self) {
         let state = &mut lock(&self.state).process.logins;
         let early =
             state.last_test.as_ref().is_some_and(|(at, _)| at.elapsed() < URGENT_RETRY_INTERVAL);
@@ -93,7 +94,7 @@ impl PgDatabase {
 
     /// Repairs the internal roles through a session that is still open, when new sessions are
     /// rejected.
-    pub(super) async fn repair_agent_login(&self) {
+    pub(crate) async fn repair_agent_login(&self) {
         let Some(mut session) =
             self.observer_session.take_open().or_else(|| self.probes.take_open())
         else {
@@ -146,14 +147,14 @@ async fn repair_roles(
 ) -> std::result::Result<Vec<Alarm>, Error> {
     let mut alarms = Vec::new();
     for RoleProblem { role, description: what, fix_sql: mend } in
-        logins::find_problems(session, credentials, major).await?
+        internal_roles::find_problems(session, credentials, major).await?
     {
         let text = match session.query(&mend).await {
-            Ok(_) if what == logins::SETTINGS_MISSING => {
+            Ok(_) if what == internal_roles::SETTINGS_MISSING => {
                 info!(%role, "its settings are its own now");
                 continue;
             }
-            Ok(_) if what == logins::ROLE_MISSING => {
+            Ok(_) if what == internal_roles::ROLE_MISSING => {
                 format!("role {role} was not there: no failover works without it, so it was made")
             }
             Ok(_) => {
@@ -186,8 +187,8 @@ async fn ensure_internal_database(
     session
         .query(&format!("SET statement_timeout = {}", CREATE_DATABASE_TIMEOUT.as_millis()))
         .await?;
-    let (entrance, ..) = logins::login_database_state(&mut session).await?;
-    for statement in logins::reopen_login_database(&entrance, credentials) {
+    let (entrance, ..) = internal_roles::login_database_state(&mut session).await?;
+    for statement in internal_roles::reopen_login_database(&entrance, credentials) {
         match session.query(&statement).await {
             // duplicate_database: it was created concurrently.
             Err(Error::Server { code, .. }) if code == "42P04" => {}
@@ -218,7 +219,7 @@ async fn try_login(
     let replicates = login.user() == credentials.replication.user();
     let attempt = || async {
         match replicates {
-            true => feedback::test_replication_login(target, login, LOGIN_TIMEOUT).await,
+            true => slot_xmin::test_replication_login(target, login, LOGIN_TIMEOUT).await,
             false => remote::test_rewind_login(target, login, LOGIN_TIMEOUT).await,
         }
     };
@@ -227,7 +228,7 @@ async fn try_login(
         other => return other,
     }
     SqlSession::new(target.clone(), LOGIN_TIMEOUT)
-        .query(&logins::reset_password_sql(login))
+        .query(&internal_roles::reset_password_sql(login))
         .await?;
     let text = format!(
         "the password of role {} was not the one that members log in with: it was set to that again",

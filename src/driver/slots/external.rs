@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
 use quorate_agent::steps::slots::{ARCHIVE_SLOT, SLOT_PREFIX, is_worth_advancing};
-use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use quorate_domain::observation::{CLIENT_SLOTS_MAX, ClientSlot};
-use quorate_postgres::conf::syncs_slots;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::{PrimaryStatus, SlotEntry};
-use quorate_postgres::{connect, files};
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::state::observation::{CLIENT_SLOTS_MAX, ClientSlot};
+use quorate_postgres::config::conf::syncs_slots;
+use quorate_postgres::files;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::{PrimaryStatus, SlotEntry};
 use quorate_types::{Lsn, SystemId};
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +37,7 @@ const RESERVED_SLOTS: usize = 3;
 
 /// State of the external slots on a standby.
 #[derive(Debug, Default)]
-pub(super) struct ExternalSlotState {
+pub(crate) struct ExternalSlotState {
     checked_at: Option<Instant>,
     managed: Option<ManagedSlots>,
     /// Alarms for slots that exist only here or are not mirrored.
@@ -47,7 +48,7 @@ pub(super) struct ExternalSlotState {
 
 impl ExternalSlotState {
     /// Returns the slots known to be copies of the primary's.
-    pub(super) fn copies(&self) -> BTreeSet<String> {
+    pub(crate) fn copies(&self) -> BTreeSet<String> {
         let slots = self.managed.iter().flat_map(|managed| &managed.slots);
         slots.filter(|(_, o)| **o == SlotOrigin::Copy).map(|(name, _)| name.clone()).collect()
     }
@@ -55,7 +56,7 @@ impl ExternalSlotState {
     /// Resets the state after a promotion. The copies are now this member's own slots, and the next
     /// check records them as such. The old primary's slots are irrelevant once this member is a
     /// standby again.
-    pub(super) fn reset_after_promotion(&mut self) {
+    pub(crate) fn reset_after_promotion(&mut self) {
         *self = Self::default();
     }
 }
@@ -211,7 +212,7 @@ fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<Clien
 
 impl PgDatabase {
     /// Lists the slots that belong to clients.
-    pub(super) async fn client_slots(
+    pub(crate) async fn client_slots(
         &self,
         session: &mut SqlSession,
         status: &PrimaryStatus,
@@ -227,7 +228,7 @@ impl PgDatabase {
     }
 
     /// Mirrors the primary's external slots on a standby, and reports those that exist only here.
-    pub(super) async fn mirror_external_slots(
+    pub(crate) async fn mirror_external_slots(
         &self,
         session: &mut SqlSession,
         replay: Lsn,
@@ -311,7 +312,7 @@ impl PgDatabase {
 
     /// Records a primary's external slots. Once it is a standby, they become copies of the next
     /// primary's.
-    pub(super) async fn record_external_slots(&self, status: &PrimaryStatus) -> Result<()> {
+    pub(crate) async fn record_external_slots(&self, status: &PrimaryStatus) -> Result<()> {
         let mut managed = self.managed_slots().await?;
         let others = |name: &&String| {
             !name.starts_with(SLOT_PREFIX)
@@ -357,7 +358,7 @@ impl PgDatabase {
         session: &mut SqlSession,
         name: &str,
         step: &MirrorAction,
-    ) -> std::result::Result<Option<Alarm>, connect::Error> {
+    ) -> std::result::Result<Option<Alarm>, connection::Error> {
         match step {
             MirrorAction::ReportOrphan => return Ok(Some(orphan_alarm(name))),
             MirrorAction::ReportDuplicate => return Ok(Some(duplicate_alarm(name))),
@@ -472,7 +473,7 @@ mod tests {
 
     #[test]
     fn reads_slots_of_release_b3ad1af() {
-        let file = include_str!("../../tests/released/b3ad1af/slots.json");
+        let file = include_str!("../../../tests/released/b3ad1af/slots.json");
         let managed: ManagedSlots = serde_json::from_str(file).unwrap();
         assert!(managed.system_id.is_some());
         assert_eq!(managed.slots["outside"], SlotOrigin::Led);

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 use quorate_agent::steps::slots::SLOT_PREFIX;
-use quorate_domain::alarm::NoticeCode;
-use quorate_postgres::connect::Error;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::SlotEntry;
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_postgres::sql::connection::Error;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::status::SlotEntry;
 
 use crate::{PgDatabase, lock};
 
@@ -18,7 +18,7 @@ const NO_SLOT_LEFT: &str = "53400";
 
 /// Reason for creating a member's slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SlotPurpose {
+pub(crate) enum SlotPurpose {
     /// Routine maintenance.
     Maintenance,
     /// The promotion cannot complete without it.
@@ -42,7 +42,7 @@ fn choose_slot_to_evict<'a>(
 
 impl PgDatabase {
     /// Creates a member's slot if it does not exist. Returns whether it was created.
-    pub(super) async fn create_member_slot(
+    pub(crate) async fn create_member_slot(
         &self,
         session: &mut SqlSession,
         name: &str,

@@ -32,16 +32,16 @@ const IFA_LOCAL: u16 = 2;
 const IFA_CACHEINFO: u16 = 6;
 
 /// Operations on a virtual IP and its interface.
-pub(super) struct VirtualIpLink<'a>(pub(super) &'a VirtualAddress);
+pub(crate) struct VirtualIpLink<'a>(pub(crate) &'a VirtualAddress);
 
 impl VirtualIpLink<'_> {
     /// Adds or refreshes the address with a lifetime of `seconds`.
-    pub(super) fn assign(&self, seconds: u32) -> io::Result<()> {
+    pub(crate) fn assign(&self, seconds: u32) -> io::Result<()> {
         self.request(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, seconds)
     }
 
     /// Removes the address, if this host has it.
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         match self.request(RTM_DELADDR, 0, 0) {
             Err(error) if error.raw_os_error() == Some(Errno::EADDRNOTAVAIL as i32) => Ok(()),
             done => done,
@@ -91,7 +91,7 @@ impl VirtualIpLink<'_> {
     }
 
     /// Sends gratuitous ARP. Until neighbors receive it, they send packets to the previous host.
-    pub(super) fn announce(&self) -> io::Result<()> {
+    pub(crate) fn announce(&self) -> io::Result<()> {
         let own = |a: &nix::ifaddrs::InterfaceAddress| a.interface_name == self.0.interface;
         let links = getifaddrs()?.filter(own).filter_map(|a| a.address);
         let link = links.filter_map(|address| address.as_link_addr().copied()).next();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use quorate_domain::ControlState;
-use quorate_domain::event::EventKind;
 use quorate_domain::state::CloseReason;
+use quorate_domain::state::event::EventKind;
 use quorate_types::ClusterName;
 
 type Counts = BTreeMap<(ClusterName, &'static str), u64>;

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use quorate_domain::access::Role;
+use quorate_domain::state::access::Role;
 
 use super::{WebUiBackend, WebUiError};
-use crate::answer::HttpPort;
 use crate::request::{HttpCaller, HttpRequest, host_of};
+use crate::routes::HttpPort;
 
 /// Authorizes one web UI request.
 pub(super) struct WebUiAuth<'a> {

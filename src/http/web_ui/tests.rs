@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Mutex;
 
-use quorate_domain::access::Role;
+use quorate_domain::state::access::Role;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 use super::*;

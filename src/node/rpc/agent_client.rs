@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pb::agent_client::AgentClient;
 use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
-use quorate_domain::lookout::ProbeResult;
+use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_net::{ChannelPool, DialOptions, NodeIdentity};
 use quorate_pb::internal::v1 as pb;
 use tonic::Code;

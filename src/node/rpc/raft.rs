@@ -8,9 +8,9 @@ use pb::raft_client::RaftClient;
 use pb::raft_server::{Raft, RaftServer};
 use quorate_net::{ChannelPool, DialOptions, NodeIdentity, ServiceSlot};
 use quorate_pb::internal::v1 as pb;
-use quorate_raft::service::RaftService;
+use quorate_raft::transport::service::RaftService;
+use quorate_raft::transport::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
 use quorate_raft::types::Peer;
-use quorate_raft::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
 use tonic::{Code, Request, Response, Status};
 
 /// A connection is re-established after this long without a response: well before an election, but

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::glance::FailoverRecord;
+use quorate_domain::status::summary::FailoverRecord;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::files;
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 
 /// Maximum password length in bytes.
 const PASSWORD_BYTES_MAX: usize = 512;

@@ -4,13 +4,13 @@
 //! Nothing else uses these roles, and no failover can succeed without them. Their names contain no
 //! characters that need escaping inside quotes.
 
-use crate::access::{AGENT_ROLE, DEFAULT_DATABASE};
-use crate::connect::{Error, Row, quote_literal};
-use crate::credentials::{Credentials, Login};
-use crate::sql::SqlSession;
+use crate::auth::credentials::{Credentials, Login};
+use crate::auth::login_fallback::{AGENT_ROLE, DEFAULT_DATABASE};
+use crate::sql::connection::{Error, Row, quote_literal};
+use crate::sql::session::SqlSession;
 
 /// Functions that the rewind user must be able to execute: those that `pg_rewind` needs (PostgreSQL
-/// manual, "pg_rewind", Notes) and those that [`super::remote`] calls. Most are granted to PUBLIC
+/// manual, "pg_rewind", Notes) and those that [`crate::sql::remote`] calls. Most are granted to PUBLIC
 /// by default, but that can be revoked.
 const REWIND_FUNCTIONS: [&str; 18] = [
     "pg_ls_dir(text, boolean, boolean)",
@@ -370,7 +370,7 @@ pub fn reset_password_sql(login: &Login) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::credentials::Password;
+    use crate::auth::credentials::Password;
 
     #[test]
     fn one_statement_is_one_line() {

@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::connect::LocalTarget;
+use crate::sql::connection::LocalTarget;
 
 /// Role for the agent's own sessions: a superuser without a password.
 pub const AGENT_ROLE: &str = "quorate_agent";
@@ -23,7 +23,7 @@ const DATABASES_MAX: usize = 4;
 
 /// The role to log in as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LoginRole {
+pub(crate) enum LoginRole {
     /// Our own passwordless role.
     Agent,
     /// The target's superuser, with its password.
@@ -32,7 +32,7 @@ pub(super) enum LoginRole {
 
 /// A role and database to try.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LoginMethod {
+pub(crate) struct LoginMethod {
     pub role: LoginRole,
     pub dbname: String,
 }
@@ -57,14 +57,14 @@ struct LoginCache {
 
 /// The part of a login method that the server rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RejectedPart {
+pub(crate) enum RejectedPart {
     Role,
     Database,
 }
 
 /// Maps the SQLSTATE of a rejected login to the part that caused it. Returns `None` if another
 /// login method would fail in the same way (PostgreSQL manual, appendix A).
-pub(super) fn rejected_part(code: &str) -> Option<RejectedPart> {
+pub(crate) fn rejected_part(code: &str) -> Option<RejectedPart> {
     match code {
         // The database does not exist or does not accept connections.
         "3D000" | "55000" => Some(RejectedPart::Database),
@@ -99,7 +99,7 @@ impl LoginFallback {
         Self { cache: cache.map(|cache| Arc::new(Mutex::new(cache))), ..self.clone() }
     }
 
-    pub(super) fn major(&self) -> u32 {
+    pub(crate) fn major(&self) -> u32 {
         self.major
     }
 
@@ -117,7 +117,7 @@ impl LoginFallback {
     }
 
     /// Remembers the role that logged in. Returns whether it differs from the previous one.
-    pub(super) fn record_login(&self, role: LoginRole) -> bool {
+    pub(crate) fn record_login(&self, role: LoginRole) -> bool {
         let Some(mut cache) = self.cache() else { return false };
         cache.last_role.replace(role).unwrap_or(LoginRole::Agent) != role
     }
@@ -125,7 +125,7 @@ impl LoginFallback {
 
 impl LocalTarget {
     /// Returns all login methods in the order in which they are tried.
-    pub(super) fn login_methods(&self) -> Vec<LoginMethod> {
+    pub(crate) fn login_methods(&self) -> Vec<LoginMethod> {
         let Some(cache) = self.fallback.cache() else {
             return vec![LoginMethod { role: LoginRole::Login, dbname: self.dbname.clone() }];
         };
@@ -147,7 +147,7 @@ impl LocalTarget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::credentials::{Login, Password};
+    use crate::auth::credentials::{Login, Password};
 
     fn target(access: LoginFallback) -> LocalTarget {
         LocalTarget {

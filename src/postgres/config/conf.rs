@@ -1,10 +1,10 @@
 //! Renders PostgreSQL configuration files from Quorate's managed settings and the operator's
 //! settings.
 //!
-//! Rendering is pure and never panics; [`super::start::install`] writes the files. From lowest to
+//! Rendering is pure and never panics; [`crate::process::start::install`] writes the files. From lowest to
 //! highest precedence (manual, section 20.1), they are: `postgresql.base.conf` (written by `initdb`
 //! or the operator), `quorate.spec.conf` (the operator's cluster-wide settings), `quorate.conf`
-//! (managed settings), `quorate.floor.conf` (see [`super::start::raise_to_floor`]), and
+//! (managed settings), `quorate.floor.conf` (see [`crate::process::start::raise_to_floor`]), and
 //! `postgresql.auto.conf` (ALTER SYSTEM). Managed settings must therefore be removed from the last
 //! one.
 
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use crate::tls;
+use crate::config::tls;
 pub use quorate_config::former_value;
 use quorate_config::{FORMERLY_CONFIGURABLE, is_setting_name, managed_setting};
 use quorate_types::{ClusterName, Epoch, MemberName};
@@ -23,10 +23,10 @@ pub const HEADER: &str = "# Written by quorate. Changes made here are overwritte
 /// File with the settings that Quorate manages.
 pub const MANAGED_FILE: &str = "quorate.conf";
 
-/// File of a standby's replication identity: see [`crate::replication_conf`].
+/// File of a standby's replication identity: see [`crate::config::replication_conf`].
 pub const REPLICATION_FILE: &str = "quorate.replication.conf";
 
-/// File of the settings that had to be raised for a start ([`crate::start::raise_to_floor`]).
+/// File of the settings that had to be raised for a start ([`crate::process::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
 /// `wal_retrieve_retry_interval` of a sealed standby, in milliseconds. The startup process sleeps
@@ -325,7 +325,7 @@ pub fn render_main() -> String {
 }
 
 /// Renders settings as a configuration file.
-pub(super) fn render_lines(settings: &BTreeMap<String, String>) -> Result<String, Error> {
+pub(crate) fn render_lines(settings: &BTreeMap<String, String>) -> Result<String, Error> {
     lines(settings.iter().map(|(name, value)| (name.as_str(), value)))
 }
 
@@ -354,7 +354,7 @@ const LOG_ROTATION: [(&str, &str); 4] = [
 const WAL_KEEP_SIZE: (&str, &str) = ("wal_keep_size", "256MB");
 
 /// Removes the defaults that [`render_operator`] adds from values that were read back.
-pub(super) fn remove_defaults(values: &mut BTreeMap<String, String>) {
+pub(crate) fn remove_defaults(values: &mut BTreeMap<String, String>) {
     for group in [&LOG_ROTATION[..], &[WAL_KEEP_SIZE], &[("synchronous_commit", "on")]] {
         if group.iter().all(|(name, value)| values.get(*name).is_some_and(|found| found == value)) {
             values.retain(|name, _| group.iter().all(|(default, _)| default != name));
@@ -448,7 +448,8 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
     }
     if settings.startup_diagnostics {
         all.insert("log_destination", "stderr".into());
-        let prefix = crate::words::diagnostic_log_prefix(&settings.cluster, &settings.member);
+        let prefix =
+            crate::process::exit_reason::diagnostic_log_prefix(&settings.cluster, &settings.member);
         all.insert("log_line_prefix", prefix);
         all.insert("log_min_messages", "warning".into());
     }
@@ -561,7 +562,7 @@ fn primary_conninfo(settings: &ManagedSettings) -> String {
     if syncs_slots(settings.major, &settings.operator) {
         // For the slot sync worker. The walreceiver ignores it.
         parameters.insert("dbname", "postgres");
-        parameters.entry("options").or_insert(crate::logins::CONNECTION_OPTIONS);
+        parameters.entry("options").or_insert(crate::auth::internal_roles::CONNECTION_OPTIONS);
     }
     parameters.extend([
         ("host", hosts.as_str()),

@@ -17,11 +17,12 @@ use std::{fs, io};
 
 use tracing::debug;
 
-use crate::binaries::Binaries;
-use crate::layout::Layout;
-use crate::os_user::{self, Command, OsUser, Output};
-use crate::start::Error;
-use crate::{conf, files, libraries, tls};
+use crate::config::{conf, libraries, tls};
+use crate::data_dir::layout::Layout;
+use crate::files;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser, Output};
+use crate::process::start::Error;
 
 /// Timeout for reading a configuration.
 const READ_CONFIG_TIMEOUT: Duration = Duration::from_secs(10);

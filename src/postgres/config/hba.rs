@@ -4,10 +4,10 @@
 //! matching rule wins, so ours come first. The file does not depend on the member's role, because
 //! libpq stops trying other hosts once one rejects it here.
 
-use quorate_domain::specification::access as hba;
+use quorate_domain::spec::hba;
 
-use crate::access::{AGENT_IDENT_MAP, AGENT_ROLE};
-use crate::conf::HEADER;
+use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
+use crate::config::conf::HEADER;
 
 /// An invalid rule, map line or peer address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_domain::libraries::{preload_settings, split_library_list};
+use quorate_domain::spec::preload_libraries::{preload_settings, split_library_list};
 
-use crate::binaries::Binaries;
+use crate::process::binaries::Binaries;
 
 /// A library that is in `$libdir` in every version.
 const LIBDIR_MARKER: &str = "libpqwalreceiver.so";
@@ -185,7 +185,7 @@ mod tests {
 
     #[tokio::test]
     async fn finds_installed_libdir() {
-        let user = crate::os_user::OsUser::current().unwrap();
+        let user = crate::process::os_user::OsUser::current().unwrap();
         let Ok(binaries) = Binaries::find(None, None, &user).await else { return };
         let dir = find_libdir(&binaries).unwrap();
         assert!(list_available("$libdir", &dir).unwrap().contains("pg_stat_statements"));

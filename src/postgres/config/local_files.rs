@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use crate::data_dir::external_dirs;
+use crate::data_dir::layout::{self, Layout};
 use crate::files::{self, Error};
-use crate::layout::{self, Layout};
-use crate::os_user::OsUser;
-use crate::outlying;
+use crate::process::os_user::OsUser;
 
 /// Settings that name host-specific files.
 const FILE_SETTINGS: [&str; 7] = [
@@ -154,7 +154,7 @@ pub fn save(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
     let mut staging = at.as_os_str().to_owned();
     staging.push("-tmp");
     let staging = PathBuf::from(staging);
-    outlying::remove_any(&staging)?;
+    external_dirs::remove_any(&staging)?;
     files::ensure_dir(&staging, 0o700, user)?;
     copy_between(pgdata, &staging, true, user)?;
     files::rename(&staging, at)
@@ -179,7 +179,7 @@ pub fn copy_into_new(
 
 /// Removes the saved files once the data directory has them.
 pub fn remove_saved(layout: &Layout) -> Result<(), Error> {
-    outlying::remove_any(&layout.local_files_dir())
+    external_dirs::remove_any(&layout.local_files_dir())
 }
 
 #[cfg(test)]

@@ -1,15 +1,17 @@
 //! Detects configuration that was edited by hand, bypassing the control plane.
 //!
-//! Compares the files in a data directory with what [`super::start::install`] would write, and
+//! Compares the files in a data directory with what [`crate::process::start::install`] would write, and
 //! saves the edited content before it is overwritten.
 
 use std::collections::BTreeSet;
 
-use crate::layout::Layout;
-use crate::os_user::OsUser;
-use crate::sql::SqlSession;
-use crate::start::{self, Error};
-use crate::{conf, connect, files, hba, replication_conf};
+use crate::config::{conf, hba, replication_conf};
+use crate::data_dir::layout::Layout;
+use crate::files;
+use crate::process::os_user::OsUser;
+use crate::process::start::{self, Error};
+use crate::sql::connection;
+use crate::sql::session::SqlSession;
 
 /// The file of `ALTER SYSTEM`, which has precedence over all others.
 pub const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
@@ -84,7 +86,7 @@ pub async fn reset_overrides(
 ) -> Result<(), ResetOverridesError> {
     for name in names {
         match session.reset_system_setting(name).await {
-            Err(connect::Error::Server { code, .. }) if code == NOT_SUPPORTED => {
+            Err(connection::Error::Server { code, .. }) if code == NOT_SUPPORTED => {
                 let path = layout.pgdata.join(AUTO_CONF_FILE);
                 let text = files::read_if_exists(&path)?.unwrap_or_default();
                 let (kept, _) = conf::strip_managed(&String::from_utf8_lossy(&text));
@@ -101,7 +103,7 @@ pub async fn reset_overrides(
 #[derive(Debug, thiserror::Error)]
 pub enum ResetOverridesError {
     #[error(transparent)]
-    Sql(#[from] connect::Error),
+    Sql(#[from] connection::Error),
     #[error(transparent)]
     File(#[from] files::Error),
 }

@@ -4,10 +4,10 @@
 //! The queries call functions rather than the views over them, because the views join catalogs that
 //! WAL replay may have locked on a standby.
 
-use quorate_domain::libraries::split_library_list;
+use quorate_domain::spec::preload_libraries::split_library_list;
 
-use crate::connect::{Error, Row};
-use crate::sql::SqlSession;
+use crate::sql::connection::{Error, Row};
+use crate::sql::session::SqlSession;
 
 /// Maximum number of errors read per query.
 const ERRORS_MAX: usize = 50;

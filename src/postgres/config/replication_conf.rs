@@ -10,11 +10,11 @@
 
 use std::path::PathBuf;
 
-use crate::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE, REPLICATION_FILE as FILE};
+use crate::config::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE, REPLICATION_FILE as FILE};
+use crate::data_dir::layout::Layout;
 use crate::files;
-use crate::layout::Layout;
-use crate::os_user::OsUser;
-use crate::start::{Error, ServerRunState};
+use crate::process::os_user::OsUser;
+use crate::process::start::{Error, ServerRunState};
 
 /// The command line of the last server that started on a data directory.
 const COMMAND_LINE: &str = "postmaster.opts";
@@ -68,7 +68,7 @@ fn is_linked(layout: &Layout) -> bool {
 }
 
 /// Writes the files, before the `quorate.conf` that includes them. Returns whether any changed.
-pub(super) fn install(
+pub(crate) fn install(
     layout: &Layout,
     user: &OsUser,
     settings: &conf::ManagedSettings,
@@ -94,7 +94,7 @@ pub(super) fn install(
 }
 
 /// Whether the files are as [`install`] writes them.
-pub(super) fn is_installed(
+pub(crate) fn is_installed(
     layout: &Layout,
     settings: &conf::ManagedSettings,
 ) -> Result<bool, Error> {

@@ -13,8 +13,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use quorate_config::Secret;
 use quorate_types::{ClusterName, MemberName};
 
-use crate::conf::Standby;
-use crate::status::Walsender;
+use crate::config::conf::Standby;
+use crate::sql::status::Walsender;
 
 /// Length of the private suffix. PostgreSQL truncates names at 63 bytes, and a member name has at
 /// most 40.

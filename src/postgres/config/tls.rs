@@ -16,9 +16,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::binaries::Binaries;
 use crate::files;
-use crate::os_user::{self, Command, OsUser};
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
 
 /// Timeout for checking whether the server supports TLS.
 const SUPPORT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,7 +89,7 @@ pub fn is_operator_setting(name: &str) -> bool {
 
 /// Removes the TLS parameters if they name the certificate that Quorate issued to one member. Earlier versions adopted
 /// these from backups, so a cluster configuration can contain them. Returns whether they did.
-pub(super) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -> bool {
+pub(crate) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -> bool {
     let is_members = |name: &str, file: &str| {
         let path = values.get(name).map(Path::new).filter(|path| path.ends_with(file));
         let dir = path.and_then(Path::parent).filter(|dir| dir.extension().is_some());

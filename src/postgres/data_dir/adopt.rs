@@ -10,20 +10,24 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_config::{former_reason, managed_setting};
-use quorate_domain::libraries;
+use quorate_domain::spec::preload_libraries;
 use quorate_types::{Epoch, Lsn};
 
-use crate::binaries::Binaries;
-use crate::controldata::ControlData;
-use crate::credentials::Credentials;
-use crate::distribution::HostServices;
-use crate::layout::Layout;
-use crate::os_user::{self, Command, OsUser};
-use crate::{conf, files, hba, logins, standalone, start, tls};
+use crate::auth::credentials::Credentials;
+use crate::auth::internal_roles;
+use crate::config::{conf, hba, tls};
+use crate::data_dir::layout::Layout;
+use crate::data_dir::standalone;
+use crate::files;
+use crate::process::autostart::HostServices;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
+use crate::process::start;
+use crate::tools::controldata::ControlData;
 
-mod aside;
+mod saved_config;
 
-pub use aside::{clear_adopted_config, save_original_config};
+pub use saved_config::{clear_adopted_config, save_original_config};
 
 /// Timeout for reading one WAL page with `pg_waldump`.
 const WALDUMP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -307,7 +311,7 @@ fn lines(content: &[u8]) -> Vec<String> {
 /// Removes repmgr from a library list. Returns `None` if it is not in the list. PostgreSQL would
 /// fail to start on a host without the repmgr package.
 fn without_repmgr(list: &str) -> Option<String> {
-    let names = libraries::split_library_list(list);
+    let names = preload_libraries::split_library_list(list);
     let others: Vec<&str> = names
         .iter()
         .map(String::as_str)
@@ -350,7 +354,7 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
 
 /// Settings from configuration files and their includes. The last occurrence of a name wins.
 #[derive(Debug, Default)]
-pub(super) struct ParsedSettings {
+pub(crate) struct ParsedSettings {
     pub values: BTreeMap<String, String>,
     /// Whether a member's generated file was included. Its values describe that member and are not in `values`.
     is_generated: bool,
@@ -422,7 +426,7 @@ impl ParsedSettings {
 }
 
 /// Lists the files of an `include_dir` in the order in which PostgreSQL reads them.
-pub(super) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
+pub(crate) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let entries = std::fs::read_dir(dir).map_err(|e| files::Error::new("list", dir, e))?;
     let mut found: Vec<PathBuf> = entries
         .filter_map(|e| Some(e.ok()?.path()))
@@ -436,7 +440,7 @@ pub(super) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
 }
 
 /// Parses a configuration line into name and value. Returns `None` for a blank line or a comment.
-pub(super) fn parse_setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
+pub(crate) fn parse_setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
@@ -570,7 +574,7 @@ fn statements(credentials: &Credentials) -> Vec<String> {
         ),
         format!("ALTER ROLE \"{name}\" LOGIN SUPERUSER PASSWORD '{verifier}';"),
     ];
-    all.extend(logins::setup_statements(credentials));
+    all.extend(internal_roles::setup_statements(credentials));
     all
 }
 

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use quorate_types::WallMillis;
 
-use crate::files::{self, Error};
-use crate::layout::Layout;
-use crate::os_user::OsUser;
-use crate::outlying::{
+use crate::data_dir::external_dirs::{
     allocate, being_cleared, find_all, is_wal_entry, remove_any, remove_if_unused,
 };
+use crate::data_dir::layout::Layout;
+use crate::files::{self, Error};
+use crate::process::os_user::OsUser;
 
 /// Maximum number of attempts to clear a failed copy's directories, and the delay before each
 /// attempt.
@@ -86,7 +86,7 @@ impl Layout {
     }
 
     /// Durably records the directories before the copy starts.
-    pub(super) fn record_copy_dirs(&self, dirs: &[&Path], user: &OsUser) -> Result<(), Error> {
+    pub(crate) fn record_copy_dirs(&self, dirs: &[&Path], user: &OsUser) -> Result<(), Error> {
         if dirs.is_empty() {
             return self.forget_copy_dirs();
         }
@@ -95,13 +95,13 @@ impl Layout {
     }
 
     /// Removes the record once the copy has its symlinks.
-    pub(super) fn forget_copy_dirs(&self) -> Result<(), Error> {
+    pub(crate) fn forget_copy_dirs(&self) -> Result<(), Error> {
         files::remove_if_exists(&self.copy_dirs_file()).map(drop)
     }
 
     /// Removes an interrupted copy's leftovers from the recorded directories, except those in
     /// `shared`.
-    pub(super) fn clear_copy_dirs(
+    pub(crate) fn clear_copy_dirs(
         &self,
         shared: &BTreeSet<PathBuf>,
         user: &OsUser,

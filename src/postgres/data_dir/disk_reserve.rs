@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
 use crate::files::{self, Error};
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 
 /// File name of a directory's reserve.
 const RESERVE_FILE: &str = "quorate.reserve";
@@ -24,7 +24,7 @@ const RESERVE_BYTES: usize = 64 << 10;
 const SPARE_BYTES_MIN: usize = 16 << 10;
 
 /// Removes the reserve of `dir` to free its space. Returns whether there was one.
-pub(super) fn release(dir: &Path) -> bool {
+pub(crate) fn release(dir: &Path) -> bool {
     fs::remove_file(dir.join(RESERVE_FILE)).is_ok()
 }
 

@@ -17,10 +17,10 @@ use std::{fs, io};
 
 use quorate_types::WallMillis;
 
-use crate::aside::utc_timestamp;
+use crate::data_dir::set_aside::utc_timestamp;
+use crate::data_dir::volume;
 use crate::files::{self, Error};
-use crate::os_user::OsUser;
-use crate::volume;
+use crate::process::os_user::OsUser;
 
 /// Marks the directories that we create: the prefix of a subdirectory's name, or part of a
 /// sibling's suffix.
@@ -92,7 +92,7 @@ fn original_dir(dir: &Path) -> PathBuf {
 /// Directories that are being cleared. Anything written to them now would also be removed.
 static BEING_CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-pub(super) fn being_cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+pub(crate) fn being_cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
     BEING_CLEARED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -193,7 +193,7 @@ fn owned_entries(pgdata: &Path, external: &ExternalDir) -> Result<Vec<PathBuf>, 
 
 /// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
 /// other users of the disk, such as an archive or another server's WAL.
-pub(super) fn is_wal_entry(name: &OsStr) -> bool {
+pub(crate) fn is_wal_entry(name: &OsStr) -> bool {
     const NAMES: [&str; 4] = ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"];
     let Some((stem, extension)) = split_name(name) else { return false };
     is_segment(name)

@@ -2,7 +2,7 @@
 //! directories.
 //!
 //! Also sets their modes and owners, and manages the marker of an incomplete change. A data
-//! directory is replaced by renaming siblings (see [`super::aside`]), so they must be on the same
+//! directory is replaced by renaming siblings (see [`super::set_aside`]), so they must be on the same
 //! file system. A symlink is therefore resolved once, and at a mount point new data goes into the
 //! subdirectory `pgdata`. Data that another installation left directly in the mount point stays
 //! there until it is replaced.
@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 
 use tracing::debug;
 
-use crate::os_user::OsUser;
-use crate::{files, mark, volume};
+use crate::data_dir::{volume, xattr};
+use crate::files;
+use crate::process::os_user::OsUser;
 
 /// Name of the data directory inside a mount point, and the name prefix of its siblings.
 const MOUNT_SUBDIR: &str = "pgdata";
@@ -59,7 +60,7 @@ pub struct Layout {
     pub log_dir: PathBuf,
     /// The mount point that contains the data directory, if the configured path is that mount
     /// point.
-    pub(super) mount: Option<PathBuf>,
+    pub(crate) mount: Option<PathBuf>,
 }
 
 impl Layout {
@@ -141,7 +142,7 @@ impl Layout {
     }
 
     /// Returns `<pgdata><suffix>`, a sibling of the data directory.
-    pub(super) fn sibling(&self, suffix: &str) -> PathBuf {
+    pub(crate) fn sibling(&self, suffix: &str) -> PathBuf {
         let mut name = self.pgdata.as_os_str().to_owned();
         name.push(suffix);
         PathBuf::from(name)
@@ -176,7 +177,7 @@ impl Layout {
 
     /// Returns the path of the marker for an incomplete change to the data directory. It is a
     /// sibling, because `pg_rewind` removes files inside the directory that the source lacks. A
-    /// second marker is set on the directory itself; see [`mark`].
+    /// second marker is set on the directory itself; see [`xattr`].
     pub fn incomplete_marker(&self) -> PathBuf {
         self.sibling(".incomplete")
     }
@@ -184,7 +185,7 @@ impl Layout {
     /// Marks the data directory as unusable until [`Layout::clear_incomplete`], durably.
     pub fn mark_incomplete(&self, reason: &str, user: &OsUser) -> Result<(), Error> {
         files::write_atomic(&self.incomplete_marker(), reason.as_bytes(), 0o600, user)?;
-        match mark::set(&self.pgdata, reason) {
+        match xattr::set(&self.pgdata, reason) {
             Ok(()) => Ok(files::sync_dir(&self.pgdata)?),
             // Without extended attributes, or without a data directory yet, the marker file is
             // enough on this host.
@@ -200,13 +201,13 @@ impl Layout {
         if let Some(content) = files::read_if_exists(&self.incomplete_marker())? {
             return Ok(Some(String::from_utf8_lossy(&content).into_owned()));
         }
-        let attribute = mark::get(&self.pgdata);
+        let attribute = xattr::get(&self.pgdata);
         Ok(attribute.map_err(|e| files::Error::new("read the mark of", &self.pgdata, e))?)
     }
 
     /// Durably removes the marker. The data directory must be synced first.
     pub fn clear_incomplete(&self) -> Result<(), Error> {
-        mark::clear(&self.pgdata)
+        xattr::clear(&self.pgdata)
             .map_err(|e| files::Error::new("take the mark from", &self.pgdata, e))?;
         files::remove_if_exists(&self.incomplete_marker())?;
         Ok(())
@@ -228,7 +229,7 @@ impl Layout {
 
     /// Returns the directory that holds host-specific files while the data directory is being
     /// changed.
-    pub(super) fn local_files_dir(&self) -> PathBuf {
+    pub(crate) fn local_files_dir(&self) -> PathBuf {
         self.sibling(".own")
     }
 
@@ -251,7 +252,7 @@ impl Layout {
     /// Lists the entries of an old data directory that is directly in the mount point and is being
     /// replaced by the subdirectory. `PG_VERSION` comes first, so that a partly moved directory is
     /// not mistaken for a complete one.
-    pub(super) fn old_data_in_mount(&self) -> Result<Vec<PathBuf>, Error> {
+    pub(crate) fn old_data_in_mount(&self) -> Result<Vec<PathBuf>, Error> {
         let Some(mount) = &self.mount else { return Ok(Vec::new()) };
         let (version, global) = (mount.join("PG_VERSION"), mount.join("global"));
         if !files::exists(&version)? && !files::exists(&global)? {
@@ -301,7 +302,7 @@ mod tests {
         // The extended attribute moves with the data volume; the marker file does not.
         std::fs::create_dir(&layout.pgdata).unwrap();
         layout.mark_incomplete("rewind", &user).unwrap();
-        if mark::get(&layout.pgdata).unwrap().is_none() {
+        if xattr::get(&layout.pgdata).unwrap().is_none() {
             quorate_testkit::skip!("the file system has no extended attributes");
         }
         let moved = Layout::new(path("moved"), path("run"), path("run"), path("log")).unwrap();

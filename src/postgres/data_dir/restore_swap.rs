@@ -10,10 +10,11 @@ use std::path::PathBuf;
 
 use quorate_types::WallMillis;
 
-use crate::layout::{Error, Layout};
-use crate::os_user::OsUser;
-use crate::outlying::{self, ExternalDir};
-use crate::{files, own_files};
+use crate::config::local_files;
+use crate::data_dir::external_dirs::{self, ExternalDir};
+use crate::data_dir::layout::{Error, Layout};
+use crate::files;
+use crate::process::os_user::OsUser;
 
 /// Marker file of a complete restore. Once the data is installed, it contains the operation ID.
 const MARKER_FILE: &str = "quorate.restored";
@@ -46,10 +47,10 @@ impl Layout {
         at: WallMillis,
         user: &OsUser,
     ) -> Result<ExternalDirs, Error> {
-        let earlier = outlying::find_all(&self.restored_dir())?;
+        let earlier = external_dirs::find_all(&self.restored_dir())?;
         let old = self
             .latest_data_dir()?
-            .map(|old| outlying::find_all(&old))
+            .map(|old| external_dirs::find_all(&old))
             .transpose()?
             .unwrap_or_default();
         let find_dir = |all: &[ExternalDir], tablespace| {
@@ -59,7 +60,9 @@ impl Layout {
             let own = find_dir(&old, tablespace);
             match (find_dir(&earlier, tablespace), own.as_ref().or(theirs)) {
                 (Some(earlier), _) => Ok(Some(earlier)),
-                (None, Some(dir)) => outlying::allocate(dir, own.is_some(), at, user).map(Some),
+                (None, Some(dir)) => {
+                    external_dirs::allocate(dir, own.is_some(), at, user).map(Some)
+                }
                 (None, None) => Ok(None),
             }
         };
@@ -101,12 +104,12 @@ impl Layout {
         }
         let new = self.restored_dir();
         files::write_atomic(&new.join(MARKER_FILE), operation.to_string().as_bytes(), 0o600, user)?;
-        own_files::copy_into_new(self, &new, true, user)?;
+        local_files::copy_into_new(self, &new, true, user)?;
         self.set_aside(at, &aside_reason(operation))?;
         files::rename(&new, &self.pgdata)?;
         // Any earlier incomplete data directory has now been set aside.
         self.clear_incomplete()?;
-        own_files::remove_saved(self)?;
+        local_files::remove_saved(self)?;
         Ok(true)
     }
 

@@ -3,16 +3,17 @@
 //! Nothing is destroyed silently. A replaced data directory is renamed to `<pgdata>.aside-<UTC
 //! time>-<reason>`, and is removed only under the limits given to [`Layout::prune_aside`]. Its
 //! external WAL and tablespace directories are kept, counted and removed with it; see
-//! [`super::outlying`].
+//! [`super::external_dirs`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use quorate_types::{WallMillis, calendar};
 
-use crate::layout::{Error, Layout};
-use crate::os_user::OsUser;
-use crate::{files, outlying};
+use crate::data_dir::external_dirs;
+use crate::data_dir::layout::{Error, Layout};
+use crate::files;
+use crate::process::os_user::OsUser;
 
 /// Reason recorded for WAL that was set aside because the operator's archive rejected it.
 pub const REFUSED_BY_ARCHIVE: &str = "refused_by_archive";
@@ -89,7 +90,8 @@ impl Layout {
             let shared = self.used_by_others(&all, &all[i].path).unwrap_or_default();
             // If the entry is a symlink, measure its target.
             let real = std::fs::canonicalize(&all[i].path).unwrap_or(all[i].path.clone());
-            all[i].bytes = outlying::tree_bytes(&real) + outlying::external_bytes(&real, &shared);
+            all[i].bytes =
+                external_dirs::tree_bytes(&real) + external_dirs::external_bytes(&real, &shared);
         }
         Ok(all)
     }
@@ -154,18 +156,18 @@ impl Layout {
 
     /// Removes an unused data directory together with its external directories. Symlinks are
     /// followed only to find those.
-    pub(super) fn remove_data(&self, path: &Path, user: &OsUser) -> Result<(), Error> {
+    pub(crate) fn remove_data(&self, path: &Path, user: &OsUser) -> Result<(), Error> {
         if !files::exists(path)? {
             return Ok(());
         }
         let shared = self.used_by_others(&self.list_aside_names()?, path)?;
-        outlying::remove(path, &shared, user)?;
-        Ok(outlying::remove_any(path)?)
+        external_dirs::remove(path, &shared, user)?;
+        Ok(external_dirs::remove_any(path)?)
     }
 
     /// Returns the external directories used by the current and set-aside data directories, except
     /// `except`. Fails if one of them is unreadable, because it could use any.
-    pub(super) fn used_by_others(
+    pub(crate) fn used_by_others(
         &self,
         aside: &[SetAsideDir],
         except: &Path,
@@ -175,7 +177,7 @@ impl Layout {
             std::iter::once(self.pgdata.as_path()).chain(aside).filter(|path| *path != except);
         let mut used = BTreeSet::new();
         for path in others {
-            used.extend(outlying::find_all(path)?.into_iter().map(|o| o.dir));
+            used.extend(external_dirs::find_all(path)?.into_iter().map(|o| o.dir));
         }
         Ok(used)
     }

@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use quorate_config::is_setting_name;
 
-use crate::adopt::{conf_files, parse_setting};
-use crate::binaries::Binaries;
-use crate::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE};
-use crate::controldata::FLOOR_SETTINGS;
-use crate::os_user::{self, Command, OsUser};
-use crate::{files, hba};
+use crate::config::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE};
+use crate::config::hba;
+use crate::data_dir::adopt::{conf_files, parse_setting};
+use crate::files;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
+use crate::tools::controldata::FLOOR_SETTINGS;
 
 /// The port in the name of the socket.
 pub const PORT: &str = "5432";
@@ -48,9 +49,9 @@ const OBSOLETE: [&str; 6] = [
 const INTRO: &str = "# Overrides for a restored server. They are not adopted into a cluster.\n";
 const SET_SECTION: &str = "# Given with --set:\n";
 /// Lets root and the server's user connect without the lost cluster's password.
-pub(super) const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_restored";
+pub(crate) const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_restored";
 /// Start of the lines of `pg_ident.conf` for [`HBA_RULE`].
-pub(super) const IDENT_MAP: &str = "quorate_restored ";
+pub(crate) const IDENT_MAP: &str = "quorate_restored ";
 
 /// Maximum nesting depth of included files, as in PostgreSQL.
 const INCLUDE_DEPTH_MAX: usize = 10;
@@ -410,7 +411,7 @@ impl<F: ConfigFiles> Inliner<'_, F> {
 }
 
 /// Whether a line of `pg_hba.conf` admits the agent or the other members.
-pub(super) fn is_member_rule(line: &str) -> bool {
+pub(crate) fn is_member_rule(line: &str) -> bool {
     hba::is_generated_rule(line, SUPERUSER, "quorate_replication", "quorate_rewind")
 }
 

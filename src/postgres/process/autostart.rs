@@ -9,14 +9,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-mod command;
+mod exec_start;
 mod start_conf;
-pub(super) mod undo;
-mod units;
+mod systemd_units;
+pub(crate) mod undo_script;
 
-use crate::adopt::ParsedSettings;
+use crate::data_dir::adopt::ParsedSettings;
 use crate::files;
-use crate::os_user::{self, Command, OsUser};
+use crate::process::os_user::{self, Command, OsUser};
 
 /// Timeout for `systemctl mask`, which waits for systemd to reload all units.
 const MASK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -287,7 +287,7 @@ impl HostServices {
         debian: &[DebianCluster],
     ) -> Result<Vec<String>, Error> {
         let dirs: Vec<&Path> = self.unit_dirs().map(PathBuf::as_path).collect();
-        Ok(units::starting_server_on(&dirs, data_dir, debian)?)
+        Ok(systemd_units::starting_server_on(&dirs, data_dir, debian)?)
     }
 
     /// Disables everything that would start a server on `pgdata`, and returns a description of the
@@ -351,12 +351,12 @@ impl HostServices {
                 return Err(Error::Blocked { why });
             }
             match starter {
-                Autostart::Unit { name, .. } => steps.push(undo::UndoStep::Unmask(name)),
+                Autostart::Unit { name, .. } => steps.push(undo_script::UndoStep::Unmask(name)),
                 Autostart::StartConf { path, mode } => {
                     let dir = files::parent(path);
                     let writer = start_conf::writer_for(&self.debian, dir, us, postgres);
                     let writer = writer.unwrap_or(postgres);
-                    steps.push(undo::UndoStep::StartConf { path, mode: *mode, by: writer });
+                    steps.push(undo_script::UndoStep::StartConf { path, mode: *mode, by: writer });
                     files.push((path, writer));
                 }
             }
@@ -365,7 +365,7 @@ impl HostServices {
             return Ok(());
         }
         files::ensure_dir(aside, 0o700, us)?;
-        undo::add_steps(script, &steps, us)?;
+        undo_script::add_steps(script, &steps, us)?;
         for (path, writer) in files {
             start_conf::disable(path, script, writer)?;
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
-use crate::os_user::{self, Command, OsUser};
+use crate::process::os_user::{self, Command, OsUser};
 
 /// Oldest supported major version: `primary_conninfo` is reloadable since 13.
 pub const MAJOR_MIN: u32 = 13;

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::connect::Error;
-use crate::sql::SqlSession;
+use crate::sql::connection::Error;
+use crate::sql::session::SqlSession;
 
 /// The library that every new WAL receiver loads.
 pub const WAL_RECEIVER_LIBRARY: &str = "libpqwalreceiver.so";

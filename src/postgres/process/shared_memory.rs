@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use tracing::debug;
 
 use crate::files;
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 
 const SHM_DIR: &str = "/dev/shm";
 /// Zero-based line of `postmaster.pid` with the System V segment's key and ID.

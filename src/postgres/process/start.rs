@@ -14,11 +14,13 @@ use std::time::Duration;
 use quorate_types::{SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
-use crate::binaries::Binaries;
-use crate::controldata::{self, ControlData, DataDirectory};
-use crate::layout::{self, Layout};
-use crate::os_user::{self, Command, OsUser};
-use crate::{conf, files, hba, history, replication_conf};
+use crate::config::{conf, hba, replication_conf};
+use crate::data_dir::layout::{self, Layout};
+use crate::files;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
+use crate::tools::controldata::{self, ControlData, DataDirectory};
+use crate::wal::timeline_history;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -75,7 +77,7 @@ pub enum Error {
     #[error(transparent)]
     Hba(#[from] hba::Error),
     #[error(transparent)]
-    History(#[from] history::Error),
+    History(#[from] timeline_history::Error),
     #[error(transparent)]
     Control(#[from] controldata::Error),
     #[error(transparent)]
@@ -183,7 +185,7 @@ pub struct InstallOutcome {
     /// Whether a file changed, so that a running server must reload.
     pub changed: bool,
     /// Managed settings that were overridden with `ALTER SYSTEM`. They are removed from the file
-    /// only if the server is stopped. Otherwise use [`super::sql::SqlSession::reset_system_setting`].
+    /// only if the server is stopped. Otherwise use [`crate::sql::session::SqlSession::reset_system_setting`].
     pub overridden: BTreeSet<String>,
 }
 
@@ -198,7 +200,7 @@ pub enum ServerRunState {
 
 /// Renders the configuration files in write order. Included files come first, so that the main file
 /// never refers to a missing one.
-pub(super) fn render(
+pub(crate) fn render(
     settings: &conf::ManagedSettings,
     rules: &hba::HbaConfig,
 ) -> Result<[(&'static str, String); 5], Error> {
@@ -335,8 +337,12 @@ pub async fn preflight(
     check_port(listen_addresses, port)?;
     let wal = layout.wal_dir();
     let newest_timeline = control.newest_timeline();
-    crate::first_segment::repair_first_segments(&wal, newest_timeline, control.segment_bytes)?;
-    let removed = history::remove_unwritten(&wal, newest_timeline, control.segment_bytes)?;
+    crate::wal::segment_repair::repair_first_segments(
+        &wal,
+        newest_timeline,
+        control.segment_bytes,
+    )?;
+    let removed = timeline_history::remove_unwritten(&wal, newest_timeline, control.segment_bytes)?;
     Ok((control, removed))
 }
 

@@ -1,7 +1,7 @@
 //! A SQL connection to the local PostgreSQL server.
 //!
 //! Connects through the Unix socket as a superuser. Settings are pinned, so that per-database or
-//! per-role settings cannot change the meaning of our statements or lock us out. [`super::access`]
+//! per-role settings cannot change the meaning of our statements or lock us out. [`crate::auth::login_fallback`]
 //! chooses the role and database. Every call has a timeout. A connection that timed out is dropped,
 //! because the response may still arrive.
 
@@ -20,8 +20,10 @@ use tokio_postgres::{
     AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow, Socket,
 };
 
-use crate::access::{self, AGENT_ROLE, LoginFallback, LoginMethod, LoginRole, RejectedPart};
-use crate::credentials::Login;
+use crate::auth::credentials::Login;
+use crate::auth::login_fallback::{
+    self, AGENT_ROLE, LoginFallback, LoginMethod, LoginRole, RejectedPart,
+};
 
 /// `application_name` of our own connections.
 pub const APPLICATION_NAME: &str = "quorate";
@@ -269,13 +271,15 @@ impl Connection {
                     }
                     return Ok(connection);
                 }
-                Err(Error::Server { code, message }) => match access::rejected_part(&code) {
-                    Some(part) => {
-                        rejected.push((method, part, message));
-                        last_code = code;
+                Err(Error::Server { code, message }) => {
+                    match login_fallback::rejected_part(&code) {
+                        Some(part) => {
+                            rejected.push((method, part, message));
+                            last_code = code;
+                        }
+                        None => return Err(Error::Server { code, message }),
                     }
-                    None => return Err(Error::Server { code, message }),
-                },
+                }
                 Err(Error::Timeout(_)) => return Err(Error::Timeout(timeout)),
                 Err(e) => return Err(e),
             }
@@ -285,7 +289,7 @@ impl Connection {
     }
 
     /// Opens the connection that `config` describes.
-    pub(super) async fn dial<T>(config: &Config, tls: T, timeout: Duration) -> Result<Self, Error>
+    pub(crate) async fn dial<T>(config: &Config, tls: T, timeout: Duration) -> Result<Self, Error>
     where
         T: MakeTlsConnect<Socket, Stream: Send + 'static>,
     {
@@ -348,7 +352,7 @@ impl Connection {
 
     /// Returns the SQL that executes the query, with `PREPARE` on first use. If that SQL fails, the
     /// connection must not be reused, because it is unknown which statements are prepared.
-    pub(super) fn prepared_sql(&self, query: &PreparedQuery) -> String {
+    pub(crate) fn prepared_sql(&self, query: &PreparedQuery) -> String {
         let mut prepared = self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
         let statement = |(name, sql): &(&'static str, &'static str)| match prepared.insert(name) {
             true => format!("PREPARE {name} AS {sql}; EXECUTE {name};"),
@@ -424,7 +428,7 @@ mod tests {
     #[tokio::test]
     async fn missing_socket_is_a_connection_error() {
         let dir = tempfile::tempdir().unwrap();
-        let password = crate::credentials::Password::new("x").unwrap();
+        let password = crate::auth::credentials::Password::new("x").unwrap();
         let target = LocalTarget {
             socket_dir: dir.path().to_owned(),
             port: 1,

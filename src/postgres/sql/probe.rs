@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_types::Lsn;
 
-use crate::connect::{Connection, Error, LocalTarget, Row};
-use crate::sql::SqlSession;
+use crate::sql::connection::{Connection, Error, LocalTarget, Row};
+use crate::sql::session::SqlSession;
 
 /// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it and by [`MESSAGE`].
 pub const MESSAGE_PREFIX: &str = "quorate";

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_domain::readiness::CheckResult;
+use quorate_domain::member::readiness::CheckResult;
 use tokio::net::TcpStream;
 
-use crate::basebackup::SourceServer;
-use crate::binaries::Binaries;
-use crate::connect::{Error, quote_literal};
-use crate::os_user::{Command, OsUser};
-use crate::sql::SqlSession;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{Command, OsUser};
+use crate::sql::connection::{Error, quote_literal};
+use crate::sql::session::SqlSession;
+use crate::tools::basebackup::SourceServer;
 
 /// Name of the file that the write check creates. `pg_basebackup` and `pg_rewind` skip this prefix.
 pub const WRITE_CHECK_FILE: &str = "pgsql_tmp.quorate";
@@ -137,7 +137,8 @@ pub struct Library {
 impl Library {
     /// Returns the file that PostgreSQL would load. Blocks on disk I/O.
     pub fn file(&self, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
-        let find = |name: &str| crate::libraries::find(name, &self.search_path, libdir, pgdata);
+        let find =
+            |name: &str| crate::config::libraries::find(name, &self.search_path, libdir, pgdata);
         // PostgreSQL 18 searches the path for "$libdir/name" as well.
         find(&self.name).or_else(|| find(self.name.strip_prefix("$libdir/")?))
     }

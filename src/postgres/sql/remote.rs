@@ -7,20 +7,22 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_host::resolver;
 use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Config, NoTls, Socket};
 
-use crate::access::DEFAULT_DATABASE;
-use crate::connect::{APPLICATION_NAME, Connection, Error, LocalTarget, Row, quote_literal};
-use crate::credentials::Login;
-use crate::logins::CONNECTION_OPTIONS;
-use quorate_host::resolver;
-pub use quorate_types::shown::{UpstreamInfo, WalPosition, WritePosition};
+use crate::auth::credentials::Login;
+use crate::auth::internal_roles::CONNECTION_OPTIONS;
+use crate::auth::login_fallback::DEFAULT_DATABASE;
+use crate::sql::connection::{
+    APPLICATION_NAME, Connection, Error, LocalTarget, Row, quote_literal,
+};
+pub use quorate_types::pg_status::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{Lsn, SystemId, Timeline};
 
-use crate::status::{self, SlotEntry};
-use crate::tls;
+use crate::config::tls;
+use crate::sql::status::{self, SlotEntry};
 use crate::wal::Segment;
 
 /// Address and login of another member's server.

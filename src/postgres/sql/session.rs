@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_types::{Lsn, Timeline};
 
-use crate::connect::{Connection, Error, LocalTarget, PreparedQuery, Row, quote_literal};
+use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row, quote_literal};
 
 /// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
 /// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
@@ -27,7 +27,7 @@ pub struct SqlSession {
 }
 
 /// Extracts the row of a single-row result.
-pub(super) fn single_row(mut rows: Vec<Row>) -> Result<Row, Error> {
+pub(crate) fn single_row(mut rows: Vec<Row>) -> Result<Row, Error> {
     rows.pop().ok_or_else(|| Error::InvalidColumn("a row".to_owned()))
 }
 
@@ -72,7 +72,7 @@ impl SqlSession {
     }
 
     /// Runs a prepared query with the session's default timeout.
-    pub(super) async fn query_prepared(
+    pub(crate) async fn query_prepared(
         &mut self,
         prepared: &PreparedQuery,
     ) -> Result<Vec<Row>, Error> {
@@ -338,7 +338,7 @@ impl SqlSession {
 
     /// Writes a non-transactional logical message, which needs no transaction ID, and returns its end LSN.
     /// PostgreSQL 17 and later flush it at once. Earlier versions leave that to the WAL writer.
-    pub(super) async fn emit_without_xid(
+    pub(crate) async fn emit_without_xid(
         &mut self,
         content: &str,
         timeout: Duration,

@@ -14,9 +14,9 @@ use quorate_types::Lsn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::connect::{Error, LocalTarget, quote_literal};
-use crate::credentials::Login;
-use crate::sql::SqlSession;
+use crate::auth::credentials::Login;
+use crate::sql::connection::{Error, LocalTarget, quote_literal};
+use crate::sql::session::SqlSession;
 
 /// `application_name` of the connection. It is not a valid member name.
 const APPLICATION_NAME: &str = "quorate release";

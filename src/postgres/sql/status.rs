@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::connect::{Error, PreparedQuery, Row};
-pub use quorate_types::shown::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
+use crate::sql::connection::{Error, PreparedQuery, Row};
+pub use quorate_types::pg_status::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
 use quorate_types::{Lsn, OpenTransaction, Timeline, WallMillis};
 
-use crate::sql::{SqlSession, single_row};
+use crate::sql::session::{SqlSession, single_row};
 
 /// A replication slot, with the fields that a member compares with its primary's slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct SlotEntry {
 }
 
 /// Query for [`slot_entries`]. Requires no privileges.
-pub(super) const SLOT_ENTRIES: &str = "\
+pub(crate) const SLOT_ENTRIES: &str = "\
 SELECT slot_name, slot_type = 'physical' AS physical, temporary, active, restart_lsn,
  coalesce(wal_status = 'lost', false) AS lost,
  coalesce((to_jsonb(s) ->> 'failover')::boolean, false) AS failover,
@@ -38,7 +38,7 @@ SELECT slot_name, slot_type = 'physical' AS physical, temporary, active, restart
 FROM pg_get_replication_slots() s ORDER BY slot_name";
 
 /// Parses the result of `SLOT_ENTRIES`.
-pub(super) fn slot_entries(rows: &[Row]) -> Result<Vec<SlotEntry>, Error> {
+pub(crate) fn slot_entries(rows: &[Row]) -> Result<Vec<SlotEntry>, Error> {
     let entry = |row: &Row| {
         Ok(SlotEntry {
             name: row.text("slot_name")?.to_owned(),

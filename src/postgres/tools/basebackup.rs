@@ -14,14 +14,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::binaries::Binaries;
-use crate::conf::conninfo;
-use crate::controldata::{self, ControlData};
-use crate::layout::{self, Layout};
-use crate::logins::CONNECTION_OPTIONS;
-use crate::os_user::{self, Command, OsUser};
-use crate::{files, own_files};
-pub use quorate_types::shown::COPY_APPLICATION_NAME as APPLICATION_NAME;
+use crate::auth::internal_roles::CONNECTION_OPTIONS;
+use crate::config::conf::conninfo;
+use crate::config::local_files;
+use crate::data_dir::layout::{self, Layout};
+use crate::files;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
+use crate::tools::controldata::{self, ControlData};
+pub use quorate_types::pg_status::COPY_APPLICATION_NAME as APPLICATION_NAME;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
 /// Maximum number of attempts to remove a failed copy, and the delay between them.
@@ -147,7 +148,7 @@ pub struct CopyResult {
 }
 
 /// Copies the source and replaces `layout.pgdata`, whose server must be proven stopped. The copy
-/// has the source's settings, so call [`super::start::install`] before starting it. A failed copy
+/// has the source's settings, so call [`crate::process::start::install`] before starting it. A failed copy
 /// is removed, since it may have failed by filling the disk.
 pub async fn copy(
     binaries: &Binaries,
@@ -275,7 +276,7 @@ fn install(
     user: &OsUser,
     caller: &Weak<()>,
 ) -> Result<Option<PathBuf>, Error> {
-    own_files::copy_into_new(layout, &layout.new_dir(), job.keep_settings, user)?;
+    local_files::copy_into_new(layout, &layout.new_dir(), job.keep_settings, user)?;
     // The copy now has its symlinks, so its external directories are removed along with it.
     layout.forget_copy_dirs()?;
     if caller.strong_count() == 0 {
@@ -284,7 +285,7 @@ fn install(
     let old_data_dir = layout.install_new(job.at, &job.reason)?;
     // Any earlier incomplete data directory has now been set aside.
     layout.clear_incomplete()?;
-    own_files::remove_saved(layout)?;
+    local_files::remove_saved(layout)?;
     Ok(old_data_dir)
 }
 

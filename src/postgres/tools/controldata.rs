@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use quorate_types::{Lsn, SystemId, Timeline};
 
-use crate::binaries::Binaries;
 use crate::files;
-use crate::os_user::{self, Command, OsUser};
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
 
 const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
 

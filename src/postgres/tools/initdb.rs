@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use quorate_types::WallMillis;
 
-use crate::binaries::Binaries;
-use crate::conf::ManagedSettings;
-use crate::controldata::{self, ControlData, DataDirectory};
-use crate::credentials::Credentials;
-use crate::layout::{self, Layout};
-use crate::os_user::{self, Command, OsUser};
-use crate::{files, logins};
+use crate::auth::credentials::Credentials;
+use crate::auth::internal_roles;
+use crate::config::conf::ManagedSettings;
+use crate::data_dir::layout::{self, Layout};
+use crate::files;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser};
+use crate::tools::controldata::{self, ControlData, DataDirectory};
 
 const INITDB_TIMEOUT: Duration = Duration::from_secs(300);
 const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,7 +74,7 @@ impl Default for Options {
 }
 
 /// Creates a data directory at `layout.pgdata` on timeline 1, with page checksums, the superuser
-/// and our roles. Does not start the server. Before starting it, call [`super::start::install`]
+/// and our roles. Does not start the server. Before starting it, call [`crate::process::start::install`]
 /// with the same `settings`: those that a standby must not set lower are recorded in the new
 /// directory.
 pub async fn create(
@@ -113,7 +114,7 @@ pub async fn create(
         .args(["-c", "log_min_error_statement=panic"])
         .args(floor_arguments(settings))
         .arg("postgres")
-        .stdin(logins::setup_statements(credentials).join("\n") + "\n")
+        .stdin(internal_roles::setup_statements(credentials).join("\n") + "\n")
         .run()
         .await?;
     // Single-user mode can end with status 0 after an error.

@@ -18,14 +18,15 @@ use std::time::Duration;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
-use crate::basebackup::SourceServer;
-use crate::binaries::Binaries;
-use crate::controldata::{self, ControlData};
-use crate::layout::{self, Layout};
-use crate::os_user::{self, Command, OsUser, Output};
-use crate::start::{self, SignalFile};
-use crate::wal::Segment;
-use crate::{files, history, own_files};
+use crate::config::local_files;
+use crate::data_dir::layout::{self, Layout};
+use crate::files;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{self, Command, OsUser, Output};
+use crate::process::start::{self, SignalFile};
+use crate::tools::basebackup::SourceServer;
+use crate::tools::controldata::{self, ControlData};
+use crate::wal::{Segment, timeline_history};
 
 /// Reason reported for a canceled rewind.
 const CANCELED: &str = "it is not asked for any more";
@@ -193,7 +194,7 @@ pub async fn execute(
         saved = save_wal(layout, user, job, segment_bytes, &stop)?;
     }
     let local_files_dir = layout.local_files_dir();
-    let marked = own_files::save(&layout.pgdata, &local_files_dir, user).map_err(Error::from);
+    let marked = local_files::save(&layout.pgdata, &local_files_dir, user).map_err(Error::from);
     let marked = marked.and_then(|()| Ok(layout.mark_incomplete("pg_rewind was running", user)?));
     match marked {
         Err(e) if clean => return not_started(layout, &e),
@@ -216,11 +217,11 @@ pub async fn execute(
     };
     if matches!(outcome, PgRewindOutcome::Rewound { .. }) {
         remove_foreign_timelines(layout, &job.lineage, segment_bytes)?;
-        own_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
+        local_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
     }
     if !matches!(outcome, PgRewindOutcome::Failed { modified: true, .. }) {
         start::set_signal_file(layout, user, SignalFile::None)?;
-        own_files::remove_saved(layout)?;
+        local_files::remove_saved(layout)?;
         layout.clear_incomplete()?;
     }
     Ok(outcome)
@@ -379,8 +380,10 @@ fn remove_foreign_timelines(
         let entry = entry.map_err(|e| files::Error::new("list", &wal, e))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let whole = name.strip_suffix(".partial").unwrap_or(&name);
-        let foreign = match (history::parse_file_name(&name), Segment::parse(whole, segment_bytes))
-        {
+        let foreign = match (
+            timeline_history::parse_file_name(&name),
+            Segment::parse(whole, segment_bytes),
+        ) {
             (Some(timeline), _) => timeline > *newest,
             (None, Some(segment)) => !lineage.contains(&segment.timeline),
             (None, None) => false,

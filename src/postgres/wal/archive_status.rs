@@ -13,9 +13,9 @@ use std::path::Path;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files::{self, Error};
-use crate::history::{self, TimelineHistory};
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 use crate::wal::Segment;
+use crate::wal::timeline_history::{self, TimelineHistory};
 
 /// Archive status of a file in `pg_wal`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl ArchiveDir {
         for name in list_file_names(wal_dir)? {
             if let Some(segment) = Segment::parse(&name, segment_bytes) {
                 archive_dir.segments.insert(segment, None);
-            } else if let Some(timeline) = history::parse_file_name(&name) {
+            } else if let Some(timeline) = timeline_history::parse_file_name(&name) {
                 archive_dir.histories.insert(timeline, None);
             } else if let Some((start_segment, _)) =
                 name.strip_suffix(".backup").and_then(|n| n.split_once('.'))
@@ -79,8 +79,8 @@ impl ArchiveDir {
             let Some((file_name, status)) = marked else { continue };
             let segment = Segment::parse(file_name, segment_bytes)
                 .and_then(|s| archive_dir.segments.get_mut(&s));
-            let history =
-                history::parse_file_name(file_name).and_then(|t| archive_dir.histories.get_mut(&t));
+            let history = timeline_history::parse_file_name(file_name)
+                .and_then(|t| archive_dir.histories.get_mut(&t));
             if let Some(entry) = segment.or(history) {
                 *entry = Some(status);
             }
@@ -91,7 +91,8 @@ impl ArchiveDir {
     /// Returns a file's archive status. The outer `None` means that the file does not exist.
     pub fn status_of(&self, name: &str) -> Option<Option<ArchiveStatus>> {
         let segment = Segment::parse(name, self.segment_bytes).and_then(|s| self.segments.get(&s));
-        let history = || history::parse_file_name(name).and_then(|t| self.histories.get(&t));
+        let history =
+            || timeline_history::parse_file_name(name).and_then(|t| self.histories.get(&t));
         segment.or_else(history).copied()
     }
 
@@ -120,7 +121,8 @@ impl ArchiveDir {
             )
         });
         let history_files = self.histories.iter().filter(|(_, status)| ready(status));
-        let history_files = history_files.map(|(t, _)| (history::file_name(*t), *t <= histories));
+        let history_files =
+            history_files.map(|(t, _)| (timeline_history::file_name(*t), *t <= histories));
         segments.chain(history_files).collect()
     }
 
@@ -334,7 +336,7 @@ mod tests {
         assert_eq!(until(), 10);
 
         for timeline in [2, 3, 5, 6, 7, 8] {
-            dir.put(&history::file_name(Timeline(timeline)), Some(ArchiveStatus::Done));
+            dir.put(&timeline_history::file_name(Timeline(timeline)), Some(ArchiveStatus::Done));
         }
         let histories = |from: u32| dir.scan().archived_histories(Timeline(7), Timeline(from)).0;
         assert_eq!(histories(0), 7);
@@ -356,7 +358,7 @@ mod tests {
         }
         dir.segment(5, 4, Some(ArchiveStatus::Done));
         for timeline in [5, 6] {
-            dir.put(&history::file_name(Timeline(timeline)), Some(ArchiveStatus::Ready));
+            dir.put(&timeline_history::file_name(Timeline(timeline)), Some(ArchiveStatus::Ready));
         }
         let waiting = dir.scan().ready_files(&history(), Lsn(7 * MIB), Timeline(5));
         let archived: Vec<_> = waiting.values().copied().collect();

@@ -9,8 +9,8 @@
 use std::io;
 use std::time::Duration;
 
-use crate::activity::{self, BlockDevice, ProcessSample};
-use crate::status::StandbyStatus;
+use crate::process::proc_stats::{self, BlockDevice, ProcessSample};
+use crate::sql::status::StandbyStatus;
 
 /// A sample of the startup process and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +58,8 @@ fn sample_startup(
     disk: Option<BlockDevice>,
 ) -> io::Result<ReplaySample> {
     let mut process = None;
-    for child in activity::children(postmaster)? {
-        process = process.or(activity::sample_process(child)?.filter(|p| p.inner_pid == startup));
+    for child in proc_stats::children(postmaster)? {
+        process = process.or(proc_stats::sample_process(child)?.filter(|p| p.inner_pid == startup));
     }
     Ok(ReplaySample { process, disk_writes: disk.and_then(BlockDevice::completed_writes) })
 }

@@ -18,8 +18,7 @@ use quorate_types::Timeline;
 use tracing::info;
 
 use crate::files::{self, Error};
-use crate::history;
-use crate::wal::{self, PAGE_BYTES, Segment};
+use crate::wal::{self, PAGE_BYTES, Segment, timeline_history};
 
 type Page = [u8; PAGE_BYTES as usize];
 
@@ -40,7 +39,7 @@ pub fn repair_first_segments(
         }
         // A promotion creates the segment before the history file. An unreadable history file is
         // reported elsewhere.
-        let history = history::read(wal_dir, segment.timeline).ok().flatten();
+        let history = timeline_history::read(wal_dir, segment.timeline).ok().flatten();
         let is_ancestor = |older: &Segment| {
             history.as_ref().is_none_or(|h| h.entries.iter().any(|e| e.timeline == older.timeline))
         };

@@ -14,7 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quorate_domain::flushed::record_end;
+use quorate_domain::protocol::flushed::record_end;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files;

@@ -16,12 +16,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_domain::lineage::{self, Lineage};
+use quorate_domain::protocol::lineage::{self, Lineage};
 use quorate_types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
 use crate::files;
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 use crate::wal::Segment;
 
 /// The reason text that identifies a placeholder.
@@ -359,7 +359,7 @@ pub fn stray_timelines(
 /// A placeholder would make startup fail. A real history would falsify the next one: the server
 /// would name as its parent a timeline that it has no WAL of and may have diverged from.
 /// Placeholders are deleted, and real histories are renamed to `*.unused`; a streaming standby
-/// fetches them again. `own` is [`super::controldata::ControlData::newest_timeline`]. Returns the
+/// fetches them again. `own` is [`crate::tools::controldata::ControlData::newest_timeline`]. Returns the
 /// removed timelines.
 pub fn remove_unwritten(
     wal_dir: &Path,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use quorate_types::Lsn;
 
 use crate::files::{self, Error};
-use crate::history::TimelineHistory;
+use crate::wal::timeline_history::TimelineHistory;
 use crate::wal::{FIRST_HEADER_BYTES, Segment, segments};
 
 /// Size in bytes of each write of zeros.

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::scram::{ScramKeys, ServerFirst};
-use crate::sessions::{SessionControl, lock};
-use crate::verifiers::LocalCatalog;
+use crate::auth::local_catalog::LocalCatalog;
+use crate::auth::scram::{ScramKeys, ServerFirst};
+use crate::session::registry::{SessionControl, lock};
 
 /// How often the keys of established sessions are compared with `pg_authid`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -179,7 +179,7 @@ impl ScramKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scram::ScramClient;
+    use crate::auth::scram::ScramClient;
 
     /// The keys of a password, and the challenge of a server that has it.
     fn password(salt: &str) -> (ScramKeys, ServerFirst) {

@@ -21,10 +21,10 @@ use matching::{CandidateRules, ConnectionOrigin, LoginAttempt, ServerHost};
 use rules::{AuthMethod, HbaRules};
 pub(crate) use source::MemberRules;
 
-use quorate_pgwire::refusal::ErrorResponse;
+use quorate_pgwire::error_response::ErrorResponse;
 
-use crate::opening::StartupMessage;
-use crate::place::RouteSnapshot;
+use crate::frontend::startup::StartupMessage;
+use crate::routing::cluster::RouteSnapshot;
 use crate::session::{ProxyPort, no_server_error};
 
 /// Network addresses of a client.

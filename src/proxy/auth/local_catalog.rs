@@ -18,15 +18,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::credentials::{CredentialRegistry, RoleId};
-use crate::hba::MemberRules;
-use crate::login::{LoginFailure, LoginSecret, log_in, parse_data_row};
-use crate::opening;
-use crate::relay::Row;
-use crate::scram::ScramVerifier;
-use crate::sessions::lock;
-use crate::state::quote_literal;
-use crate::wire::MessageStream;
+use crate::auth::credentials::{CredentialRegistry, RoleId};
+use crate::auth::hba::MemberRules;
+use crate::auth::login::{LoginFailure, LoginSecret, log_in, parse_data_row};
+use crate::auth::scram::ScramVerifier;
+use crate::frontend::startup;
+use crate::message_stream::MessageStream;
+use crate::session::registry::lock;
+use crate::session::relay::Row;
+use crate::session::snapshot::quote_literal;
 
 /// Time limit of one query, including a new connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -357,7 +357,7 @@ async fn connect(source: &VerifierSource) -> Result<MessageStream<UnixStream>, Q
     let password = password.map_err(io::Error::other)?.map_err(QueryError::Login)?;
     let mut server = MessageStream::from_stream(UnixStream::connect(&source.socket).await?);
     let identity = [("user", source.user.as_str()), ("database", "postgres")];
-    server.send(&opening::encode_packet(&[&identity[..], &SETTINGS].concat())).await?;
+    server.send(&startup::encode_packet(&[&identity[..], &SETTINGS].concat())).await?;
     log_in(&mut server, &LoginSecret::Password(password)).await.map_err(failed)?;
     loop {
         match server.read_message().await? {

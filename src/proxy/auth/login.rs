@@ -9,23 +9,23 @@
 use std::fmt;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::credentials::{CheckedBy, CredentialRegistry, RoleId};
-use crate::hba::{Admission, AuthChallenge, Authenticator};
-use crate::opening::{CancelKey, ReplicationMode, StartupMessage};
-use crate::role::{RoleParameters, detect_role};
-use crate::scram::{self, ScramClient, ScramKeys, ScramServer, ScramVerifier, ServerFirst};
+use crate::auth::credentials::{CheckedBy, CredentialRegistry, RoleId};
+use crate::auth::hba::{Admission, AuthChallenge, Authenticator};
+use crate::auth::local_catalog::{LocalCatalog, QueryError, Unavailable, simple_query};
+use crate::auth::scram::{self, ScramClient, ScramKeys, ScramServer, ScramVerifier, ServerFirst};
+use crate::backend::server_role::{RoleParameters, detect_role};
+use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
+use crate::message_stream::MessageStream;
 use crate::stream::PeerTrust;
-use crate::verifiers::{LocalCatalog, QueryError, Unavailable, simple_query};
-use crate::wire::MessageStream;
 
-pub(crate) use crate::login_log::log_refusal;
-pub(crate) use crate::role::{ServerRole, parse_data_row};
+pub(crate) use crate::auth::login_log::log_refusal;
+pub(crate) use crate::backend::server_role::{ServerRole, parse_data_row};
 
 /// Authentication request codes (PostgreSQL manual, section 55.7, AuthenticationSASL and
 /// following).

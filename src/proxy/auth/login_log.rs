@@ -2,13 +2,13 @@
 
 use std::fmt::{self, Write as _};
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
-use quorate_pgwire::refusal::error_field;
 use tracing::warn;
 
-use crate::login::LoginFailure;
+use crate::auth::login::LoginFailure;
 use crate::session::ProxyPort;
-use crate::sessions::ConnectionSlot;
+use crate::session::registry::ConnectionSlot;
 
 /// Maximum number of characters logged of a name. A startup message can carry 10 kB of them.
 const NAME_CHARS_MAX: usize = 128;

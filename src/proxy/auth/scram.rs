@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
 
-use crate::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
+use crate::auth::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
 
 /// SASL mechanism name.
 pub(crate) const MECHANISM: &str = "SCRAM-SHA-256";

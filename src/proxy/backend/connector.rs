@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::error_field;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -22,10 +22,10 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{self, RootCertStore};
 
-use crate::login::{LoginFailure, server_lost};
-use crate::opening::{self, StartupMessage};
+use crate::auth::login::{LoginFailure, server_lost};
+use crate::frontend::startup::{self, StartupMessage};
+use crate::message_stream::MessageStream;
 use crate::settings::ServerEncryption;
-use crate::wire::MessageStream;
 
 /// Timeout for connecting to a server, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -202,7 +202,7 @@ pub(crate) async fn connect_for_passthrough(
 
 /// Sends an SSLRequest and returns whether the server accepts it.
 async fn request_tls(server: &mut MessageStream) -> io::Result<bool> {
-    server.send(&opening::ssl_request()).await?;
+    server.send(&startup::ssl_request()).await?;
     // Read exactly one byte: any plaintext after it could have been injected.
     match server.stream.read_u8().await? {
         b'S' => Ok(true),

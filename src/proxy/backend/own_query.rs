@@ -3,13 +3,13 @@
 //! The response is always read to the end, however long that takes, so that no part of it reaches
 //! the client.
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::error_field;
 
-use crate::commit_guard::Barrier;
-use crate::login::parse_data_row;
-use crate::relay::{MAX_RESPONSE_BYTES, Row};
+use crate::auth::login::parse_data_row;
+use crate::session::commit_guard::Barrier;
+use crate::session::relay::{MAX_RESPONSE_BYTES, Row};
 
 /// Why the proxy runs a query.
 enum QueryPurpose {

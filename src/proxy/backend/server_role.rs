@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use tokio::time::sleep;
 
-use crate::login::LoginFailure;
-use crate::wire::MessageStream;
+use crate::auth::login::LoginFailure;
+use crate::message_stream::MessageStream;
 
 /// Interval for checking whether a newly promoted primary accepts writes yet.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
 use super::listing::{self, count};
-use super::tell;
+use super::report_clients;
 use crate::{ClientFilter, ClientId, StatsHandle};
 
 /// Rows per part of a result. Even the longest rows then stay below the API's 1 MiB limit on requests.
@@ -135,7 +135,7 @@ impl CommandExecution {
             }
             ProxyAction::Summarize => {
                 let account = stats.cluster_stats().into_iter().find(|a| a.cluster == *cluster);
-                result.summary = account.map(tell::cluster_message);
+                result.summary = account.map(report_clients::cluster_message);
             }
             ProxyAction::Reconnect | ProxyAction::Resume | ProxyAction::Unspecified => {}
         }

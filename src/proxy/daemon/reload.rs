@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use nix::sys::signal::{self, kill};
 use nix::unistd::getppid;
-use quorate_host::service_manager::ServiceManager;
+use quorate_host::systemd::ServiceManager;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::Signal;
 use tracing::{info, warn};

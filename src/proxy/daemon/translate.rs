@@ -200,7 +200,7 @@ mod tests {
     /// Clients must not be paused during the long checkpoint that precedes the stop.
     #[test]
     fn clients_do_not_pause_for_the_pre_checkpoint() {
-        let source = include_str!("../../agent/steps/ready.rs");
+        let source = include_str!("../../agent/steps/pre_checkpoint.rs");
         assert!(source.contains(PRE_CHECKPOINT_MESSAGE), "who hands over says it in other words");
         let writes = translated(|c| {
             c.operation = Some(v1::Operation {

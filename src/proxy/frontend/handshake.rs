@@ -3,25 +3,24 @@
 
 use std::net::IpAddr;
 
-use quorate_pgwire::refusal::ErrorResponse;
+use quorate_pgwire::error_response::ErrorResponse;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
-use crate::account::increment;
-use crate::balancer::{self, ProxyHeader};
-use crate::certificate::Certificate;
-use crate::hba::{self, ClientAddress};
-use crate::login::{LoginFailure, log_refusal};
-use crate::neighbours;
-use crate::opening::{ReplicationMode, StartupMessage, StartupPacket};
+use crate::auth::hba::{self, ClientAddress};
+use crate::auth::login::{LoginFailure, log_refusal};
+use crate::frontend::certificate::Certificate;
+use crate::frontend::proxy_protocol::{self, ProxyHeader};
+use crate::frontend::startup::{ReplicationMode, StartupMessage, StartupPacket};
+use crate::frontend::tls_passthrough::{self, TlsTunnel};
+use crate::message_stream::MessageStream;
+use crate::routing::siblings;
 use crate::session::ProxyPort;
-use crate::sessions::ConnectionSlot;
-use crate::settings::Encryption;
-use crate::settings::Network;
-use crate::tunnel::{self, TlsTunnel};
-use crate::wire::MessageStream;
+use crate::session::registry::ConnectionSlot;
+use crate::settings::{Encryption, Network};
+use crate::stats::increment;
 
 /// Handshake settings for incoming client connections.
 #[derive(Debug)]
@@ -195,7 +194,8 @@ async fn open_passthrough(
         checked = hba::check_tunnel(port, address) => checked?,
         () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
     };
-    let tunnel = if may_encrypt { tunnel::open(client, port, !direct).await? } else { None };
+    let tunnel =
+        if may_encrypt { tls_passthrough::open(client, port, !direct).await? } else { None };
     if !direct {
         client
             .send(if tunnel.is_some() { b"S" } else { b"N" })
@@ -219,7 +219,7 @@ async fn read_preamble(
     if config.balancers.iter().any(|network| network.contains(address)) {
         let mut header = Vec::new();
         loop {
-            match balancer::parse_header(&header) {
+            match proxy_protocol::parse_header(&header) {
                 ProxyHeader::Complete(source) => {
                     address = source.unwrap_or(address);
                     break;
@@ -268,7 +268,8 @@ async fn read_startup_packets(
         let Ok(packet) = client.read_startup_packet().await else {
             return Ok(HandshakeStep::Close);
         };
-        let has_proxy_header = client.unread.first_chunk().is_some_and(balancer::starts_header);
+        let has_proxy_header =
+            client.unread.first_chunk().is_some_and(proxy_protocol::starts_header);
         let (requested, is_tls) = match packet {
             Err(_) if has_proxy_header => {
                 let text = format!(
@@ -281,9 +282,9 @@ async fn read_startup_packets(
             // Most clients send cancel requests unencrypted, whatever their TLS settings.
             Ok(StartupPacket::Cancel(key)) => {
                 if !port.sessions.cancel(&key).await {
-                    neighbours::cancel(port, &key).await;
+                    siblings::cancel(port, &key).await;
                     if is_tls_passthrough(port) {
-                        tunnel::broadcast_cancel(port, &key).await;
+                        tls_passthrough::broadcast_cancel(port, &key).await;
                     }
                 }
                 client.close().await;

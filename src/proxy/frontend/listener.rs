@@ -18,19 +18,18 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::account::StatsHandle;
-use crate::arrival::FrontendConfig;
-use crate::certificate::Certificate;
-use crate::neighbours;
-use crate::place::{self, ClusterHandle};
+use crate::auth::local_catalog::LocalCatalog;
+use crate::backend::connector::{BackendConnector, CaBundle};
+use crate::frontend::certificate::Certificate;
+use crate::frontend::handshake::FrontendConfig;
 use crate::pool::Pools;
-use crate::positions;
-use crate::reach::{BackendConnector, CaBundle};
-use crate::routes::Routes;
+use crate::routing::cluster::{self, ClusterHandle};
+use crate::routing::routes::Routes;
+use crate::routing::{read_consistency, siblings};
+use crate::session::registry::SessionRegistry;
 use crate::session::{PortPooling, ProxyPort, StandbyRouting, serve};
-use crate::sessions::SessionRegistry;
 use crate::settings::{Consistency, PortKind, Settings};
-use crate::verifiers::LocalCatalog;
+use crate::stats::StatsHandle;
 
 /// Listen backlog: maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 1024;
@@ -102,7 +101,10 @@ impl Proxy {
             let (verifiers, task) = cluster.verifiers.clone().map(LocalCatalog::new).unzip();
             tasks.extend(task.map(|task| Box::pin(task) as _));
             let handle = Arc::new(ClusterHandle::new(cluster.clone(), verifiers));
-            tasks.push(Box::pin(positions::run_lsn_polling(handle.clone(), connector.clone())));
+            tasks.push(Box::pin(read_consistency::run_lsn_polling(
+                handle.clone(),
+                connector.clone(),
+            )));
             let sharing =
                 |spread| Some(PortPooling { pools: pools.clone(), standby_routing: spread });
             let (reads, readers) = match cluster.consistency {
@@ -133,7 +135,7 @@ impl Proxy {
                     wait_timeout: settings.wait_timeout,
                     login_timeout: settings.login_timeout,
                 });
-                tasks.push(Box::pin(neighbours::join(port.clone()).map_err(failed)?));
+                tasks.push(Box::pin(siblings::join(port.clone()).map_err(failed)?));
                 ports.push(PortListener { listener, port });
             }
             clusters.push(handle);
@@ -156,7 +158,7 @@ impl Proxy {
             runtimes.push(both.map_err(StartError::Thread)?);
         }
         let mut route_watcher =
-            Some(place::watch_routes(clusters, routes, sessions.clone(), drain, changed_tx));
+            Some(cluster::watch_routes(clusters, routes, sessions.clone(), drain, changed_tx));
         let mut threads = Vec::new();
         for (i, (runtime, ports)) in runtimes.into_iter().enumerate() {
             if let Some(route_watcher) = route_watcher.take() {

@@ -7,11 +7,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use quorate_pgwire::refusal::ErrorResponse;
-
-use crate::hba::Admission;
+use crate::auth::hba::Admission;
 
 /// Maximum packet length in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
 pub(crate) const LENGTH_MAX: usize = 10_000;

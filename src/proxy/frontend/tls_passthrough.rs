@@ -11,19 +11,19 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::account::increment;
-use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
-use crate::login::LoginFailure;
-use crate::opening::CancelKey;
-use crate::reach::connect_for_passthrough;
+use crate::auth::login::LoginFailure;
+use crate::backend::connector::connect_for_passthrough;
+use crate::frontend::startup::CancelKey;
+use crate::message_stream::MessageStream;
+use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::session::registry::{ConnectionSlot, signals};
 use crate::session::{
     ChosenBackend, ProxyPort, RETRY_BACKOFF, cancel, choose_backend, no_server_error,
     wait_for_epoch_end,
 };
-use crate::sessions::{ConnectionSlot, signals};
 use crate::settings::PortKind;
+use crate::stats::increment;
 use crate::stream::Stream;
-use crate::wire::MessageStream;
 
 /// A server connection that awaits the client's TLS handshake.
 pub(crate) struct TlsTunnel {

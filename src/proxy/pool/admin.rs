@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::allocator::{PoolState, Pools};
 use super::limits::matches;
 use super::slot::{SlotStatus, SlotUsage};
-use crate::sessions::lock;
+use crate::session::registry::lock;
 
 /// The server connections of one user and database at one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -19,8 +19,8 @@ use super::group::{GroupMembership, PoolGroup};
 use super::limits::{PoolLimits, SharedLimit};
 use super::server::{ConnectionClass, PooledServer};
 use super::slot::{Slot, SlotStatus, SlotUsage};
-use crate::opening::StartupMessage;
-use crate::sessions::lock;
+use crate::frontend::startup::StartupMessage;
+use crate::session::registry::lock;
 use crate::settings::{PoolSettings, Settings};
 
 /// Interval at which free connections are checked for expiry, while there are pools.

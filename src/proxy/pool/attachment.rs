@@ -5,16 +5,16 @@
 //! the client disconnects.
 
 mod boundary;
+mod disconnect;
 mod failure;
 mod forward;
-mod leave;
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::first_batch_end;
-use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::client::{NextInput, PooledClient, ResumeTransaction, idle_timeout_error};
@@ -23,11 +23,11 @@ use super::reset::{self, PreviousClient};
 use super::routing::Route;
 use super::server::PooledServer;
 use super::session_state::Mobility;
-use crate::flow::WriteBuffer;
-use crate::login::LoginFailure;
-use crate::place::LoadGuard;
+use crate::auth::login::LoginFailure;
+use crate::routing::cluster::LoadGuard;
 use crate::session::ProxyPort;
-use crate::sessions::signals;
+use crate::session::buffer::WriteBuffer;
+use crate::session::registry::signals;
 use forward::ForwardEvent;
 
 /// A session is inspected at most this long after it was used, so that it can continue after a failover.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::internal::column;
-use crate::relay::Row;
-use crate::setting_names::custom_name;
-use crate::state::{quote_identifier, quote_literal};
+use crate::session::relay::Row;
+use crate::session::snapshot::{quote_identifier, quote_literal};
+use crate::sql::setting_names::custom_name;
 
 /// A scan is repeated after this multiple of its own duration, which bounds its share of a connection's time.
 const SCAN_INTERVAL_FACTOR: u32 = 100;

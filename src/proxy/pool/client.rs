@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, first_batch_end, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
@@ -19,15 +19,15 @@ use super::login::AdmittedClient;
 use super::routing::{self, Route};
 use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
-use crate::account::increment;
-use crate::commit_guard::CommitGuard;
-use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
-use crate::login::LoginFailure;
-use crate::place::LoadGuard;
-use crate::positions::{POLL_REQUEST_INTERVAL, ReadWatermark, lagging_standbys};
+use crate::auth::login::LoginFailure;
+use crate::message_stream::{MessageStream, send_and_close};
+use crate::routing::cluster::LoadGuard;
+use crate::routing::read_consistency::{POLL_REQUEST_INTERVAL, ReadWatermark, lagging_standbys};
+use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::session::commit_guard::CommitGuard;
+use crate::session::registry::{SessionRegistration, signals};
 use crate::session::{ProxyPort, StandbyRouting};
-use crate::sessions::{SessionRegistration, signals};
-use crate::wire::{MessageStream, send_and_close};
+use crate::stats::increment;
 
 /// Maximum number of bytes read ahead from a blocked client, in order to notice a disconnect.
 pub(super) const READ_AHEAD: usize = 64 * 1024;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::HEADER_BYTES;
-use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
@@ -12,8 +12,8 @@ use super::group::PoolGroup;
 use super::server::{
     CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
 };
-use crate::login::LoginFailure;
-use crate::scram::ScramKeys;
+use crate::auth::login::LoginFailure;
+use crate::auth::scram::ScramKeys;
 use crate::session::{ProxyPort, no_server_error};
 
 /// Delay before retrying an unavailable primary.

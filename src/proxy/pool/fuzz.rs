@@ -1,5 +1,5 @@
 //! Fuzzing entry point that runs a pooled client's protocol exchange without sockets. See
-//! [`crate::trial`].
+//! [`crate::fuzz`].
 
 use super::exchange::{Exchange, SendStop};
 use super::session_state::{BackendState, SessionState};

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::catalog::CatalogScan;
 use super::login::LoginTicket;
 use super::routing::RoutingCache;
-use crate::sessions::lock;
+use crate::session::registry::lock;
 
 /// Number of logins at a time that are checked on a connection outside the pool.
 const LOGINS_MAX: usize = 2;

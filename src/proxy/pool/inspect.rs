@@ -21,9 +21,9 @@ use super::session_state::{Isolation, Mobility, SessionState, SettingValues};
 use super::statements::{
     LoadedStatement, Statement, StatementDescription, StatementSource, result_columns,
 };
-use crate::prepared;
-use crate::sessions::lock;
-use crate::state::{TRANSACTION_SETTINGS, quote_literal};
+use crate::session::registry::lock;
+use crate::session::snapshot::{TRANSACTION_SETTINGS, quote_literal};
+use crate::sql::prepared;
 
 /// Number of setting digests that a session remembers.
 const DIGESTS_MAX: usize = 4;

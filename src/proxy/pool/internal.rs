@@ -3,15 +3,15 @@
 //! They are prepared under names of their own, which leaves the client's unnamed statement alone and saves planning
 //! them at every handoff. They run with the client's settings, so every name in them is qualified.
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend as reply, frontend};
-use quorate_pgwire::refusal::error_field;
 
-use crate::login::{LoginFailure, parse_data_row, server_lost};
+use crate::auth::login::{LoginFailure, parse_data_row, server_lost};
+use crate::message_stream::MessageStream;
 use crate::pool::exchange::IDLE;
 use crate::pool::session_state::BackendState;
-use crate::relay::Row;
-use crate::wire::MessageStream;
+use crate::session::relay::Row;
 
 /// Maximum length of a reply. A row can hold the text of a prepared statement.
 const REPLY_MAX: usize = 128 * 1024 * 1024;

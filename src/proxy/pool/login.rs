@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::ErrorResponse;
 use quorate_pgwire::sql::NAME_MAX;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -22,13 +22,13 @@ use super::server::{
 };
 use super::session_state::{Isolation, SessionState};
 use super::startup::PooledStartup;
-use crate::login::{self, AuthenticatedBackend, LoginFailure};
-use crate::opening::{ReplicationMode, StartupMessage};
-use crate::scram::{ScramKeys, ScramVerifier};
+use crate::auth::login::{self, AuthenticatedBackend, LoginFailure};
+use crate::auth::scram::{ScramKeys, ScramVerifier};
+use crate::frontend::startup::{ReplicationMode, StartupMessage};
+use crate::message_stream::MessageStream;
+use crate::session::registry::{ConnectionSlot, SessionRegistration, lock};
+use crate::session::snapshot::quote_literal;
 use crate::session::{ProxyPort, no_server_error};
-use crate::sessions::{ConnectionSlot, SessionRegistration, lock};
-use crate::state::quote_literal;
-use crate::wire::MessageStream;
 
 /// How long a cached login can stand in for others. This bounds the effect of changes that no
 /// catalog shows.

@@ -7,7 +7,7 @@
 use super::internal::{InternalBatch, InternalStatement};
 use super::session_state::{BackendState, SessionState};
 use super::statements::LoadedStatement;
-use crate::state::quote_identifier;
+use crate::session::snapshot::quote_identifier;
 
 /// The last user of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Read/write splitting: decides whether a standby would answer a batch as the primary does.
 //!
-//! The text has to be a plain query ([`crate::reads`]), and every name in it has to pass a check in
+//! The text has to be a plain query ([`crate::routing::read_classifier`]), and every name in it has to pass a check in
 //! the catalogs. That check follows views, inheritance and row security policies down to the tables
 //! and functions that they use.
 
@@ -19,8 +19,8 @@ use super::internal::{self, InternalStatement, column};
 use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
 use super::statements::truncate_statement_name;
-use crate::reads::{self, ReadClass};
-use crate::sessions::lock;
+use crate::routing::read_classifier::{self, ReadClass};
+use crate::session::registry::lock;
 
 /// Cached results are checked again after this time, or after [`REFRESH_FACTOR`] times the duration
 /// of the check if that is longer.
@@ -124,9 +124,9 @@ fn classify<'a>(
         input = &input[length..];
         has_portal |= tag == frontend::BIND && !first.is_empty();
         let reads = match tag {
-            frontend::QUERY if !has_portal => reads::classify(first, names),
+            frontend::QUERY if !has_portal => read_classifier::classify(first, names),
             frontend::PARSE => {
-                let reads = reads::classify(split_cstring(rest).0, names);
+                let reads = read_classifier::classify(split_cstring(rest).0, names);
                 if reads == ReadClass::PrimaryOnly {
                     return None;
                 }

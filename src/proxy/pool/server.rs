@@ -16,12 +16,12 @@ use super::internal::{self, InternalStatement};
 use super::parameters::{APPLICATION_NAME, ReportedParameters};
 use super::session_state::{BackendState, Isolation};
 use super::slot::{Slot, SlotUsage};
-use crate::flow::poll_read_some;
-use crate::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
-use crate::opening::{CancelKey, StartupMessage};
-use crate::reach::BackendConnector;
-use crate::scram::ScramKeys;
-use crate::wire::MessageStream;
+use crate::auth::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
+use crate::auth::scram::ScramKeys;
+use crate::backend::connector::BackendConnector;
+use crate::frontend::startup::{CancelKey, StartupMessage};
+use crate::message_stream::MessageStream;
+use crate::session::buffer::poll_read_some;
 
 /// Timeout for opening a connection.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

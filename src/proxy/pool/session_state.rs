@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::internal::PreparedSet;
 use super::parameters::{APPLICATION_NAME, ReportedParameters};
 use super::statements::{LoadedStatement, Statements};
-use crate::touch::SessionTracker;
+use crate::sql::statement_effects::SessionTracker;
 
 /// Whether a session can leave its server connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

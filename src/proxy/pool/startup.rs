@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::backend;
 
-use crate::opening::{ReplicationMode, StartupMessage};
+use crate::frontend::startup::{ReplicationMode, StartupMessage};
 
 /// The protocol version of pooled connections.
 const SERVER_PROTOCOL_VERSION: u32 = 3 << 16;
@@ -73,7 +73,7 @@ fn negotiate(negotiated: u32, options: &[&[u8]]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::opening::{StartupPacket, encode_packet, parse};
+    use crate::frontend::startup::{StartupPacket, encode_packet, parse};
 
     fn startup(minor: u8, parameters: &[(&str, &str)]) -> PooledStartup {
         let mut packet = encode_packet(parameters);

@@ -13,9 +13,9 @@ use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
 
 use super::parameters::ReportedParameters;
-use crate::reads::{self, ReadClass};
-use crate::state::quote_literal;
-use crate::touch::StatementEffect;
+use crate::routing::read_classifier::{self, ReadClass};
+use crate::session::snapshot::quote_literal;
+use crate::sql::statement_effects::StatementEffect;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -72,7 +72,7 @@ impl StatementSource {
     pub(super) fn routing(&self) -> &(ReadClass, Vec<Box<[u8]>>) {
         self.routing.get_or_init(|| {
             let mut names = Vec::new();
-            let reads = reads::classify(self.text(), &mut names);
+            let reads = read_classifier::classify(self.text(), &mut names);
             (reads, names.into_iter().map(Into::into).collect())
         })
     }

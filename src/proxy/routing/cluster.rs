@@ -14,15 +14,15 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::info;
 
-use crate::account::AtomicCounters;
-use crate::commit_guard::ReplyGate;
-use crate::neighbours::Siblings;
-use crate::opening::StartupMessage;
-use crate::positions::{LsnTracker, ReadWatermark};
-use crate::routes::{ClusterRoutes, Routes, ServerEndpoint};
-use crate::sessions::{SessionRegistry, lock, signals};
+use crate::auth::local_catalog::LocalCatalog;
+use crate::frontend::startup::StartupMessage;
+use crate::routing::read_consistency::{LsnTracker, ReadWatermark};
+use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
+use crate::routing::siblings::Siblings;
+use crate::session::commit_guard::ReplyGate;
+use crate::session::registry::{SessionRegistry, lock, signals};
 use crate::settings::{ClusterSettings, Consistency};
-use crate::verifiers::LocalCatalog;
+use crate::stats::AtomicCounters;
 
 /// Maximum number of concurrent logins at a new primary.
 const CONCURRENT_LOGINS_MAX: usize = 32;

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use quorate_pgwire::sql::{Token, TokenKind, is_relative_time, valid_tokenizations};
 
-use crate::touch::changes_session;
+use crate::sql::statement_effects::changes_session;
 
 /// Classifies a statement by the servers on which it may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

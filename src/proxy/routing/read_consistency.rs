@@ -21,15 +21,16 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::opening::StartupMessage;
-use crate::place::ClusterHandle;
-use crate::reach::BackendConnector;
-use crate::routes::ClusterRoutes;
-use crate::scram::ScramKeys;
-use crate::sessions::lock;
+use crate::auth::login;
+use crate::auth::scram::ScramKeys;
+use crate::backend::connector::BackendConnector;
+use crate::frontend::startup::StartupMessage;
+use crate::message_stream::MessageStream;
+use crate::routing::cluster::ClusterHandle;
+use crate::routing::routes::ClusterRoutes;
+use crate::session::registry::lock;
+use crate::session::relay;
 use crate::settings::Consistency;
-use crate::wire::MessageStream;
-use crate::{login, relay};
 
 /// Interval at which servers are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -426,7 +427,7 @@ async fn wait_for_standby(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routes::ServerEndpoint;
+    use crate::routing::routes::ServerEndpoint;
 
     fn cluster(epoch: u64) -> ClusterRoutes {
         let primary = Some(ServerEndpoint { name: "a".to_owned(), address: "a".to_owned() });

@@ -20,9 +20,9 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use crate::opening::{CancelKey, StartupPacket};
+use crate::frontend::startup::{CancelKey, StartupPacket};
+use crate::message_stream::MessageStream;
 use crate::session::{ProxyPort, RETRY_BACKOFF};
-use crate::wire::MessageStream;
 
 /// Timeout for forwarding a cancel request, including the cancellation itself.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(4);

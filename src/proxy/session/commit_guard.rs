@@ -42,14 +42,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
-use crate::opening::{CancelKey, ReplicationMode, StartupMessage};
-use crate::scram::ScramKeys;
+use crate::auth::scram::ScramKeys;
+use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::session::ProxyPort;
 
 pub(crate) use barrier::Barrier;

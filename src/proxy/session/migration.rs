@@ -10,20 +10,20 @@
 
 use std::time::Duration;
 
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
-use crate::account::increment;
-use crate::login::{self, LoginFailure, ServerRole};
-use crate::opening::StartupMessage;
-use crate::place::RouteSnapshot;
-use crate::relay::{MigrationLoss, enter_failed_transaction, run_internal_query};
+use crate::auth::login::{self, LoginFailure, ServerRole};
+use crate::frontend::startup::StartupMessage;
+use crate::routing::cluster::RouteSnapshot;
+use crate::session::relay::{MigrationLoss, enter_failed_transaction, run_internal_query};
+use crate::session::snapshot::SessionSnapshot;
 use crate::session::{ChosenBackend, DedicatedSession, MigrationState, ProxyPort, no_server_error};
 use crate::settings::PortKind;
-use crate::state::SessionSnapshot;
+use crate::stats::increment;
 
 /// Delay before retrying a new primary.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);

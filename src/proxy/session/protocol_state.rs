@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::error_field;
 
 /// A message from the client that affects the number of ReadyForQuery messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

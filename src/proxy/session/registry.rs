@@ -12,15 +12,15 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
-use quorate_pgwire::refusal::ErrorResponse;
+use quorate_pgwire::error_response::ErrorResponse;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::account::{ClientIdentity, ClusterStats, SessionStatus};
 use crate::admin::{ClientFilter, ClientId, ClientInfo, truncate_name};
-use crate::opening::CancelKey;
-use crate::scram::constant_time_eq;
+use crate::auth::scram::constant_time_eq;
+use crate::frontend::startup::CancelKey;
 use crate::settings::Settings;
+use crate::stats::{ClientIdentity, ClusterStats, SessionStatus};
 
 /// Maximum time that a cancel request waits for its session to handle it.
 const CANCEL: Duration = Duration::from_secs(3);

@@ -9,24 +9,24 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{
     self, FrameScanner, HEADER_BYTES, INSPECT_BYTES_MAX, ScanAction, message,
 };
 use quorate_pgwire::protocol::backend;
-use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::commit_guard::{CommitGuard, needs_body};
-use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
-use crate::login::parse_data_row;
-use crate::own_query::{OwnQuery, QueryProgress};
-use crate::positions::ReadWatermark;
-use crate::sessions::{SessionControl, lock, signals};
+use crate::auth::login::parse_data_row;
+use crate::backend::own_query::{OwnQuery, QueryProgress};
+use crate::message_stream::{MessageStream, send_and_close};
+use crate::routing::read_consistency::ReadWatermark;
+use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::session::commit_guard::{CommitGuard, needs_body};
+use crate::session::protocol_state::ProtocolState;
+use crate::session::registry::{SessionControl, lock, signals};
+use crate::sql::statement_effects::{SessionTracker, is_rollback};
 use crate::stream::Stream;
-use crate::talk::ProtocolState;
-use crate::touch::{SessionTracker, is_rollback};
-use crate::wire::{MessageStream, send_and_close};
 
 /// A result row of one of the proxy's internal queries.
 pub(crate) type Row = Vec<Option<Vec<u8>>>;
@@ -43,7 +43,7 @@ const CANCEL_OUTCOME_TIMEOUT: Duration = Duration::from_secs(2);
 /// An event that interrupts relaying and that the session must handle.
 #[derive(Debug)]
 pub(crate) enum RelayEvent {
-    /// The session received control signals: see [`crate::sessions::signals`].
+    /// The session received control signals: see [`crate::session::registry::signals`].
     Signals(u8),
     ClientClosed,
     /// The server disconnected, and the client has received all its data.

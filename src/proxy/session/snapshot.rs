@@ -6,8 +6,8 @@
 
 use quorate_pgwire::frames::message;
 
-use crate::prepared;
-use crate::setting_names::SettingNames;
+use crate::sql::prepared;
+use crate::sql::setting_names::SettingNames;
 
 /// Name of the state query's prepared statement and portal.
 const STATEMENT_NAME: &str = "quorate_proxy";

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::{split_cstring as name, whitespace_len};
 
-use crate::setting_names::SettingNames;
+use crate::sql::setting_names::SettingNames;
 
 /// First keywords of statements that change at most data, never session state. Sorted.
 const STATELESS_COMMANDS: &[&str] = &[
@@ -551,7 +551,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::reads::{self, ReadClass};
+    use crate::routing::read_classifier::{self, ReadClass};
 
     #[test]
     fn lists_are_sorted() {
@@ -711,7 +711,7 @@ mod tests {
             let text = format!("SELECT {before}{place}{name}{gap}('s')");
             let effect = StatementEffect::from_text(text.as_bytes());
             prop_assert!(effect.changes_session && effect.reads_sequence);
-            prop_assert_eq!(reads::classify_text(text.as_bytes()), ReadClass::PrimaryOnly);
+            prop_assert_eq!(read_classifier::classify_text(text.as_bytes()), ReadClass::PrimaryOnly);
         }
 
         #[test]
@@ -719,7 +719,7 @@ mod tests {
             let after = |statement: &str| format!("SELECT {before}1;{gap}{statement}");
             prop_assert!(StatementEffect::from_text(after("SET a = 1").as_bytes()).changes_session);
             prop_assert!(StatementEffect::from_text(after("commit").as_bytes()).commits);
-            prop_assert_eq!(reads::classify_text(after("TRUNCATE t").as_bytes()), ReadClass::PrimaryOnly);
+            prop_assert_eq!(read_classifier::classify_text(after("TRUNCATE t").as_bytes()), ReadClass::PrimaryOnly);
         }
 
         #[test]
@@ -728,7 +728,7 @@ mod tests {
         ) {
             let effect = StatementEffect::from_text(text.as_bytes());
             prop_assert_eq!(effect, StatementEffect::from_text(text.to_ascii_uppercase().as_bytes()));
-            prop_assert!(reads::classify_text(text.as_bytes()) == ReadClass::PrimaryOnly || !(effect.changes_session || effect.commits));
+            prop_assert!(read_classifier::classify_text(text.as_bytes()) == ReadClass::PrimaryOnly || !(effect.changes_session || effect.commits));
         }
     }
 }

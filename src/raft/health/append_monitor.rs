@@ -36,12 +36,12 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
     }
 
     /// Records that write `number` was submitted.
-    pub(super) fn begin(&self, number: u64) {
+    pub(crate) fn begin(&self, number: u64) {
         self.lock().in_flight.push_back((number, RT::Instant::now()));
     }
 
     /// Records that write `number` and all earlier ones have completed.
-    pub(super) fn end(&self, number: u64) {
+    pub(crate) fn end(&self, number: u64) {
         let now = RT::Instant::now();
         let mut state = self.lock();
         while let Some((first, since)) = state.in_flight.front().copied()
@@ -53,7 +53,7 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
     }
 
     /// Records the start of a disk probe. Returns `false` if the previous probe is still pending.
-    pub(super) fn begin_probe(&self) -> bool {
+    pub(crate) fn begin_probe(&self) -> bool {
         let mut state = self.lock();
         let free = state.probe_started.is_none();
         if free {
@@ -63,12 +63,12 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
     }
 
     /// Records that the probe has completed.
-    pub(super) fn end_probe(&self) {
+    pub(crate) fn end_probe(&self) {
         self.lock().probe_started = None;
     }
 
     /// Returns the start time of the pending probe.
-    pub(super) fn probe_pending_since(&self) -> Option<RT::Instant> {
+    pub(crate) fn probe_pending_since(&self) -> Option<RT::Instant> {
         self.lock().probe_started
     }
 

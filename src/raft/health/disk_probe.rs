@@ -15,16 +15,16 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
 
-use crate::append_monitor::AppendMonitor;
+use crate::health::append_monitor::AppendMonitor;
+use crate::health::watchdog::successors;
 use crate::removal::HelloBroadcaster;
 use crate::role::{self, Role, leader_term};
-use crate::service::RaftCore;
-use crate::watchdog::successors;
+use crate::transport::service::RaftCore;
 
 /// Periodically checks, while this node is the leader, for a disk probe that has been pending
 /// longer than the stall timeout. `probe_disks` probes the disks of the other controllers. Runs until
 /// the core terminates.
-pub(super) async fn monitor_idle_disk<RT: AsyncRuntime>(
+pub(crate) async fn monitor_idle_disk<RT: AsyncRuntime>(
     core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
     monitor: Arc<AppendMonitor<RT>>,

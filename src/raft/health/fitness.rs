@@ -25,19 +25,19 @@ impl LeaderFitness {
 
 /// Shared, observable fitness of one node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SharedFitness(watch::Sender<LeaderFitness>);
+pub(crate) struct SharedFitness(watch::Sender<LeaderFitness>);
 
 impl SharedFitness {
-    pub(super) fn get(&self) -> LeaderFitness {
+    pub(crate) fn get(&self) -> LeaderFitness {
         self.0.get()
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<LeaderFitness> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<LeaderFitness> {
         self.0.subscribe()
     }
 
     /// Updates the fitness and returns the previous value.
-    pub(super) fn update(&self, change: impl FnOnce(&mut LeaderFitness)) -> LeaderFitness {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut LeaderFitness)) -> LeaderFitness {
         let mut before = LeaderFitness::default();
         self.0.send_if_modified(|now| {
             before = *now;

@@ -10,7 +10,7 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
 use quorate_host::watch;
 
-use crate::service::RaftCore;
+use crate::transport::service::RaftCore;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const MISSED_PROBES_MAX: u32 = 4;
 
 /// Probes the core until it terminates. Sets `hangs` if it stops responding.
-pub(super) async fn monitor_core<RT: AsyncRuntime>(core: RaftCore<RT>, hangs: watch::Sender<bool>) {
+pub(crate) async fn monitor_core<RT: AsyncRuntime>(core: RaftCore<RT>, hangs: watch::Sender<bool>) {
     let mut unanswered = 0;
     while unanswered < MISSED_PROBES_MAX {
         if unanswered == 0 {

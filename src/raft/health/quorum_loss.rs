@@ -13,25 +13,25 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
 
-use crate::fitness;
+use crate::health::fitness;
 use crate::role::{self, Role, leader_term};
-use crate::service::RaftCore;
+use crate::transport::service::RaftCore;
 
 /// Schedule of quiet periods, measured from the last majority acknowledgment.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct QuietSchedule {
-    pub(super) poll_interval: Duration,
+pub(crate) struct QuietSchedule {
+    pub(crate) poll_interval: Duration,
     /// Delay before the first quiet period.
-    pub(super) start_delay: Duration,
+    pub(crate) start_delay: Duration,
     /// Length of a quiet period; long enough for an election.
-    pub(super) quiet_period: Duration,
+    pub(crate) quiet_period: Duration,
     /// Length of the retry period between quiet periods.
-    pub(super) retry_period: Duration,
+    pub(crate) retry_period: Duration,
 }
 
 /// Maintains the `quiet` flag while this node is the leader, until the core terminates. While the
 /// flag is set, nothing may be sent that followers could take for a heartbeat.
-pub(super) async fn monitor_quorum<RT: AsyncRuntime>(
+pub(crate) async fn monitor_quorum<RT: AsyncRuntime>(
     core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
     fitness: fitness::SharedFitness,

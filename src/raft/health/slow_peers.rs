@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use openraft::AsyncRuntime;
 use quorate_host::watch;
 
-use crate::network::PeerCallError;
+use crate::transport::network::PeerCallError;
 use crate::types::{LogId, Vote};
 
 /// The parts of a heartbeat that determine its reply: the vote and the previous entry.
@@ -24,7 +24,7 @@ type HeartbeatKey = (Vote, Option<LogId>);
 type Request<R> = BoxFuture<'static, Result<R, PeerCallError>>;
 
 /// The unanswered heartbeats to one peer, oldest first.
-pub(super) struct Heartbeats<R>(
+pub(crate) struct Heartbeats<R>(
     // Never contended: the mutex only makes the futures `Sync`.
     Mutex<Vec<(HeartbeatKey, Request<R>)>>,
 );
@@ -38,7 +38,7 @@ impl<R> Default for Heartbeats<R> {
 impl<R: Send> Heartbeats<R> {
     /// Returns the reply to `request`. If that takes longer than `wait`, returns the reply to an earlier
     /// identical request instead, and `true`. The request stays open when this future is dropped.
-    pub(super) async fn exchange<RT: AsyncRuntime>(
+    pub(crate) async fn exchange<RT: AsyncRuntime>(
         &mut self,
         subject: HeartbeatKey,
         request: Request<R>,
@@ -81,18 +81,18 @@ struct AckState {
 
 /// A point in the sequence of appends.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AppendMark {
+pub(crate) struct AppendMark {
     sent: u64,
     substituted: u64,
 }
 
 /// Records which appends the peers accepted. Clones share the record.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Acknowledgements(watch::Sender<AckState>);
+pub(crate) struct Acknowledgements(watch::Sender<AckState>);
 
 impl Acknowledgements {
     /// Numbers an append before it is sent.
-    pub(super) fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         let mut number = 0;
         self.0.send_if_modified(|record| {
             record.sent += 1;
@@ -103,7 +103,7 @@ impl Acknowledgements {
     }
 
     /// Records that `peer` accepted the leader of `term` in reply to append `number`.
-    pub(super) fn accept(&self, peer: u64, term: u64, number: u64) {
+    pub(crate) fn accept(&self, peer: u64, term: u64, number: u64) {
         self.0.send_if_modified(|record| {
             let newest = record.accepted.entry(peer).or_default();
             *newest = (term, number).max(*newest);
@@ -112,7 +112,7 @@ impl Acknowledgements {
     }
 
     /// Records whether the reply that openraft is about to get belongs to an earlier heartbeat.
-    pub(super) fn note_heartbeat(&self, peer: u64, substituted: bool) {
+    pub(crate) fn note_heartbeat(&self, peer: u64, substituted: bool) {
         self.0.send_if_modified(|record| {
             if substituted {
                 record.substituted += 1;
@@ -124,23 +124,23 @@ impl Acknowledgements {
         });
     }
 
-    pub(super) fn is_slow(&self, peer: u64) -> bool {
+    pub(crate) fn is_slow(&self, peer: u64) -> bool {
         self.0.borrow().slow.contains(&peer)
     }
 
-    pub(super) fn mark(&self) -> AppendMark {
+    pub(crate) fn mark(&self) -> AppendMark {
         let record = self.0.borrow();
         AppendMark { sent: record.sent, substituted: record.substituted }
     }
 
     /// Whether openraft was given a late reply after `mark`.
-    pub(super) fn substituted_since(&self, mark: AppendMark) -> bool {
+    pub(crate) fn substituted_since(&self, mark: AppendMark) -> bool {
         self.0.borrow().substituted != mark.substituted
     }
 
     /// Waits until a majority of every configuration has accepted `leader` in `term`, in reply to
     /// appends that were sent after `mark`.
-    pub(super) async fn majority_after(
+    pub(crate) async fn majority_after(
         &self,
         mark: AppendMark,
         (leader, term): (u64, u64),

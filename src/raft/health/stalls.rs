@@ -6,16 +6,16 @@ use std::time::Duration;
 use openraft::Instant;
 
 /// For each lagging follower: its last matching index, and when it was first seen there.
-pub(super) struct StallTracker<I>(BTreeMap<u64, (Option<u64>, I)>);
+pub(crate) struct StallTracker<I>(BTreeMap<u64, (Option<u64>, I)>);
 
 impl<I: Instant> StallTracker<I> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(BTreeMap::new())
     }
 
     /// Takes the matching index of every follower that answers and lacks entries. Returns for how long
     /// each has not advanced.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         lagging: impl Iterator<Item = (u64, Option<u64>)>,
         now: I,

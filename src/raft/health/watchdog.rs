@@ -15,24 +15,24 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant, RaftMetrics};
 use quorate_host::watch;
 
-use crate::append_monitor::AppendMonitor;
-use crate::fitness;
+use crate::health::append_monitor::AppendMonitor;
+use crate::health::fitness;
 use crate::role::{Role, leader_term};
-use crate::service::RaftCore;
+use crate::transport::service::RaftCore;
 use crate::types::TypeConfig;
 
-pub(super) struct WatchdogTiming {
+pub(crate) struct WatchdogTiming {
     /// Check interval while this node is the leader.
-    pub(super) poll_interval: Duration,
+    pub(crate) poll_interval: Duration,
     /// An append that takes longer counts as stalled.
-    pub(super) append_timeout: Duration,
+    pub(crate) append_timeout: Duration,
     /// Time limit for a vote, which needs a disk write like an append.
-    pub(super) vote_timeout: Duration,
+    pub(crate) vote_timeout: Duration,
 }
 
 /// Marks the disk as stalled while an append is overdue, until the core terminates. A follower only
 /// reports its slow disk.
-pub(super) async fn monitor_appends<RT: AsyncRuntime>(
+pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
     core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
     monitor: Arc<AppendMonitor<RT>>,
@@ -96,7 +96,7 @@ pub(super) async fn monitor_appends<RT: AsyncRuntime>(
 
 /// Returns the leader's other voters, best successor first. Voters that have not responded within
 /// `contact_timeout` come last, regardless of their log.
-pub(super) fn successors<RT: AsyncRuntime>(
+pub(crate) fn successors<RT: AsyncRuntime>(
     m: &RaftMetrics<TypeConfig<RT>>,
     now: RT::Instant,
     contact_timeout: Duration,

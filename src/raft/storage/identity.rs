@@ -12,16 +12,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::AsyncRuntime;
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
-use crate::kv::{Batch, Error, Keyspace, KvEngine};
-use crate::log_store::{submit_synced, write_synced};
-use crate::record;
-use crate::wire::{PeerRefusal, StoreId};
+use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::storage::log_store::{submit_synced, write_synced};
+use crate::storage::record;
+use crate::transport::wire::{PeerRefusal, StoreId};
 
 const IDENTITY_KEY: &[u8] = b"identity";
 const PEER_PREFIX: &[u8] = b"peer/";
@@ -33,20 +33,20 @@ const FORMAT_OF_LEVELS: u32 = 2;
 
 /// The identity record of this node's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoreIdentity {
-    pub(super) format: u32,
-    pub(super) node_id: u64,
-    pub(super) control_plane: String,
-    pub(super) store: StoreId,
+pub(crate) struct StoreIdentity {
+    pub(crate) format: u32,
+    pub(crate) node_id: u64,
+    pub(crate) control_plane: String,
+    pub(crate) store: StoreId,
     /// Generation of the store's group; none before it has joined one.
     #[serde(default)]
-    pub(super) generation: Generation,
+    pub(crate) generation: Generation,
     /// Feature level that the store's state may use.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
-    pub(super) level: FeatureLevel,
+    pub(crate) level: FeatureLevel,
     /// Set once the store is permanently out of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) ended: Option<EndOfService>,
+    pub(crate) ended: Option<EndOfService>,
 }
 
 /// Reason why a store is permanently out of service.
@@ -72,19 +72,19 @@ pub struct RecoveringController {
 }
 
 impl StoreIdentity {
-    pub(super) fn new(node_id: u64, control_plane: &str, store: StoreId) -> Self {
+    pub(crate) fn new(node_id: u64, control_plane: &str, store: StoreId) -> Self {
         let control_plane = control_plane.to_owned();
         let (generation, level, ended) = (Generation::NONE, FeatureLevel::FIRST, None);
         Self { format: FORMAT, node_id, control_plane, store, generation, level, ended }
     }
 
-    pub(super) fn raise_level(&mut self, level: FeatureLevel) {
+    pub(crate) fn raise_level(&mut self, level: FeatureLevel) {
         if level > self.level {
             (self.format, self.level) = (FORMAT_OF_LEVELS, level);
         }
     }
 
-    pub(super) fn load(engine: &dyn KvEngine) -> Result<Option<Self>, IdentityError> {
+    pub(crate) fn load(engine: &dyn KvEngine) -> Result<Option<Self>, IdentityError> {
         match record::get::<Self>(engine, Keyspace::Meta, IDENTITY_KEY)? {
             Some(identity) if !matches!(identity.format, FORMAT | FORMAT_OF_LEVELS) => {
                 Err(IdentityError::Format { got: identity.format })
@@ -93,14 +93,14 @@ impl StoreIdentity {
         }
     }
 
-    pub(super) fn put(&self, batch: &mut Batch) -> Result<(), Error> {
+    pub(crate) fn put(&self, batch: &mut Batch) -> Result<(), Error> {
         record::put(batch, Keyspace::Meta, IDENTITY_KEY, self)
     }
 }
 
 /// Serializes all changes to an open store's identity, so that none overwrites another that has not
 /// reached the disk yet.
-pub(super) struct IdentityManager {
+pub(crate) struct IdentityManager {
     engine: Arc<dyn KvEngine>,
     supported_level: FeatureLevel,
     identity: Mutex<Option<StoreIdentity>>,
@@ -108,7 +108,7 @@ pub(super) struct IdentityManager {
 
 impl IdentityManager {
     /// Loads the identity, for a version that supports feature levels up to `supported`.
-    pub(super) fn open(
+    pub(crate) fn open(
         engine: Arc<dyn KvEngine>,
         supported: FeatureLevel,
     ) -> Result<Self, IdentityError> {
@@ -123,7 +123,7 @@ impl IdentityManager {
     }
 
     /// The generation of the store's group.
-    pub(super) fn generation(&self) -> Generation {
+    pub(crate) fn generation(&self) -> Generation {
         self.lock().as_ref().map_or(Generation::NONE, |identity| identity.generation)
     }
 
@@ -137,7 +137,7 @@ impl IdentityManager {
 
     /// Durably records a feature level before any state uses it. Fails with
     /// [`IdentityError::Level`] if this version does not support it.
-    pub(super) async fn raise_level<RT: AsyncRuntime>(
+    pub(crate) async fn raise_level<RT: AsyncRuntime>(
         &self,
         level: FeatureLevel,
     ) -> Result<(), IdentityError> {
@@ -149,7 +149,7 @@ impl IdentityManager {
     }
 
     /// Durably records the generation of the store's group.
-    pub(super) async fn set_generation<RT: AsyncRuntime>(
+    pub(crate) async fn set_generation<RT: AsyncRuntime>(
         &self,
         generation: Generation,
     ) -> Result<(), IdentityError> {
@@ -157,7 +157,7 @@ impl IdentityManager {
     }
 
     /// Durably records that the store is permanently out of service.
-    pub(super) async fn end_service<RT: AsyncRuntime>(
+    pub(crate) async fn end_service<RT: AsyncRuntime>(
         &self,
         ended: EndOfService,
     ) -> Result<(), IdentityError> {
@@ -182,7 +182,7 @@ impl IdentityManager {
 }
 
 /// Rejects a feature level that this version does not support.
-pub(super) fn check_level(
+pub(crate) fn check_level(
     level: FeatureLevel,
     supported: FeatureLevel,
 ) -> Result<(), IdentityError> {
@@ -195,7 +195,7 @@ pub(super) fn check_level(
 
 /// Builds the write that assigns the first generation to a store that has a Raft log but no
 /// generation, because its group predates generations. Returns `None` if nothing needs writing.
-pub(super) fn backfill_generation(engine: &dyn KvEngine) -> Result<Option<Batch>, IdentityError> {
+pub(crate) fn backfill_generation(engine: &dyn KvEngine) -> Result<Option<Batch>, IdentityError> {
     let Some(mut identity) = StoreIdentity::load(engine)? else { return Ok(None) };
     if identity.generation != Generation::NONE {
         return Ok(None);
@@ -367,7 +367,7 @@ mod tests {
     use quorate_host::boot_runtime::BootRuntime;
 
     use super::*;
-    use crate::kv_mem::KvMem;
+    use crate::storage::kv_mem::KvMem;
 
     type Rt = BootRuntime;
 

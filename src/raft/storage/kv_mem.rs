@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::kv::{Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp};
+use crate::storage::kv::{
+    Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
+};
 
 type Image = BTreeMap<(Keyspace, Vec<u8>), Vec<u8>>;
 

@@ -22,15 +22,15 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{AsyncRuntime, LogState, OptionalSend, RaftLogReader};
 use quorate_domain::mutant::{Mutant, without};
 
-use crate::append_monitor::AppendMonitor;
-use crate::kv::{Batch, Error, Keyspace, KvEngine};
-use crate::log_tail::{LogTail, next_index};
-use crate::record;
+use crate::health::append_monitor::AppendMonitor;
+use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::storage::log_tail::{LogTail, next_index};
+use crate::storage::record;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-pub(super) const VOTE_KEY: &[u8] = b"vote";
-pub(super) const COMMITTED_KEY: &[u8] = b"committed";
-pub(super) const PURGED_KEY: &[u8] = b"purged";
+pub(crate) const VOTE_KEY: &[u8] = b"vote";
+pub(crate) const COMMITTED_KEY: &[u8] = b"committed";
+pub(crate) const PURGED_KEY: &[u8] = b"purged";
 
 /// Size limit of one read for replication, to keep messages small. The read ends after the entry
 /// that crosses the limit.
@@ -61,7 +61,7 @@ fn key(index: u64) -> [u8; 8] {
 }
 
 /// Writes `batch` and waits until it is durable.
-pub(super) async fn write_synced<RT: AsyncRuntime>(
+pub(crate) async fn write_synced<RT: AsyncRuntime>(
     engine: &dyn KvEngine,
     batch: Batch,
 ) -> Result<(), Error> {
@@ -69,7 +69,7 @@ pub(super) async fn write_synced<RT: AsyncRuntime>(
 }
 
 /// Queues a synced write of `batch` immediately. The future resolves when it completes.
-pub(super) fn submit_synced<RT: AsyncRuntime>(
+pub(crate) fn submit_synced<RT: AsyncRuntime>(
     engine: &dyn KvEngine,
     batch: Batch,
 ) -> <RT::Oneshot as Oneshot>::Receiver<Result<(), Error>> {

@@ -16,20 +16,21 @@ use std::sync::{Arc, mpsc};
 use openraft::{EntryPayload, Membership};
 use quorate_domain::ControlState;
 use quorate_domain::apply::RaftPosition;
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
 use quorate_host::boot_runtime::BootRuntime;
 
-use crate::identity::{
+use crate::removal;
+use crate::storage::identity::{
     self, EndOfService, IdentityError, PeerStores, RecoveringController, StoreIdentity,
 };
-use crate::kv::{Batch, Error, Keyspace, KvEngine};
-use crate::log_store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
-use crate::snapshot::{self, SnapshotStore};
-use crate::state_machine::StateMachine;
+use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::storage::log_store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
+use crate::storage::record;
+use crate::storage::snapshot::{self, SnapshotStore};
+use crate::storage::state_machine::StateMachine;
+use crate::transport::wire::StoreId;
 use crate::types::{Entry, LogId, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
-use crate::wire::StoreId;
-use crate::{record, removal};
 
 #[derive(Debug, Clone)]
 pub struct StoreContents {
@@ -251,7 +252,7 @@ fn write_blocking(engine: &dyn KvEngine, batch: Batch) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv_mem::KvMem;
+    use crate::storage::kv_mem::KvMem;
 
     #[test]
     fn new_generation_discards_old_group_metadata() {

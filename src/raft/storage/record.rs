@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
 
 const CHECKSUM_BYTES: usize = 4;
 

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use openraft::AsyncRuntime;
 use quorate_domain::ControlState;
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::feature_level::FeatureLevel;
 use serde::Deserialize;
 
-use crate::kv::{Batch, Error, Keyspace, KvEngine};
-use crate::log_store::submit_synced;
-use crate::log_tail::next_index;
-use crate::record;
+use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
+use crate::storage::log_store::submit_synced;
+use crate::storage::log_tail::next_index;
+use crate::storage::record;
 use crate::types::{Snapshot, SnapshotMeta};
 
 const KEY: &[u8] = b"snapshot";
@@ -33,7 +33,7 @@ struct LevelOnly {
     level: FeatureLevel,
 }
 
-pub(super) fn encode_state(state: &ControlState) -> Result<Vec<u8>, Error> {
+pub(crate) fn encode_state(state: &ControlState) -> Result<Vec<u8>, Error> {
     let text = record::encode(state)?;
     Ok(if state.level.is_first() { text } else { [LEVEL_HEADER.as_bytes(), &text].concat() })
 }
@@ -45,11 +45,11 @@ fn strip_header(data: &[u8]) -> &[u8] {
 }
 
 /// Returns the feature level of a serialized state, even if the rest cannot be parsed.
-pub(super) fn decode_level(data: &[u8]) -> Result<FeatureLevel, serde_json::Error> {
+pub(crate) fn decode_level(data: &[u8]) -> Result<FeatureLevel, serde_json::Error> {
     Ok(serde_json::from_slice::<LevelOnly>(strip_header(data))?.level)
 }
 
-pub(super) fn decode_state(data: &[u8]) -> Result<ControlState, serde_json::Error> {
+pub(crate) fn decode_state(data: &[u8]) -> Result<ControlState, serde_json::Error> {
     serde_json::from_slice(strip_header(data))
 }
 
@@ -106,7 +106,7 @@ impl SnapshotStore {
 }
 
 /// Adds a snapshot to `batch`, replacing the stored one.
-pub(super) fn put(batch: &mut Batch, meta: &SnapshotMeta, data: &[u8]) -> Result<(), Error> {
+pub(crate) fn put(batch: &mut Batch, meta: &SnapshotMeta, data: &[u8]) -> Result<(), Error> {
     batch.put(Keyspace::State, KEY, record::add_checksum(Keyspace::State, KEY, &join(meta, data)?));
     Ok(())
 }

@@ -14,15 +14,15 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, Membership, OptionalSend, RaftSnapshotBuilder};
 use quorate_domain::apply::RaftPosition;
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::{CommandReply, ControlState};
 use quorate_host::watch;
 
-use crate::identity::IdentityManager;
-use crate::kv::{Error, KvEngine};
-use crate::log_store::LogStore;
-use crate::log_tail::next_index;
-use crate::snapshot::{SnapshotStore, decode_level, decode_state, encode_state};
+use crate::storage::identity::IdentityManager;
+use crate::storage::kv::{Error, KvEngine};
+use crate::storage::log_store::LogStore;
+use crate::storage::log_tail::next_index;
+use crate::storage::snapshot::{SnapshotStore, decode_level, decode_state, encode_state};
 use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
@@ -69,7 +69,7 @@ impl StateMachine {
     }
 
     /// Attaches the store identity, in which the feature level of the state is recorded.
-    pub(super) fn with_identity(self, identity: Arc<IdentityManager>) -> Self {
+    pub(crate) fn with_identity(self, identity: Arc<IdentityManager>) -> Self {
         Self { identity: Some(identity), ..self }
     }
 
@@ -242,7 +242,7 @@ mod tests {
     use quorate_host::boot_runtime::BootRuntime;
 
     use super::*;
-    use crate::kv_mem::KvMem;
+    use crate::storage::kv_mem::KvMem;
     use crate::types::log_id;
 
     #[tokio::test]

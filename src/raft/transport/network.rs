@@ -18,22 +18,22 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::commit_floor::CommitFloor;
-use crate::fitness;
 use crate::generation::GenerationTracker;
-use crate::identity::PeerStores;
-use crate::slow_peers::{Acknowledgements, Heartbeats};
-use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use crate::wire::{
+use crate::health::fitness;
+use crate::health::slow_peers::{Acknowledgements, Heartbeats};
+use crate::storage::identity::PeerStores;
+use crate::transport::wire::{
     self, CHUNK_BYTES, ChunkReply, Header, Method, PeerRefusal, SNAPSHOT_BYTES_MAX, SnapshotChunk,
     StoreId, Transport, TransportError,
 };
+use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// This node's identity, sent with every message.
 #[derive(Debug, Clone)]
@@ -43,7 +43,7 @@ pub struct NodeIdentity {
     pub node_id: u64,
     pub store: StoreId,
     /// The generation that this node belongs to.
-    pub(super) standing: GenerationTracker,
+    pub(crate) standing: GenerationTracker,
     /// Highest feature level that this node supports.
     pub level: FeatureLevel,
 }
@@ -76,8 +76,8 @@ pub struct PeerCaller<T> {
     /// Peers whose rejection was already logged, because it recurs with every heartbeat.
     warned: Mutex<BTreeSet<u64>>,
     fitness: fitness::SharedFitness,
-    pub(super) floor: CommitFloor,
-    pub(super) acknowledgements: Acknowledgements,
+    pub(crate) floor: CommitFloor,
+    pub(crate) acknowledgements: Acknowledgements,
 }
 
 impl<T: Transport> PeerCaller<T> {
@@ -102,7 +102,7 @@ impl<T: Transport> PeerCaller<T> {
 
     /// Returns the shared fitness state. While it is `quiet`, nothing is sent that a follower could
     /// take for a heartbeat.
-    pub(super) fn fitness(&self) -> fitness::SharedFitness {
+    pub(crate) fn fitness(&self) -> fitness::SharedFitness {
         self.fitness.clone()
     }
 
@@ -170,8 +170,8 @@ impl<T: Transport> PeerCaller<T> {
 
 /// Creates per-peer clients for openraft.
 pub struct NetworkFactory<T> {
-    pub(super) caller: Arc<PeerCaller<T>>,
-    pub(super) append_timeout: Duration,
+    pub(crate) caller: Arc<PeerCaller<T>>,
+    pub(crate) append_timeout: Duration,
 }
 
 type AppendReply<RT> = AppendEntriesResponse<TypeConfig<RT>>;

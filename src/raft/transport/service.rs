@@ -11,24 +11,24 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use openraft::{AsyncRuntime, Instant, Raft};
-use quorate_domain::generation::Generation;
-use quorate_domain::nodes::{Nodes, RaftMember};
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::nodes::{Nodes, RaftMember};
 use quorate_host::watch;
 use serde::Serialize;
 
 use crate::commit_floor::CommitFloor;
-use crate::identity::PeerStores;
-use crate::log_store::LogStore;
-use crate::network::NodeIdentity;
-use crate::state_machine::{AppliedState, StateMachine};
-use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use crate::wire::{
+use crate::storage::identity::PeerStores;
+use crate::storage::log_store::LogStore;
+use crate::storage::state_machine::{AppliedState, StateMachine};
+use crate::transport::network::NodeIdentity;
+use crate::transport::wire::{
     self, ChunkReply, Hello, HelloReply, Message, Method, PeerRefusal, SNAPSHOT_BYTES_MAX,
     SnapshotChunk,
 };
+use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// This crate's openraft node.
-pub(super) type RaftCore<RT> = Raft<TypeConfig<RT>, StateMachine>;
+pub(crate) type RaftCore<RT> = Raft<TypeConfig<RT>, StateMachine>;
 type Reply = Result<Vec<u8>, PeerRefusal>;
 type SnapshotReply<RT> = ChunkReply<SnapshotResponse<TypeConfig<RT>>>;
 
@@ -67,7 +67,7 @@ impl<RT: AsyncRuntime> Clone for RaftService<RT> {
 }
 
 impl<RT: AsyncRuntime> RaftService<RT> {
-    pub(super) fn new(
+    pub(crate) fn new(
         identity: NodeIdentity,
         members_digest: u32,
         peers: Arc<PeerStores>,
@@ -90,7 +90,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
     }
 
     /// Checks whether a message from a leader arrived within `time`.
-    pub(super) fn leader_contact_within(&self, time: Duration) -> bool {
+    pub(crate) fn leader_contact_within(&self, time: Duration) -> bool {
         let last_contact =
             *self.0.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
         last_contact.is_some_and(|at| RT::Instant::now().saturating_duration_since(at) <= time)
@@ -113,7 +113,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
     }
 
     /// Starts serving Raft requests in addition to hellos.
-    pub(super) fn serve_core(
+    pub(crate) fn serve_core(
         &self,
         core: RaftCore<RT>,
         applied: watch::Receiver<Arc<AppliedState>>,

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

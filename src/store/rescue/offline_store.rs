@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use nix::fcntl::Flock;
 use nix::unistd::{Uid, User, geteuid};
-use quorate_raft::kv::{self, KvEngine};
-use quorate_raft::offline::{self, OfflineError, StoreContents};
+use quorate_raft::storage::kv::{self, KvEngine};
+use quorate_raft::storage::offline::{self, OfflineError, StoreContents};
 
 use super::lock::{LockError, lock};
 use crate::kv_rocks::KvRocks;

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use quorate_domain::generation::Generation;
-use quorate_raft::identity::RecoveringController;
-use quorate_raft::offline::StoreContents;
-use quorate_raft::wire::StoreId;
+use quorate_domain::state::generation::Generation;
+use quorate_raft::storage::identity::RecoveringController;
+use quorate_raft::storage::offline::StoreContents;
+use quorate_raft::transport::wire::StoreId;
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
+use super::envelope::{self, EnvelopeError};
 use super::recover::RecoveryRefusal;
-use super::sealed::{self, EnvelopeError};
 
 const KIND: &str = "receipt";
 
@@ -79,10 +79,10 @@ impl Receipt {
     }
 
     pub fn encode(&self) -> Result<Vec<u8>, EnvelopeError> {
-        sealed::encode((KIND, sealed::VERSION), self)
+        envelope::encode((KIND, envelope::VERSION), self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
-        sealed::decode(KIND, bytes)
+        envelope::decode(KIND, bytes)
     }
 }

@@ -8,13 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_domain::generation::Generation;
-use quorate_domain::rescue::{self, Recovery, RecoverySource};
 use quorate_domain::rule;
 use quorate_domain::rule::Rule;
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::recovery::{self, Recovery, RecoverySource};
 use quorate_raft::Peer;
-use quorate_raft::identity::EndOfService;
-use quorate_raft::offline::{NewGeneration, StoreContents};
+use quorate_raft::storage::identity::EndOfService;
+use quorate_raft::storage::offline::{NewGeneration, StoreContents};
 use quorate_types::WallMillis;
 
 use super::generation_after;
@@ -200,7 +200,7 @@ pub fn plan(
         members_complete: statement.members_complete,
     };
     let mut state = contents.state.clone();
-    rescue::recover(&mut state, &recovery);
+    recovery::recover(&mut state, &recovery);
     let peer: Peer = contents.nodes.get(&contents.node_id).cloned().unwrap_or_default();
     state.nodes.next_id = state.nodes.next_free_id(contents.nodes.keys().copied());
     state.nodes.start_new_generation(

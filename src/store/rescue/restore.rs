@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use quorate_domain::generation::Generation;
-use quorate_domain::rescue::{self, Recovery, RecoverySource};
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::recovery::{self, Recovery, RecoverySource};
 use quorate_raft::Peer;
-use quorate_raft::offline::NewGeneration;
-use quorate_raft::wire::StoreId;
+use quorate_raft::storage::offline::NewGeneration;
+use quorate_raft::transport::wire::StoreId;
 
-use super::file::{ControllerInfo, SavedSnapshot};
 use super::generation_after;
 use super::recover::{OperatorStatement, RecoveryPlan, RecoveryRefusal};
+use super::snapshot_file::{ControllerInfo, SavedSnapshot};
 
 /// Tolerated clock skew, in seconds.
 const CLOCK_SKEW_MAX_SECS: u64 = 24 * 60 * 60;
@@ -95,7 +95,7 @@ pub fn plan(
         members_complete: statement.members_complete,
     };
     let mut state = saved.state.clone();
-    rescue::recover(&mut state, &recovery);
+    recovery::recover(&mut state, &recovery);
     state.nodes.next_id = state.nodes.next_free_id(saved.controllers.iter().map(|c| c.id));
     state.nodes.start_new_generation(node.id, &node.name, &node.address, statement.at, false);
     let new_generation = NewGeneration {

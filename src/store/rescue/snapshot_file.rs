@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate_domain::ControlState;
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
 use serde::{Deserialize, Serialize};
 
-use super::sealed::{self, BYTES_MAX, EnvelopeError};
-pub use quorate_domain::nodes::ControllerInfo;
+use super::envelope::{self, BYTES_MAX, EnvelopeError};
+pub use quorate_domain::state::nodes::ControllerInfo;
 use quorate_types::WallMillis;
 
 const KIND: &str = "snapshot";
@@ -51,13 +51,13 @@ impl SavedSnapshot {
     /// Returns the file content.
     pub fn encode(&self) -> Result<Vec<u8>, EnvelopeError> {
         let first = self.state.level.is_first();
-        let version = if first { sealed::VERSION } else { sealed::VERSION_WITH_LEVELS };
-        sealed::encode((KIND, version), self)
+        let version = if first { envelope::VERSION } else { envelope::VERSION_WITH_LEVELS };
+        envelope::encode((KIND, version), self)
     }
 
     /// Parses file content. Rejects a state of an unsupported feature level.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
-        let saved: Self = sealed::decode(KIND, bytes)?;
+        let saved: Self = envelope::decode(KIND, bytes)?;
         let (level, known) = (saved.state.level, FeatureLevel::KNOWN);
         if level > known {
             let reason = format!(

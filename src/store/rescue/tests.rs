@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use quorate_domain::generation::Generation;
-use quorate_domain::level::FeatureLevel;
-use quorate_domain::nodes::{RaftMember, RemovedNode};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::nodes::{RaftMember, RemovedNode};
 use quorate_raft::Peer;
-use quorate_raft::identity::{EndOfService, RecoveringController};
-use quorate_raft::kv::KvEngine;
-use quorate_raft::kv_mem::KvMem;
-use quorate_raft::offline::{self, NewGeneration, StoreContents};
-use quorate_raft::wire::StoreId;
+use quorate_raft::storage::identity::{EndOfService, RecoveringController};
+use quorate_raft::storage::kv::KvEngine;
+use quorate_raft::storage::kv_mem::KvMem;
+use quorate_raft::storage::offline::{self, NewGeneration, StoreContents};
+use quorate_raft::transport::wire::StoreId;
 use quorate_types::WallMillis;
 
-use super::file::{ControllerInfo, SavedSnapshot};
-use super::place::{OfflineStore, OfflineStoreError};
+use super::offline_store::{OfflineStore, OfflineStoreError};
 use super::receipt::Receipt;
 use super::recover::{OperatorStatement, RecoveryRefusal, plan};
+use super::snapshot_file::{ControllerInfo, SavedSnapshot};
 use super::{EnvelopeError, generation_after, restore};
 
 const AT: WallMillis = WallMillis(1_700_000_000_000);
@@ -125,7 +125,8 @@ fn longest_log_wins_and_foreign_receipts_are_rejected() {
 #[test]
 fn superseded_store_cannot_recover() {
     let mut own = contents((3, 10));
-    own.ended = Some(quorate_raft::identity::EndOfService::Superseded { by: Generation(5) });
+    own.ended =
+        Some(quorate_raft::storage::identity::EndOfService::Superseded { by: Generation(5) });
     let refused = plan(&own, &statement(vec![], &["n2", "n3"])).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.newest-generation");
 }

@@ -8,13 +8,13 @@ use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
 use quorate_backup::check::{self, Options};
-use quorate_backup::keep::{self, Catalog, OpenRepository, RestorePlan};
-use quorate_backup::log::{DamageStop, WalChunk, WalFetcher, WalSource, WalUploader, now};
 use quorate_backup::restore::WallMicros;
-use quorate_backup::trial::{self, RepositorySelection, TestRestoreRecord, Verification};
+use quorate_backup::scheduler::{self, Catalog, OpenRepository, RestorePlan};
+use quorate_backup::test_restore::{self, RepositorySelection, TestRestoreRecord, Verification};
+use quorate_backup::wal::{DamageStop, WalChunk, WalFetcher, WalSource, WalUploader, now};
 use quorate_backup::{Error, retention};
-use quorate_domain::backup::BackupCoverage;
-use quorate_postgres::os_user::OsUser;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::wal::Segment;
 use quorate_types::Lsn;
 use rand::rngs::StdRng;
@@ -94,7 +94,7 @@ impl ArchivedCluster {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         let repository =
-            keep::open_repository(&away::member(&server), &open_repositories(dir.path()))
+            scheduler::open_repository(&outage::member(&server), &open_repositories(dir.path()))
                 .await
                 .unwrap();
         let system = server.psql("SELECT system_identifier FROM pg_control_system()");
@@ -179,7 +179,10 @@ impl ArchivedCluster {
     }
 
     /// Runs a test restore as far as it goes without PostgreSQL, and records it.
-    async fn test_restore(&self, repository: &OpenRepository) -> Option<trial::TestRestoreSource> {
+    async fn test_restore(
+        &self,
+        repository: &OpenRepository,
+    ) -> Option<test_restore::TestRestoreSource> {
         let backups = base::BackupList::read(&repository.repositories, &repository.cipher)
             .await
             .unwrap()
@@ -188,7 +191,7 @@ impl ArchivedCluster {
         let backup =
             restore::select_backup(&backups, &wal_range, &RecoveryTarget::Latest).ok()?.backup;
         let (options, progress) = (options(repository), Progress::default());
-        let source = trial::TestRestoreSource::check(
+        let source = test_restore::TestRestoreSource::check(
             repository,
             (backup, &wal_range),
             RepositorySelection::All,

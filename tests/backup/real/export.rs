@@ -5,8 +5,8 @@ use std::process::Command;
 use std::sync::Arc;
 
 use quorate_backup::export::{self, ExportRange, WalExport};
-use quorate_backup::keep::OpenRepository;
-use quorate_backup::log::{WalSource, WalUploader};
+use quorate_backup::scheduler::OpenRepository;
+use quorate_backup::wal::{WalSource, WalUploader};
 use quorate_backup::{Keys, Repositories, base};
 use quorate_servers::archived_postgres::{Postgres, create_server_dir, path_str};
 use quorate_types::{Lsn, Timeline};
@@ -61,7 +61,7 @@ async fn postgresql_alone_restores_an_exported_backup_and_its_wal() {
 
     let source = WalSource {
         wal: server.data.join("pg_wal"),
-        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+        user: quorate_postgres::process::os_user::OsUser::resolve(None).unwrap(),
         segment_bytes: SEGMENT_BYTES,
     };
     let (repositories, cipher) = (opened.repositories.clone(), opened.cipher.clone());

@@ -1,18 +1,18 @@
 //! Tests of an idle cluster: the rate of repository requests, and which WAL must be archived
 //! without delay.
 
-use quorate_backup::keep::{self, BackupMember, BackupPolicy, Intervals, SchedulerSignals};
-use quorate_backup::log::{WalFetcher, now};
-use quorate_domain::backup::{BackupCoverage, BackupStatus};
-use quorate_postgres::probe::{self, ProbeOutcome};
-use quorate_postgres::sql::SqlSession;
+use quorate_backup::scheduler::{self, BackupMember, BackupPolicy, Intervals, SchedulerSignals};
+use quorate_backup::wal::{WalFetcher, now};
+use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
+use quorate_postgres::sql::probe::{self, ProbeOutcome};
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Lsn;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::away::{POLICY, directory_repository, member};
+use crate::outage::{POLICY, directory_repository, member};
 
 const NEVER: Duration = Duration::from_secs(86_400);
 
@@ -69,11 +69,11 @@ impl Schedulers {
         let members: Vec<_> = servers.iter().zip(["a", "b", "c"]).map(named).collect();
         let repositories =
             Repositories::open(&[directory_repository(servers[0], "north")], 1).unwrap();
-        keep::open_repository(&members[0], &repositories).await.unwrap();
+        scheduler::open_repository(&members[0], &repositories).await.unwrap();
         let (mut tasks, (token, refresh_token)) = (JoinSet::new(), watch::channel(None));
         let signals = SchedulerSignals { refresh_token, stopping: watch::channel(false).1 };
         for member in &members {
-            tasks.spawn(keep::run_scheduler(
+            tasks.spawn(scheduler::run_scheduler(
                 member.clone(),
                 repositories.clone(),
                 policy.clone(),
@@ -139,11 +139,16 @@ async fn three_idle_members_make_under_sixty_requests_an_hour_and_lose_no_commit
 
     // A backup from a standby ends in WAL that contains only probe records.
     let repository =
-        keep::open_repository(&schedulers.members[1], &schedulers.repositories).await.unwrap();
-    let base =
-        keep::take_base_backup(&schedulers.members[1], &repository, &POLICY, true, &Arc::default())
-            .await
-            .unwrap();
+        scheduler::open_repository(&schedulers.members[1], &schedulers.repositories).await.unwrap();
+    let base = scheduler::take_base_backup(
+        &schedulers.members[1],
+        &repository,
+        &POLICY,
+        true,
+        &Arc::default(),
+    )
+    .await
+    .unwrap();
     let sees_backup = |member| read_status(member).coverage.from.is_some();
     wait_for("all members hear of the backup", || schedulers.members.iter().all(sees_backup)).await;
 
@@ -240,8 +245,8 @@ async fn only_probe_and_checkpoint_wal_is_deferred() {
 
     wait_until_idle().await;
     let (member, target) = (&schedulers.members[0], flush_lsn(&a));
-    let repository = keep::open_repository(member, &schedulers.repositories).await.unwrap();
-    keep::archive_target(&member.status_file, &repository, &RecoveryTarget::Lsn(target)).await;
+    let repository = scheduler::open_repository(member, &schedulers.repositories).await.unwrap();
+    scheduler::archive_target(&member.status_file, &repository, &RecoveryTarget::Lsn(target)).await;
     is_archived("a restore target", target).await;
 
     wait_until_idle().await;
@@ -264,12 +269,14 @@ async fn a_new_tablespace_gets_a_base_backup() {
     a.psql("ALTER SYSTEM SET checkpoint_completion_target = 0");
     a.psql("SELECT pg_reload_conf()");
     let repositories = Repositories::open(&[directory_repository(&a, "north")], 1).unwrap();
-    let repository = keep::open_repository(&member(&a), &repositories).await.unwrap();
+    let repository = scheduler::open_repository(&member(&a), &repositories).await.unwrap();
     let create = |name: &str| {
         let location = create_server_dir(a.root.path().join(name));
         a.psql(&format!("CREATE TABLESPACE {name} LOCATION '{}'", location.display()));
     };
-    keep::take_base_backup(&member(&a), &repository, &POLICY, true, &Arc::default()).await.unwrap();
+    scheduler::take_base_backup(&member(&a), &repository, &POLICY, true, &Arc::default())
+        .await
+        .unwrap();
     // One tablespace is created while no scheduler runs, and one while it does.
     create("early");
     let schedulers =

@@ -3,11 +3,11 @@
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
 
-mod away;
 mod damage;
 mod export;
 mod idle;
 mod minio;
+mod outage;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
@@ -68,7 +68,7 @@ impl TestRepository {
 
 fn backup_job(server: &Postgres) -> base::BackupJob {
     base::BackupJob {
-        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+        user: quorate_postgres::process::os_user::OsUser::resolve(None).unwrap(),
         data: server.data.clone(),
         label: "of tests".to_owned(),
         fast: true,

@@ -1,7 +1,7 @@
 //! Backup and restore tests against a real S3 server (MinIO). `make test-s3` runs them.
 
-use quorate_backup::log::{self, WalFetcher, WalSource, WalUploader};
 use quorate_backup::retention::{self, RetentionRules};
+use quorate_backup::wal::{self, WalFetcher, WalSource, WalUploader};
 use quorate_backup::{Error, Keys, RepositoryConfig, RepositoryOwner};
 use quorate_servers::minio::{KMS_KEY, Minio, SECRET};
 use quorate_types::Lsn;
@@ -41,7 +41,7 @@ async fn back_up_expire_and_restore(config: &RepositoryConfig) -> (Repositories,
     let cipher = Keys::open(&repositories, &[b"secret"]).await.unwrap().cipher();
     let source = WalSource {
         wal: server.data.join("pg_wal"),
-        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+        user: quorate_postgres::process::os_user::OsUser::resolve(None).unwrap(),
         segment_bytes: SEGMENT_BYTES,
     };
     server.psql("SELECT pg_create_physical_replication_slot('keeps_wal', true)");
@@ -70,7 +70,7 @@ async fn back_up_expire_and_restore(config: &RepositoryConfig) -> (Repositories,
 
     // The first round marks, the second deletes.
     for days in [100, 102] {
-        let now = WallMillis(log::now().0 + days * DAY_MS);
+        let now = WallMillis(wal::now().0 + days * DAY_MS);
         retention::expire_backups(
             &store.repositories,
             &store.cipher,
@@ -156,7 +156,7 @@ async fn a_user_that_may_not_delete_with_sse_s3() {
     // Another host, whose credentials may delete, completes the expiry.
     let admin = open(&RepositoryConfig { account: Some("admin".to_owned()), ..config });
     let cipher = Keys::open(&admin, &[b"secret"]).await.unwrap().cipher();
-    let now = WallMillis(log::now().0 + 103 * DAY_MS);
+    let now = WallMillis(wal::now().0 + 103 * DAY_MS);
     retention::expire_backups(&admin, &cipher, &RetentionRules::default(), now).await.unwrap();
     assert_eq!(admin.list("backup", "").await.unwrap().len(), 1);
 }

@@ -1,10 +1,10 @@
 //! Tests of the backup scheduler while repositories are unreachable.
 
-use quorate_backup::keep::{self, BackupMember, BackupPolicy};
-use quorate_domain::backup::BackupStatus;
-use quorate_postgres::access::LoginFallback;
-use quorate_postgres::connect;
-use quorate_postgres::credentials::{Login, Password};
+use quorate_backup::scheduler::{self, BackupMember, BackupPolicy};
+use quorate_domain::state::backup::BackupStatus;
+use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::sql::connection;
 use quorate_types::Lsn;
 
 use super::*;
@@ -16,24 +16,24 @@ pub fn member(server: &Postgres) -> BackupMember {
         cluster: "main".to_owned(),
         control_plane: "test".to_owned(),
         data: server.data.clone(),
-        server: connect::LocalTarget {
+        server: connection::LocalTarget {
             socket_dir: root.join(format!("s{}", server.port)),
             port: server.port,
             login: Login::new("postgres", Password::new("none").unwrap()).unwrap(),
             dbname: "postgres".to_owned(),
             fallback: LoginFallback::new(
-                quorate_postgres::binaries::data_major_version(&server.data).unwrap(),
+                quorate_postgres::process::binaries::data_major_version(&server.data).unwrap(),
             ),
         },
         secrets: vec!["of this test".to_owned()],
         secret_source: None,
-        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+        user: quorate_postgres::process::os_user::OsUser::resolve(None).unwrap(),
         status_file: root.join("note"),
     }
 }
 
 pub const POLICY: BackupPolicy = BackupPolicy {
-    intervals: keep::Intervals::new(Duration::from_millis(100)),
+    intervals: scheduler::Intervals::new(Duration::from_millis(100)),
     retention_counts: quorate_backup::retention::RetentionCounts::NONE,
     backup_interval: None,
     window: WAIT_TIMEOUT,
@@ -56,14 +56,14 @@ fn start_scheduler_with(
     server: &Postgres,
     repositories: &[quorate_backup::RepositoryConfig],
 ) -> tokio::task::JoinHandle<()> {
-    let test_restore: keep::TestRestoreFn = Arc::new(|_, _| unreachable!("nothing is tried"));
-    tokio::spawn(keep::run_scheduler(
+    let test_restore: scheduler::TestRestoreFn = Arc::new(|_, _| unreachable!("nothing is tried"));
+    tokio::spawn(scheduler::run_scheduler(
         member(server),
         Repositories::open(repositories, 1).unwrap(),
         POLICY,
         test_restore,
         Arc::new(|_, _| unreachable!("nobody else leads")),
-        keep::SchedulerSignals {
+        scheduler::SchedulerSignals {
             refresh_token: tokio::sync::watch::channel(None).1,
             stopping: tokio::sync::watch::channel(false).1,
         },
@@ -132,7 +132,7 @@ async fn unresponsive_repository_does_not_block_wal_archiving() {
     create_server_dir(server.root.path().join("south"));
     let repositories = [bucket_config(&store), directory_repository(&server, "south")];
     // A new repository gets its encryption key only if all repositories are reachable.
-    keep::open_repository(&member(&server), &Repositories::open(&repositories, 1).unwrap())
+    scheduler::open_repository(&member(&server), &Repositories::open(&repositories, 1).unwrap())
         .await
         .unwrap();
     store.state().permanent_fault =
@@ -158,10 +158,13 @@ async fn corrupt_page_raises_alarm() {
     server.psql("CHECKPOINT");
     corrupt_page(&server.data.join(&file));
     let (member, repositories) = (member(&server), [directory_repository(&server, "north")]);
-    let repository = keep::open_repository(&member, &Repositories::open(&repositories, 1).unwrap())
+    let repository =
+        scheduler::open_repository(&member, &Repositories::open(&repositories, 1).unwrap())
+            .await
+            .unwrap();
+    scheduler::take_base_backup(&member, &repository, &POLICY, true, &Arc::default())
         .await
         .unwrap();
-    keep::take_base_backup(&member, &repository, &POLICY, true, &Arc::default()).await.unwrap();
     let _scheduler = start_scheduler_with(&server, &repositories);
     let expected = format!("of member a has wrong checksums in page 3 of {file}");
     wait_for_status(&server, "it is told", |status| {
@@ -181,9 +184,9 @@ async fn a_failing_repository_does_not_delay_a_base_backup() {
     // Any request that waits for the failing repository outlasts the test.
     let repositories = repositories.retry_timeout(WAIT_TIMEOUT * 10);
     let (member, progress) = (member(&server), Arc::default());
-    let repository = keep::open_repository(&member, &repositories).await.unwrap();
+    let repository = scheduler::open_repository(&member, &repositories).await.unwrap();
     store.state().intercept =
         Some(Box::new(|_| Some(quorate_servers::mock_s3::error_response(503, "SlowDown", ""))));
-    let backup = keep::take_base_backup(&member, &repository, &POLICY, true, &progress);
+    let backup = scheduler::take_base_backup(&member, &repository, &POLICY, true, &progress);
     tokio::time::timeout(WAIT_TIMEOUT, backup).await.expect("it waits").unwrap();
 }

@@ -1,7 +1,7 @@
 //! Applies domain commands and checks the properties that must hold after any of them.
 
-use quorate_domain::{Command, CommandReply, ControlState, invariants};
-use quorate_domain::{RaftPosition, apply};
+use quorate_domain::state::invariants;
+use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, apply};
 
 /// Applies a command and panics if `apply` violates its contract: a rejected or no-op command
 /// changes nothing, and all invariants hold afterward.

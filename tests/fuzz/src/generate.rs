@@ -7,9 +7,9 @@ mod operation;
 mod report;
 
 use quorate_domain::ClusterState;
-use quorate_domain::lineage::{Lineage, LineageEntry};
-use quorate_domain::observation::SealedState;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::observation::SealedState;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 
 use crate::input::FuzzInput;

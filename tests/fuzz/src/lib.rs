@@ -8,11 +8,11 @@
 //! The Raft and agent RPC code is built without RocksDB and networking.
 
 mod alloc;
+mod checked_apply;
+mod executor;
 mod generate;
 mod input;
-mod judge;
-mod postgresql;
-mod run;
+mod pg_parsers;
 mod seeds;
 mod states;
 mod target;

@@ -10,18 +10,18 @@ use prost::Message;
 use quorate_agent_rpc::wire::{
     LeaseClaim, PollReply, PollRequest, RegisterRequest, RenewRequest, ReportRequest, RpcError,
 };
-use quorate_domain::command::Change;
-use quorate_domain::observation::MemberReport;
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::observation::MemberReport;
 use quorate_domain::{ClusterState, Command};
 use quorate_guard::protocol::{Reply, Request};
 use quorate_guard::status::{FencingKind, GuardStatus, ProcessExit, TreeState};
 use quorate_guard::{Credentials, StartSpec};
 use quorate_pb::v1;
+use quorate_raft::transport::wire::{self, Header, Hello, SnapshotChunk, StoreId};
 use quorate_raft::types::{
     Entry, LeaderId, Peer, Proposal, SnapshotMeta, TypeConfig, Vote, log_id,
 };
-use quorate_raft::wire::{self, Header, Hello, SnapshotChunk, StoreId};
 use quorate_types::{BootTime, Epoch, GuardId, MemberName, NodeName};
 use serde::Serialize;
 

@@ -2,14 +2,13 @@
 
 use std::sync::LazyLock;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
-use quorate_domain::command::{Change, Command, Grant, GrantBasis};
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{ReportSequence, SealedState};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::command::{Change, Command, Grant, GrantBasis};
+use quorate_domain::state::observation::{ReportSequence, SealedState};
 use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
-use quorate_domain::sync::SyncConfig;
-use quorate_domain::{CommandReply, ControlState};
-use quorate_domain::{RaftPosition, apply};
+use quorate_domain::{CommandReply, ControlState, RaftPosition, apply};
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 
 use crate::generate::MEMBERS;

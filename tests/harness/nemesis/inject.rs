@@ -9,7 +9,7 @@ use crate::address::{API_PORT, SQL_PORT};
 use crate::client::{self, Conn};
 use crate::cluster::Cluster;
 use crate::disk::{HangingDisk, SlowDiskGuard};
-use crate::line::DelayedLink;
+use crate::latency::DelayedLink;
 use crate::net::PrivateNetwork;
 use crate::node::Node;
 use crate::operator;

@@ -1,7 +1,7 @@
 //! Tests of adopting an existing PostgreSQL server with its data and settings.
 
-mod former;
-mod old;
+mod migration;
+mod unmanaged;
 
 use std::process::Command;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use quorate_harness::config::{CLUSTER, write_file};
 use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, until};
 use serde_json::Value;
 
-use old::{DebianCluster, UnmanagedServer, path, postgres};
+use unmanaged::{DebianCluster, UnmanagedServer, path, postgres};
 
 fn adoption_options(nodes: usize) -> Options {
     let member = vec!["adopt = true".to_owned()];

@@ -1,17 +1,17 @@
 //! Tests of a user-configured WAL archive across failovers and switchovers. A plain PostgreSQL
 //! restored from it must have every acknowledged row.
 
-mod back;
+mod documented_restore;
+mod pgbackrest;
 mod standalone;
-mod store;
-mod tool;
+mod wal_archive;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, until};
 
-use store::TestArchive;
+use wal_archive::TestArchive;
 
 /// Creates a required hook that rejects promotions while the returned file exists.
 fn rejecting_hook(dir: &Path) -> (PathBuf, Vec<String>) {

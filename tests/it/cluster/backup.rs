@@ -103,7 +103,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     let found = cluster.hactl(&verify).await;
     assert!(found.code != 0 && found.stderr.contains("cannot be trusted"), "{found:?}");
     // Only the control plane's relay tells the other members this soon.
-    let failed_at = quorate_backup::log::now().0;
+    let failed_at = quorate_backup::wal::now().0;
     until("a new backup passes its test restore", 3 * HEAL_TIMEOUT, || async {
         let verified = backup_status(&cluster).await?["verified_unix_ms"].as_u64()?;
         (verified > failed_at && !has_test_restore_alarm(&cluster).await?).then_some(())

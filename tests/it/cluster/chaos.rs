@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_harness::config::{AUTO_PORT, POOL_PORT, RW_PORT};
+use quorate_harness::linearizability::{self, Call, CallOutcome, RegisterWorkload};
 use quorate_harness::nemesis::{self, ActiveFault, Fault, Target};
-use quorate_harness::register::{self, Call, CallOutcome, RegisterWorkload};
 use quorate_harness::{
     Cluster, Endpoint, HEAL_TIMEOUT, HangingDisk, ListWorkload, Mode, Node, Options,
     PrivateNetwork, Status, Writer, restored,
@@ -274,7 +274,7 @@ fn it_survives_and_heals() {
         record.log(&format!("it has healed, in epoch {}", healthy.epoch()));
         record.lists.stop().await;
         let calls = register.stop().await;
-        let written = register::check_linearizable(&calls)
+        let written = linearizability::check_linearizable(&calls)
             .unwrap_or_else(|reason| panic!("the API: {reason}"));
         record.log(&format!(
             "{} calls of the API are linearizable, {written} changes among them",
@@ -304,7 +304,7 @@ fn checker_detects_non_linearizable_calls() {
             let started = now + Duration::from_secs(second);
             Call { started, ended: started + TICK_INTERVAL, outcome: answer, revision, value }
         };
-        register::check_linearizable(&calls.iter().map(call).collect::<Vec<_>>()).is_ok()
+        linearizability::check_linearizable(&calls.iter().map(call).collect::<Vec<_>>()).is_ok()
     };
     assert!(fit(&[(1, Written, 2, 7), (2, Unknown, 3, 8), (3, Read, 2, 7), (4, Read, 4, 8)]));
     assert!(fit(&[(1, Written, 2, 7), (2, Written, 3, 8), (2, Read, 2, 7)]), "at the same time");

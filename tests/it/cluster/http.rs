@@ -94,7 +94,7 @@ async fn check_patroni(nodes: &[&Node], arguments: &str) -> (bool, String) {
 async fn python(arguments: &[&str]) -> (bool, String) {
     let mut command = Command::new(root().join("scripts/run-python.sh"));
     command.args(arguments);
-    let run = tokio::task::spawn_blocking(move || command.output().expect("python.sh"));
+    let run = tokio::task::spawn_blocking(move || command.output().expect("run-python.sh"));
     let output = run.await.expect("no panic");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
@@ -118,7 +118,8 @@ fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildProcess {
 
 /// Returns a command for a Prometheus binary.
 fn prometheus_command(program: &str) -> Command {
-    let found = Command::new(root().join("scripts/get-prometheus.sh")).output().expect("prometheus.sh");
+    let found =
+        Command::new(root().join("scripts/get-prometheus.sh")).output().expect("get-prometheus.sh");
     let dir = String::from_utf8(found.stdout).expect("a path");
     Command::new(Path::new(dir.trim()).join(program))
 }

@@ -10,7 +10,7 @@ use quorate_harness::{
     Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser,
     until,
 };
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::process::os_user::OsUser;
 
 async fn connect(node: &Node, database: &str) -> Conn {
     Conn::open(superuser(node).dbname(database)).await.expect("a connection")

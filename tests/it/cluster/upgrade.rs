@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_domain::level::FeatureLevel;
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, poll_until, restored, until};
 
 use crate::released::is_first_release;

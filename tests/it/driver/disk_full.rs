@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use quorate_agent::driver::{Database, DiskUsage, Error};
-use quorate_domain::observation::DataDirState;
+use quorate_domain::state::observation::DataDirState;
 use quorate_harness::SmallDisk;
 use quorate_types::Epoch;
-use quorate_types::space::SpaceLevel;
+use quorate_types::disk_space::SpaceLevel;
 
 use super::harness::*;
 

@@ -8,11 +8,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_agent::driver::{Database, RewindOutcome, StartMode};
-use quorate_domain::desired::StandbyDuty;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::place::find_unmounted;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::data_identity::find_unmounted;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::state::observation::DataDirState;
 use quorate_harness::SmallDisk;
 use quorate_types::Epoch;
 use tokio::net::{TcpListener, TcpStream};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use quorate_agent::driver::{
     Database, Error, ExitProof, MaintenanceInput, ProcessTree, ServerStatus, StartMode,
 };
-use quorate_domain::alarm::AlarmCode;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::state::alarm::AlarmCode;
+use quorate_domain::state::observation::DataDirState;
 use quorate_driver::PgDatabase;
 use quorate_types::{Epoch, SystemId};
 

@@ -12,17 +12,17 @@ use quorate_agent::driver::{
     StartMode,
 };
 use quorate_config::{Config, Secret};
-use quorate_domain::desired::StandbyDuty;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
 use quorate_driver::{PgDatabase, Settings};
 use quorate_harness::free_port;
 use quorate_host::clock::boot_now;
-use quorate_postgres::access::LoginFallback;
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::sql::SqlSession;
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::sql::connection::LocalTarget;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Epoch, GuardId, MemberName, SystemId};
 use tempfile::TempDir;
 

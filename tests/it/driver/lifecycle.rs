@@ -1,8 +1,8 @@
 //! Tests the lifecycle of two members: initialization, clone, switchover, crash and rewind.
 
 use quorate_agent::driver::{Database, ExitProof, RewindOutcome, RunRole, RunState, ServerStatus};
-use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity};
-use quorate_domain::observation::{DataDirState, Fencing};
+use quorate_domain::member::health::{HealthProbe, HealthProbeResult, ProcessActivity};
+use quorate_domain::state::observation::{DataDirState, Fencing};
 use quorate_types::Epoch;
 
 use super::harness::*;

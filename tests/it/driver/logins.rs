@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use quorate_agent::driver::{Database, MaintenanceInput, ProcessTree};
-use quorate_domain::health::{HealthProbe, HealthProbeResult};
-use quorate_postgres::access::LoginFallback;
-use quorate_postgres::connect::{self, LocalTarget};
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{feedback, remote};
+use quorate_domain::member::health::{HealthProbe, HealthProbeResult};
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::sql::connection::{self, LocalTarget};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::{remote, slot_xmin};
 use quorate_types::{Epoch, GuardId};
 
 use super::harness::*;
@@ -19,7 +19,7 @@ struct MemberPair {
     standby: DriverMember,
     guard: GuardId,
     epoch: u64,
-    duty: quorate_domain::desired::StandbyDuty,
+    duty: quorate_domain::member::desired::StandbyDuty,
 }
 
 impl MemberPair {
@@ -128,7 +128,7 @@ async fn no_statement_locks_out_the_agent() {
     pair.primary.session().query(sql).await.unwrap();
     pair.primary.session().reload().await.unwrap();
     let client = async |pair: &MemberPair| {
-        connect::Connection::open_as_client(
+        connection::Connection::open_as_client(
             pair.operator_session("postgres").target(),
             TEST_TIMEOUT,
         )
@@ -176,7 +176,7 @@ async fn access_of_other_members_is_restored() {
         let credentials = pair.primary.settings.keyring.logins.active();
         let target = pair.operator_session("postgres").target().clone();
         remote::test_rewind_login(&target, &credentials.rewind, TEST_TIMEOUT).await?;
-        feedback::test_replication_login(&target, &credentials.replication, TEST_TIMEOUT).await
+        slot_xmin::test_replication_login(&target, &credentials.replication, TEST_TIMEOUT).await
     };
     pair.run_maintenance().await;
     for (dbname, lockout) in PEER_LOCKOUTS {
@@ -239,7 +239,7 @@ async fn a_stop_needs_no_session() {
         let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
         match session.query("SELECT 1").await {
             Ok(_) => taken.push(session),
-            Err(connect::Error::TooManyConnections(_)) => break,
+            Err(connection::Error::TooManyConnections(_)) => break,
             Err(e) => panic!("{e}"),
         }
         assert!(taken.len() < 100, "there is no end of sessions");

@@ -9,12 +9,12 @@ use std::time::Duration;
 use quorate_agent::driver::{
     Database, MaintenanceInput, MaintenanceResult, ServerStatus, StartMode,
 };
-use quorate_domain::alarm::{AlarmCode, NoticeCode};
-use quorate_domain::desired::StandbyDuty;
-use quorate_domain::sync::SyncConfig;
-use quorate_postgres::feedback;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::status::{ReplicationSlot, Walsender};
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::slot_xmin;
+use quorate_postgres::sql::status::{ReplicationSlot, Walsender};
 use quorate_types::Epoch;
 
 use super::harness::*;
@@ -227,7 +227,7 @@ async fn inactive_slot_releases_its_xmin() {
     let used = holds(true).await;
     // An active slot is never released.
     let login = &a.settings.keyring.logins.active().replication.clone();
-    let taken = feedback::release_xmin(&mut session, login, "quorate_b", TEST_TIMEOUT).await;
+    let taken = slot_xmin::release_xmin(&mut session, login, "quorate_b", TEST_TIMEOUT).await;
     assert!(taken.unwrap_err().to_string().contains("55006"));
     assert_eq!(slot(&a, "quorate_b").await.map(|s| s.active_pid), Some(used.active_pid));
 
@@ -239,7 +239,7 @@ async fn inactive_slot_releases_its_xmin() {
     a.seal(3).await;
     let before = slot(&a, "quorate_b").await.unwrap();
     assert!(before.holds_xmin);
-    feedback::release_xmin(&mut a.session(), login, "quorate_b", TEST_TIMEOUT).await.unwrap();
+    slot_xmin::release_xmin(&mut a.session(), login, "quorate_b", TEST_TIMEOUT).await.unwrap();
     assert_eq!(
         slot(&a, "quorate_b").await.unwrap(),
         ReplicationSlot { holds_xmin: false, ..before }

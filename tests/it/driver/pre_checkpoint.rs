@@ -2,8 +2,8 @@
 
 use quorate_agent::driver::Database;
 
+use super::faults::{FrozenProcess, find_pid};
 use super::harness::*;
-use super::trouble::{FrozenProcess, find_pid};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pre_checkpoint_is_awaited_only_while_it_progresses() {

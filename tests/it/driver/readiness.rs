@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use quorate_agent::driver::Database;
 use quorate_domain::fixture::Bench;
-use quorate_domain::readiness::{CheckResult, ReadinessCheck};
+use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 
 use super::harness::*;
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate_agent::driver::{Database, Error, RewindOutcome, ServerStatus, StartMode};
 use quorate_config::Secret;
-use quorate_domain::desired::{StandbyDuty, Upstream};
-use quorate_domain::record::DataMark;
-use quorate_postgres::credentials::{Credentials, Login, Password};
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
+use quorate_domain::member::member_record::DataMark;
+use quorate_postgres::auth::credentials::{Credentials, Login, Password};
 use quorate_types::{Epoch, Lsn};
 
 use super::harness::*;

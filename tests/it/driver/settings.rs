@@ -3,9 +3,9 @@
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use quorate_agent::driver::{Database, MaintenanceInput, MaintenanceResult, StartMode};
-use quorate_domain::alarm::AlarmCode;
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::os_user::OsUser;
+use quorate_domain::state::alarm::AlarmCode;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
 use quorate_types::Epoch;
 
 use super::harness::*;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use quorate_agent::driver::{Database, ProcessTree, ServerStatus, StartMode};
-use quorate_domain::alarm::AlarmCode;
+use quorate_domain::state::alarm::AlarmCode;
 use quorate_types::Epoch;
 
 use super::harness::*;

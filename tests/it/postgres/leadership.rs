@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::steps::promote;
 use quorate_harness::free_port;
-use quorate_postgres::conf::ReplicationRole;
-use quorate_postgres::controldata::{self, DbState};
-use quorate_postgres::layout::Layout;
-use quorate_postgres::rewind::{self, PgRewindOutcome};
-use quorate_postgres::start::{self, SignalFile};
-use quorate_postgres::{basebackup, history, initdb, wal};
+use quorate_postgres::config::conf::ReplicationRole;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::process::start::{self, SignalFile};
+use quorate_postgres::tools::controldata::{self, DbState};
+use quorate_postgres::tools::rewind::{self, PgRewindOutcome};
+use quorate_postgres::tools::{basebackup, initdb};
+use quorate_postgres::wal::{self, timeline_history};
 use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
 
 use super::server::{PgEnv, PgMember, SEGMENT_BYTES, TEST_TIMEOUT};
@@ -77,7 +78,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     let promoted = b.promote(5).await;
     assert_eq!((promoted.timeline, promoted.start), (Timeline(5), sealed_b.replay));
     for never in [3, 4].map(Timeline) {
-        let placeholder = history::read(&b.layout.wal_dir(), never).unwrap().unwrap();
+        let placeholder = timeline_history::read(&b.layout.wal_dir(), never).unwrap().unwrap();
         assert!(placeholder.is_placeholder(), "{placeholder:?}");
     }
     assert_eq!(promoted.history.parent(), Some(Timeline(2)));
@@ -98,7 +99,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
         wal::newest_timeline_at(&c.layout.wal_dir(), before, SEGMENT_BYTES).unwrap(),
         Timeline(2)
     );
-    let fetched = history::list(&c.layout.wal_dir()).unwrap();
+    let fetched = timeline_history::list(&c.layout.wal_dir()).unwrap();
     assert!([3, 4, 5].iter().all(|t| fetched.contains(&Timeline(*t))), "{fetched:?}");
     c.stop(libc::SIGINT).await;
     c.start(role).await;
@@ -177,7 +178,7 @@ async fn placeholders_do_not_stop_a_start() {
     // Simulate a crash between writing the placeholders and the promotion.
     let wal_dir = a.layout.wal_dir();
     let written =
-        history::fill_history_gaps(&wal_dir, Timeline(2), Timeline(9), &env.user).unwrap();
+        timeline_history::fill_history_gaps(&wal_dir, Timeline(2), Timeline(9), &env.user).unwrap();
     assert_eq!(written.len(), 6);
     // The running standby does not follow the placeholder timelines.
     assert_eq!(a.seal(9).await, sealed);
@@ -194,7 +195,10 @@ async fn placeholders_do_not_stop_a_start() {
     std::fs::write(wal_dir.join("00000008.history"), "7\t0/1\tforeign\n").unwrap();
     let refused = a.try_promote(8).await;
     let reason = refused.unwrap_err().to_string();
-    assert_eq!(reason, history::Error::TimelineInUse { timeline: Timeline(8) }.to_string());
+    assert_eq!(
+        reason,
+        timeline_history::Error::TimelineInUse { timeline: Timeline(8) }.to_string()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

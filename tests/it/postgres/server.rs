@@ -12,19 +12,22 @@ use quorate_agent::steps::seal::await_replay_end;
 use quorate_driver::server::PgServer;
 use quorate_harness::free_port;
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::access::LoginFallback;
-use quorate_postgres::basebackup::{self, SourceServer};
-use quorate_postgres::binaries::Binaries;
-use quorate_postgres::conf::{ManagedSettings, ReplicationRole, SyncStandbyNames};
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::credentials::{Credentials, Login, Password};
-use quorate_postgres::hba::HbaConfig;
-use quorate_postgres::layout::Layout;
-use quorate_postgres::os_user::OsUser;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::start::{self, ServerRunState, SignalFile};
-use quorate_postgres::{files, history, initdb, manual_edits, wal};
-use quorate_types::shown::StandbyStatus;
+use quorate_postgres::auth::credentials::{Credentials, Login, Password};
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::config::conf::{ManagedSettings, ReplicationRole, SyncStandbyNames};
+use quorate_postgres::config::hba::HbaConfig;
+use quorate_postgres::config::manual_edits;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::process::start::{self, ServerRunState, SignalFile};
+use quorate_postgres::sql::connection::LocalTarget;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::basebackup::{self, SourceServer};
+use quorate_postgres::tools::initdb;
+use quorate_postgres::wal::{self, timeline_history};
+use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
 
 /// Timeout for every wait. It is reached only if something is broken.
@@ -91,7 +94,7 @@ pub struct SealedAt {
 pub struct PromotedAt {
     pub timeline: Timeline,
     pub start: Lsn,
-    pub history: history::TimelineHistory,
+    pub history: timeline_history::TimelineHistory,
 }
 
 /// A test member. Its server is stopped on drop.
@@ -385,7 +388,7 @@ impl PgMember {
         let promotion = promote::promote_to_timeline::<BootRuntime, _>(&mut server, Epoch(epoch));
         tokio::time::timeout(TEST_TIMEOUT, promotion).await.expect("the promotion ends")?;
         let timeline = Epoch(epoch).timeline();
-        let history = history::read(&self.layout.wal_dir(), timeline).unwrap().unwrap();
+        let history = timeline_history::read(&self.layout.wal_dir(), timeline).unwrap().unwrap();
         Ok(PromotedAt { timeline, start: history.start(), history })
     }
 

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use quorate_agent::steps::barrier::{self, BarrierStandby, await_flush, refresh_walsenders};
 use quorate_host::runtime::BootRuntime;
-use quorate_postgres::conf::ReplicationRole;
-use quorate_postgres::connect::{Connection, Error, LocalTarget};
-use quorate_postgres::os_user::Command;
-use quorate_postgres::sql::SqlSession;
-use quorate_postgres::{files, replay};
+use quorate_postgres::config::conf::ReplicationRole;
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::Command;
+use quorate_postgres::sql::connection::{Connection, Error, LocalTarget};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::wal::replay_progress;
 use quorate_types::{Epoch, Lsn};
 
 use super::server::{PgEnv, PgMember, TEST_TIMEOUT, eventually};
@@ -129,7 +130,9 @@ async fn replay_of_one_long_record_counts_as_progress() {
             Err(None) => {}
             Err(Some(last)) => {
                 progress_samples += u32::from(
-                    replay::is_progressing(&last, b.pid(), None, SAMPLE_INTERVAL).await.unwrap(),
+                    replay_progress::is_progressing(&last, b.pid(), None, SAMPLE_INTERVAL)
+                        .await
+                        .unwrap(),
                 );
             }
         }
@@ -138,7 +141,7 @@ async fn replay_of_one_long_record_counts_as_progress() {
     // A standby that waits for more WAL makes no progress.
     let idle = b.session.standby_status().await.unwrap();
     assert!(
-        !replay::is_progressing(&idle, b.pid(), None, SAMPLE_INTERVAL).await.unwrap(),
+        !replay_progress::is_progressing(&idle, b.pid(), None, SAMPLE_INTERVAL).await.unwrap(),
         "{idle:?}"
     );
 }

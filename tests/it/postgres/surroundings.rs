@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
 
-use quorate_postgres::conf::ReplicationRole;
-use quorate_postgres::connect::{Connection, Error};
-use quorate_postgres::controldata::{self, DataDirectory};
-use quorate_postgres::probe::{self, ProbeOutcome};
-use quorate_postgres::{dry_start, start};
+use quorate_postgres::config::conf::ReplicationRole;
+use quorate_postgres::config::dry_start;
+use quorate_postgres::process::start;
+use quorate_postgres::sql::connection::{Connection, Error};
+use quorate_postgres::sql::probe::{self, ProbeOutcome};
+use quorate_postgres::tools::controldata::{self, DataDirectory};
 use quorate_types::{Epoch, SystemId};
 
 use super::server::{PgEnv, PgMember, TEST_TIMEOUT};
@@ -59,7 +60,8 @@ async fn settings_are_quoted_and_validated() {
         super::server::eventually(&format!("the value {value:?}"), || {
             let target = a.session.target().clone();
             async move {
-                let mut session = quorate_postgres::sql::SqlSession::new(target, TEST_TIMEOUT);
+                let mut session =
+                    quorate_postgres::sql::session::SqlSession::new(target, TEST_TIMEOUT);
                 let found = session.setting("quorate_test.value").await.unwrap();
                 (found.as_deref() == Some(value)).then_some(())
             }

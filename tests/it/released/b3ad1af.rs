@@ -1,7 +1,7 @@
 //! Compatibility tests for the options, metrics and files that release b3ad1af added.
 
 use quorate_config::{Config, ProxyHostConfig};
-use quorate_domain::backup::BackupStatus;
+use quorate_domain::state::backup::BackupStatus;
 use quorate_harness::write_file;
 use quorate_http::metrics::METRICS;
 

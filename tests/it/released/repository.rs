@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_backup::Repositories;
-use quorate_backup::keep::{BackupMember, OpenRepository, RepositoryWatch};
-use quorate_backup::log::{WalSource, WalUploader};
+use quorate_backup::scheduler::{BackupMember, OpenRepository, RepositoryWatch};
+use quorate_backup::wal::{WalSource, WalUploader};
 use quorate_harness::{HactlOutput, postgres_program, restored, write_file};
-use quorate_postgres::access::LoginFallback;
-use quorate_postgres::connect::LocalTarget;
-use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::connection::LocalTarget;
 use quorate_types::Timeline;
 
 use super::{dir, read};

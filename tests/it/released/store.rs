@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use quorate_config::read_peer_cache;
 use quorate_domain::CommandReply;
-use quorate_domain::generation::Generation;
+use quorate_domain::state::generation::Generation;
 use quorate_host::clock::BootClock;
-use quorate_raft::kv::KvEngine;
-use quorate_raft::{Method, Options, Peer, Transport, TransportError, offline};
+use quorate_raft::storage::kv::KvEngine;
+use quorate_raft::storage::offline;
+use quorate_raft::{Method, Options, Peer, Transport, TransportError};
 use quorate_store::kv_rocks::KvRocks;
-use quorate_store::rescue::file::SavedSnapshot;
 use quorate_store::rescue::receipt::Receipt;
+use quorate_store::rescue::snapshot_file::SavedSnapshot;
 use tempfile::TempDir;
 
 use super::{dir, first_difference, json};

@@ -12,17 +12,17 @@
 //! delayed, so a member acts on the last state that it received, however old, and proposals may
 //! rest on any subset of past reports. Leases, Raft and guards belong to the lease model.
 
-mod act;
-mod agreed;
-mod asked;
 mod bounds;
 mod cases;
 mod catch_up;
 mod explore;
-mod log;
+mod member_steps;
+mod next_step;
 mod oracle;
+mod proposals;
 mod state;
 mod tables;
-mod world;
+mod transitions;
+mod wal;
 
 pub use cases::{mutations, run};

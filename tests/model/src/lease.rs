@@ -10,30 +10,30 @@
 //! happen. Terms, epochs, guard incarnations and agent restarts are bounded. Real time is not,
 //! since only ages are stored.
 
+mod cases;
 mod clocks;
-mod heal;
-mod logs;
+mod liveness;
 mod member;
 mod memo;
 mod planner;
 mod raft;
-mod runs;
+mod raft_logs;
 mod state;
-mod told;
+mod trace;
 
 use std::sync::Arc;
 
 use stateright::{Model, Property};
 
 use clocks::Clocks;
-use heal::LivenessCheck;
-use logs::{Cmd, Entry, FIRST_EPOCH, ROOT, RaftLogs};
+use liveness::LivenessCheck;
+use raft_logs::{Cmd, Entry, FIRST_EPOCH, ROOT, RaftLogs};
 use state::{
     CompactLedger, CompactRecord, ControllerState, LeaseMember, LeaseState, ProcessTree,
     ProcessView, Renewal, TreePhase,
 };
 
-pub use runs::{mutations, run};
+pub use cases::{mutations, run};
 
 /// A rule outside the domain code that the model can disable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -311,7 +311,7 @@ async fn isolated_primary_holds_replies_until_reconnected() {
         let (code, text) = login_error(port, USER).await;
         assert!(code == "57P03" && text.contains("cut off"), "{code} {text}");
     }
-    trouble::until_clients_wait(proxy).await;
+    faults::until_clients_wait(proxy).await;
     let (mut insert, mut read) = (run(&idle, INSERT), run(&open, COUNT));
     assert_pending(&mut insert).await;
     assert_pending(&mut read).await;
@@ -320,7 +320,7 @@ async fn isolated_primary_holds_replies_until_reconnected() {
     assert_eq!([outcome(insert).await, outcome(read).await], ["success"; 2]);
 
     proxy.set_routes(cut_off);
-    trouble::until_clients_wait(proxy).await;
+    faults::until_clients_wait(proxy).await;
     let read = run(&open, "SELECT 'late'");
     stalled.until_backends(1, "state = 'idle in transaction' AND query LIKE '%late%'").await;
     proxy.set_routes(ClusterRoutes { ended: true, ..connected });

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_postgres::Client;
 
-use crate::encrypted::{SSL_REQUEST, TestCertificate};
+use crate::tls::{SSL_REQUEST, TestCertificate};
 use crate::{
     PORT_QUERY, TEST_TIMEOUT, TestProxy, config, connect_app, free_address, query_value,
     routes_with_primary, send_raw, until,

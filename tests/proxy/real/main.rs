@@ -7,18 +7,18 @@
 mod admin;
 mod commits;
 mod drivers;
-mod encrypted;
+mod faults;
 mod logins;
 mod pgbouncer;
 mod pool;
+mod pool_disconnects;
 mod pool_fixture;
 mod pool_isolation;
-mod pool_leaving;
 mod pool_limits;
 mod pool_logins;
 mod reads;
 mod sessions;
-mod trouble;
+mod tls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -379,7 +379,7 @@ async fn drain_completes_when_idle_or_timed_out() {
         let busy = connect_app(port).await;
         busy.batch_execute("BEGIN").await.expect("a transaction");
         proxy.set_routes(ClusterRoutes { switchover_pending: true, ..routes() });
-        trouble::until_clients_wait(&proxy).await;
+        faults::until_clients_wait(&proxy).await;
         busy.batch_execute("SET work_mem = '3MB'").await.expect("it goes on");
         assert_eq!(proxy.drained_epoch(), None);
         busy.batch_execute("COMMIT").await.expect("it ends in peace");

@@ -5,23 +5,23 @@
 //! outlive the daemon, because they belong to a [`Machine`]. [`SimMachines`] holds all machines and
 //! is notified of their power events and faults.
 
+mod client_sessions;
 mod faults;
 mod files;
-mod hand_over;
 mod impostor;
-mod lead;
-mod links;
 mod machine;
+mod maintenance;
 mod observe;
+mod primary;
 mod process;
 mod registry;
 mod remote;
 mod replica;
+mod replication_links;
 mod seal;
-mod server;
-mod servers;
 mod settings;
-mod upkeep;
+mod shutdown;
+mod step_driver;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,14 +36,16 @@ use quorate_agent::driver::{
 };
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::{PreCheckpoint, WalsenderState, source};
-use quorate_domain::alarm::NoticeCode;
-use quorate_domain::desired::{StandbyDuty, Upstream};
-use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::DataDirState;
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
+use quorate_domain::member::health::{
+    HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
+};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::state::observation::DataDirState;
 use quorate_host::watch;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 use quorate_world::exec;

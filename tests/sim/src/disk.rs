@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_raft::AsyncRuntime as _;
-use quorate_raft::kv::{
+use quorate_raft::storage::kv::{
     Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
 };
-use quorate_raft::kv_mem::{last_pair, pairs};
+use quorate_raft::storage::kv_mem::{last_pair, pairs};
 use quorate_world::exec::RngStream;
 use tokio::sync::Notify;
 

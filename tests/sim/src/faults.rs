@@ -7,9 +7,9 @@
 //! Submodules cover network faults, node faults, target and trigger resolution, and operator
 //! actions.
 
-mod acts;
-mod links;
 mod machines;
+mod network;
+mod operations;
 mod roles;
 
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ use quorate_world::schedule::{
 
 use crate::node::SimNode;
 use crate::world::Observer;
-use links::{LinkEffect, LinkRule, NetworkFaults};
 use machines::MachineFaults;
+use network::{LinkEffect, LinkRule, NetworkFaults};
 
 pub(crate) use roles::events;
 

@@ -5,12 +5,11 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::{Parser, Subcommand, ValueEnum};
-
 use quorate_sim::run::campaign::{Campaign, run_catching_panics};
 use quorate_sim::run::failure::{load_plan, run_and_report, save_plan, shrink_failing_plan};
-use quorate_sim::run::outcome::ViolationSummary;
-use quorate_sim::run::play::{Verbosity, run_plan};
-use quorate_sim::run::{hunt, outcome::RunOutcome};
+use quorate_sim::run::mutant_search;
+use quorate_sim::run::outcome::{RunOutcome, ViolationSummary};
+use quorate_sim::run::runner::{Verbosity, run_plan};
 use quorate_world::schedule::{self, FaultPlan, Profile};
 
 // Abort the process if simulated code uses real time or real randomness.
@@ -169,7 +168,8 @@ struct PlanSelection {
 impl PlanSelection {
     fn plan(&self) -> Result<FaultPlan, String> {
         if let Some(name) = &self.without {
-            let case = hunt::find_case(name).ok_or_else(|| format!("there is no mutant {name}"))?;
+            let case = mutant_search::find_case(name)
+                .ok_or_else(|| format!("there is no mutant {name}"))?;
             quorate_domain::mutant::disable_rule(Some(case.mutant));
         }
         match (&self.plan, self.seed) {
@@ -229,10 +229,10 @@ fn run(command: SimCommand) -> Result<bool, String> {
         }
         SimCommand::Regressions { dir } => run_regressions(&dir),
         SimCommand::Mutants { only, from, seeds_max, wall_s_max, jobs } => {
-            println!("{}", hunt::TABLE_HEADER);
-            let bounds = hunt::SearchLimits { from, seeds_max, wall_s_max };
-            hunt::search_all(&only, bounds, jobs, |case, result| {
-                println!("{}", hunt::table_row(case, result));
+            println!("{}", mutant_search::TABLE_HEADER);
+            let bounds = mutant_search::SearchLimits { from, seeds_max, wall_s_max };
+            mutant_search::search_all(&only, bounds, jobs, |case, result| {
+                println!("{}", mutant_search::table_row(case, result));
             })
         }
         SimCommand::Outcome { which } => {
@@ -241,10 +241,13 @@ fn run(command: SimCommand) -> Result<bool, String> {
             Ok(true)
         }
         SimCommand::Hunt { case, from, seeds_max, wall_s_max } => {
-            let case = hunt::find_case(&case).ok_or("there is no such mutant")?;
+            let case = mutant_search::find_case(&case).ok_or("there is no such mutant")?;
             println!(
                 "{}",
-                to_json(&hunt::search(case, hunt::SearchLimits { from, seeds_max, wall_s_max })?)?
+                to_json(&mutant_search::search(
+                    case,
+                    mutant_search::SearchLimits { from, seeds_max, wall_s_max }
+                )?)?
             );
             Ok(true)
         }

@@ -5,7 +5,7 @@
 pub mod alarms;
 pub mod controller;
 pub mod daemon;
-pub mod front;
+pub mod services;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,7 @@ use crate::disk::Disk;
 use crate::node::alarms::NodeAlarms;
 use crate::node::controller::SimController;
 use crate::node::daemon::{Daemon, DaemonError, Signal};
-use crate::node::front::{ActiveController, NodeServices};
+use crate::node::services::{ActiveController, NodeServices};
 use crate::raft::{self, AsyncRuntime as _, FastConsensus, Peer};
 use crate::transport::{self, SimTransport};
 use crate::world::Observer;

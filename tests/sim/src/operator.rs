@@ -10,21 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_controller::Consensus as _;
-use quorate_domain::command::Change;
-use quorate_domain::invariants::spec_problem;
-use quorate_domain::membership::MembershipChange;
-use quorate_domain::nodes::{NodeChange, NodesAction, NodesCommand};
 use quorate_domain::state::ClusterState;
-use quorate_domain::view::ClusterView;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::invariants::spec_problem;
+use quorate_domain::state::membership::MembershipChange;
+use quorate_domain::state::nodes::{NodeChange, NodesAction, NodesCommand};
+use quorate_domain::status::view::ClusterView;
 use quorate_domain::{Command, CommandReply, ControlState, plan};
 use quorate_host::clock::Clock as _;
 use quorate_types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
 use quorate_world::schedule::SpecChange;
 
-use crate::SimClock;
-use crate::node;
-use crate::node::front::ActiveController;
+use crate::node::services::ActiveController;
 use crate::raft::{ProposeError, RaftNodeMetrics};
+use crate::{SimClock, node};
 
 /// Timeout of a read barrier, as in the API.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);

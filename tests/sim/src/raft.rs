@@ -4,21 +4,21 @@
 //! The production controller and RPC code see one [`RaftHandle`] with the same methods and results as
 //! the real one, and are identical in both modes.
 
-mod agreement;
-mod seat;
+mod fast_consensus;
+mod fast_handle;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use agreement::FastConsensus;
+pub use fast_consensus::FastConsensus;
+pub use fast_handle::FastHandle;
 pub use quorate_raft::*;
-pub use seat::FastHandle;
 
 use quorate_controller::Consensus;
-use quorate_domain::generation::Generation;
-use quorate_domain::level::{FeatureLevel, RaiseLevelCommand};
-use quorate_domain::nodes::{MembershipStep, NodesCommand, RaftGroupView};
+use quorate_domain::state::feature_level::{FeatureLevel, RaiseLevelCommand};
+use quorate_domain::state::generation::Generation;
+use quorate_domain::state::nodes::{MembershipStep, NodesCommand, RaftGroupView};
 use quorate_domain::{Command, CommandReply};
 use quorate_host::watch;
 

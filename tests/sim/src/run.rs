@@ -2,8 +2,8 @@
 //! failing plans, and mutant searches.
 
 pub mod campaign;
-pub mod control;
 pub mod failure;
-pub mod hunt;
+pub mod history;
+pub mod mutant_search;
 pub mod outcome;
-pub mod play;
+pub mod runner;

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::lookout::ProbeResult;
+use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::net::{self, Port, RequestError};
 
 use crate::Rt;
-use crate::node::front::{NodeServices, ServiceUnavailable};
+use crate::node::services::{NodeServices, ServiceUnavailable};
 use crate::raft::{self, AsyncRuntime as _, Peer};
 
 /// Port for Raft.

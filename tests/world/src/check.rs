@@ -6,21 +6,21 @@
 //! implementation details.
 
 mod agreement;
-mod finale;
-mod judge;
-mod promises;
+mod convergence;
+mod history;
 mod required;
 mod rows;
+mod run_checker;
+mod single_writer;
 mod violation;
-mod writers;
 
 pub use agreement::AgreementChecker;
-pub use finale::{Convergence, FinalState, check_convergence};
-pub use judge::RunChecker;
-pub use promises::{
+pub use convergence::{Convergence, FinalState, check_convergence};
+pub use history::{
     HistoryChecker, ReadGuarantees, ReadObservation, SessionId, SyncCoverage, WriteCounts,
     WriteOutcome,
 };
 pub use rows::{RowId, RowSet};
+pub use run_checker::RunChecker;
+pub use single_writer::{AcknowledgedWrite, SingleWriterChecker};
 pub use violation::{CheckRule, Micros, Violation};
-pub use writers::{AcknowledgedWrite, SingleWriterChecker};

@@ -6,10 +6,10 @@
 //! server's machine, which reaches the server through [`Servers`]. The checker learns only what the
 //! clients know.
 
-mod front;
-mod link;
+mod connection;
+mod listener;
+mod protocol;
 mod reader;
-mod wire;
 mod writer;
 
 #[cfg(test)]
@@ -26,8 +26,8 @@ use crate::check::{FinalState, RowId, RowSet, RunChecker};
 use crate::exec::{self, MachineId, ScopeId};
 use crate::schedule::{NodeIndex, Workload};
 
-pub use front::start_listener;
-pub use wire::SessionRole;
+pub use listener::start_listener;
+pub use protocol::SessionRole;
 
 /// PostgreSQL's port.
 pub const PORT: u16 = 5432;

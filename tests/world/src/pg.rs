@@ -4,7 +4,7 @@
 //!
 //! The model is pure: it reads no clock and has no randomness of its own. Time is a parameter. Work
 //! that takes time becomes due later ([`server::Server::next_due`]), with durations drawn from a stream
-//! seeded by the world. Servers exchange values ([`stream::ReplicationMessage`]), and the code that transports
+//! seeded by the world. Servers exchange values ([`replication_protocol::ReplicationMessage`]), and the code that transports
 //! them decides what is delayed or lost.
 //!
 //! Submodules model the data directory, each server process, the external tools (`pg_basebackup`,
@@ -14,35 +14,35 @@
 //! Each PostgreSQL behavior that the product's safety relies on has a test named after it, and a
 //! twin test that runs on real PostgreSQL.
 
-pub mod ask;
-pub mod base;
 pub mod checkpoint;
-pub mod conf;
-pub mod directory;
+pub mod data_dir;
 pub mod guard;
 pub mod harness;
-pub mod history;
-pub mod receiver;
-pub mod sender;
+pub mod replication_protocol;
+pub mod requests;
 pub mod server;
 pub mod session;
+pub mod settings;
+pub mod shutdown;
 pub mod startup;
-pub mod stop;
-pub mod stream;
+pub mod status;
 pub mod syncrep;
+pub mod timeline_history;
 pub mod tools;
-pub mod view;
+pub mod types;
 pub mod wal;
+pub mod walreceiver;
+pub mod walsender;
 
-pub use base::{
+pub use data_dir::{DataDir, DbState};
+pub use harness::Harness;
+pub use server::Server;
+pub use settings::{Settings, SyncNames, SynchronousCommit, Upstream};
+pub use shutdown::{ShutdownMode, SurvivingTail};
+pub use status::SimStatus;
+pub use timeline_history::TimelineHistory;
+pub use tools::RewindOutcome;
+pub use types::{
     ConnId, DiskFaults, DurationRange, Latencies, Pid, RequestOutcome, ServerError, ServerEvent,
     StoppedProcesses, Ticket,
 };
-pub use conf::{Settings, SyncNames, SynchronousCommit, Upstream};
-pub use directory::{DataDir, DbState};
-pub use harness::Harness;
-pub use history::TimelineHistory;
-pub use server::Server;
-pub use stop::{ShutdownMode, SurvivingTail};
-pub use tools::RewindOutcome;
-pub use view::SimStatus;

@@ -5,29 +5,29 @@
 //! format, and the seeded generator. Nothing here executes a plan.
 
 mod degraded;
-mod episode;
+mod display;
 mod failsafe;
 mod fault;
+mod fault_target;
 mod generate;
-mod moments;
+mod json;
 mod operation;
 mod plan;
+mod random_faults;
 mod rng;
-mod scenes;
-mod text;
-mod who;
+mod scenarios;
+mod targeted_scenarios;
 mod witnesses;
-mod words;
 
 pub use fault::{Fault, FaultKind};
+pub use fault_target::{
+    DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Roles, Traffic, WipeScope,
+};
 pub use generate::{Profile, generate};
+pub use json::{ReadError, read, write};
 pub use operation::{OperatorAction, PlannedOperation, SpecChange, Trigger, TriggerEvent};
 pub use plan::{
     ClockClass, ControllerRole, DiskClass, FailoverBounds, FaultPlan, Guarantees, MemberPlan,
     NodePlan, PlanSettings, Topology, Workload,
 };
 pub use rng::Rng;
-pub use text::{ReadError, read, write};
-pub use who::{
-    DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Roles, Traffic, WipeScope,
-};

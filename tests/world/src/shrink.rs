@@ -5,7 +5,7 @@
 //! costs a full run, so the number of runs is limited. Shrinking is deterministic.
 
 mod ddmin;
-mod simpler;
+mod simplify;
 
 use crate::schedule::{Fault, FaultPlan, PlannedOperation};
 use ddmin::ddmin;
@@ -76,7 +76,7 @@ pub fn shrink(
         let mut remaining = items(&best);
         let complete = ddmin(&mut remaining, |items| budget.fails(&with_items(&best, items)));
         best = with_items(&best, &remaining);
-        let complete = complete && simpler::simplify(&mut best, |plan| budget.fails(plan));
+        let complete = complete && simplify::simplify(&mut best, |plan| budget.fails(plan));
         // A simplification may make more items removable.
         if !complete || best == before {
             break complete;

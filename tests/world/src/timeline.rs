@@ -4,7 +4,7 @@
 //! Less important events are omitted from long runs.
 
 mod entry;
-mod text;
+mod report;
 
 pub use entry::{EventClass, EventLog, LogEntry};
-pub use text::RunReport;
+pub use report::RunReport;

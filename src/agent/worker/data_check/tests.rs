@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_domain::command::Change;
-use quorate_domain::desired::StandbyDuty;
 use quorate_domain::fixture::{Bench, SYSTEM, cluster, m, sealed, standby_duty};
-use quorate_domain::lineage::Lineage;
-use quorate_domain::place::ExternalVolume;
+use quorate_domain::member::data_identity::ExternalVolume;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::command::Change;
 use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode};
-use quorate_domain::sync::SyncConfig;
 use quorate_host::clock::BootClock;
 use quorate_host::watch;
 use quorate_types::{BootTime, GuardId, Lsn, MemberName};
@@ -20,8 +20,8 @@ use crate::driver::{
     ProcessTree, ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StartMode,
     StartedTree, StillRequested,
 };
-use crate::poll::{AgentSnapshot, StateCache};
 use crate::shared::MemberContext;
+use crate::state_poll::{AgentSnapshot, StateCache};
 use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
 
 type Outcome<T> = std::result::Result<T, Error>;

@@ -1,14 +1,14 @@
 use std::future::pending;
 use std::sync::{Mutex, PoisonError};
 
-use quorate_domain::command::Change;
 use quorate_domain::fixture::{Bench, SYSTEM, cluster, guard, m, standby_duty};
-use quorate_domain::lease::HolderLease;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{ConfirmedSync, DataDirState};
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::observation::{ConfirmedSync, DataDirState};
 use quorate_domain::state::{CloseReason, ClusterSpec, ClusterState};
-use quorate_domain::sync::SyncConfig;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_types::{Epoch, GuardId, Lsn, SystemId};
@@ -19,7 +19,7 @@ use crate::driver::{
     ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StartMode, StartedTree,
     StillRequested,
 };
-use crate::poll::StateCache;
+use crate::state_poll::StateCache;
 use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
 
 type Outcome<T> = std::result::Result<T, Error>;

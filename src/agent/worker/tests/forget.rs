@@ -4,20 +4,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::{LeaseClaim, Renewal};
-use quorate_domain::adoption::AdoptedData;
-use quorate_domain::alarm::AlarmCode;
-use quorate_domain::desired::StandbyDuty;
 use quorate_domain::fixture::{Bench, SYSTEM, cluster, guard, m, standby_duty};
-use quorate_domain::lease::LeaseTiming;
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{Fencing, MemberCondition, ReloadResult};
-use quorate_domain::place::VolumeIdentity;
-use quorate_domain::record::DataMark;
+use quorate_domain::member::data_identity::VolumeIdentity;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::member::member_record::DataMark;
+use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::state::adoption::AdoptedData;
+use quorate_domain::state::alarm::AlarmCode;
+use quorate_domain::state::observation::{Fencing, MemberCondition, ReloadResult};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
-use quorate_types::space::{DiskSpace, Disks};
+use quorate_types::disk_space::{DiskSpace, Disks};
 
 use crate::driver::{
     AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
@@ -26,7 +26,7 @@ use crate::driver::{
 use crate::hooks::HookRole;
 use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
 use crate::worker::*;
-use crate::{renew, survey};
+use crate::{disk_usage, lease_renewal};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
@@ -202,7 +202,7 @@ async fn out_of_space_exit_raises_alarm() {
     worker.seal(Epoch(2), harness.bench.state()).await.unwrap();
     harness.database.lock().out_of_space = true;
     harness.crash(&mut worker).await;
-    let scan = survey::run::<BootRuntime, _, _>(harness.shared.clone());
+    let scan = disk_usage::run::<BootRuntime, _, _>(harness.shared.clone());
     assert!(BootRuntime::timeout(Duration::from_millis(50), scan).await.is_err());
     let alarms = harness.shared.lock().alarms.clone();
     assert!(alarms.keys().any(|(code, _)| *code == AlarmCode::SpaceCritical), "{alarms:?}");
@@ -331,8 +331,14 @@ async fn lease_of_removed_cluster_does_not_block_next() {
         let claim = LeaseClaim { cluster: cluster(), member: m("a"), guard, epoch };
         let (now, timing) = (harness.shared.clock.now(), LeaseTiming::default());
         let renewal = Renewal::Acknowledged;
-        renew::apply_renewal::<BootRuntime, _, _>(&harness.shared, &claim, renewal, now, &timing)
-            .await;
+        lease_renewal::apply_renewal::<BootRuntime, _, _>(
+            &harness.shared,
+            &claim,
+            renewal,
+            now,
+            &timing,
+        )
+        .await;
         harness.shared.lock().postmaster.lease.map(|lease| lease.epoch)
     };
     assert_eq!(renew().await, Some(Epoch(7)));

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::backup::{BackupCoverage, BackupStatus};
-use quorate_domain::specification::StoredSpec;
-use quorate_domain::standby::StandbyClusterMember;
+use quorate_domain::member::standby_cluster::StandbyClusterMember;
+use quorate_domain::spec::StoredSpec;
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::sql::SqlSession;
+use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -26,8 +26,8 @@ use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
 use crate::daemon::promotion;
 use crate::daemon::recover::RecoveryProgress;
 use crate::daemon::replay_state::{ReplayProgress, ReplaySample};
-use crate::daemon::stream::RemoteStreaming;
-use crate::log::{IDLE_UPLOAD_INTERVAL, now, timelines};
+use crate::daemon::streaming::RemoteStreaming;
+use crate::wal::{IDLE_UPLOAD_INTERVAL, now, timelines};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After another member's promotion, replay that does not advance for this long is complete.

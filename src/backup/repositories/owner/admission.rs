@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_config::place::RepositoryKind;
+use quorate_config::repository::RepositoryKind;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
@@ -19,8 +19,8 @@ use tracing::info;
 use super::{ID_OBJECT, IdObject, OwnershipClaim, RepositoryOwner, foreign_owner_message};
 use crate::member_state::RepositoryIdentities;
 use crate::mutant::{Mutant, without};
-use crate::sites::site::Repository;
-use crate::sites::trouble::{FailureKind, StoreError};
+use crate::repositories::repository::Repository;
+use crate::repositories::store_error::{FailureKind, StoreError};
 use crate::{Error, Keys, Repositories};
 
 /// Time for which the result of a check stays valid.
@@ -492,7 +492,7 @@ impl Repositories {
                 Some(id) => id,
                 None => IdObject::new(owner, change_number)?,
             };
-            let accepted = crate::log::now().0.max(latest.saturating_add(1));
+            let accepted = crate::wal::now().0.max(latest.saturating_add(1));
             claim.store_keys(repository, &claim.load_keys(repository).await?).await?;
             repository
                 .replace(

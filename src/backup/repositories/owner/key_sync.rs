@@ -10,8 +10,8 @@ use super::admission::location;
 use crate::keys::FOLDER;
 use crate::keys::wrapping::record_name;
 use crate::member_state::RepositoryIdentities;
-use crate::sites::site::Repository;
-use crate::sites::trouble::{FailureKind, StoreError};
+use crate::repositories::repository::Repository;
+use crate::repositories::store_error::{FailureKind, StoreError};
 use crate::{Error, Keys, Repositories};
 
 /// How often a writer reads the stored wrappings. Nothing else would notice their damage: members have the keys in memory.

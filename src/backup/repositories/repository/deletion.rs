@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, lock};
-use crate::sites::store::StoreClient;
-use crate::sites::trouble::{StoreError, StoreRefusal};
+use crate::repositories::store::StoreClient;
+use crate::repositories::store_error::{StoreError, StoreRefusal};
 use crate::{Error, Repositories};
 
 /// Objects per batch. Each batch has its own timeout.

@@ -14,8 +14,8 @@ use object_store::{GetOptions, GetResultPayload};
 
 use super::requests::RequestKind;
 use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, lock, transfer_timeout, with_timeout};
-use crate::sites::store::{StoreClient, blocking};
-use crate::sites::trouble::{FailureKind, StoreError};
+use crate::repositories::store::{StoreClient, blocking};
+use crate::repositories::store_error::{FailureKind, StoreError};
 
 /// Smallest object with a range that touches neither of its ends.
 const RANGE_OBJECT_MIN: usize = 3;

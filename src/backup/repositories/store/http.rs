@@ -16,7 +16,7 @@ use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, RANGE};
 use reqwest::{Certificate, Client, Method, NoProxy, Proxy, StatusCode};
 
 use super::OpenError;
-use crate::sites::site::requests::{RequestCounters, RequestKind};
+use crate::repositories::repository::requests::{RequestCounters, RequestKind};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stores close idle connections after about 20 seconds.

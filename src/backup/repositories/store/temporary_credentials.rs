@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
-use quorate_config::place::is_container_endpoint;
+use quorate_config::repository::is_container_endpoint;
 use quorate_types::calendar::days_since_1970;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
 use reqwest::{Client, RequestBuilder, Url};
 
 use super::http::ClientSettings;
 use super::{OpenError, RepositoryConfig};
-use crate::sites::trouble::{between, root_cause};
+use crate::repositories::store_error::{between, root_cause};
 
 /// Shorter than the timeout of the request that waits for the credentials, so that the error names their source.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);

@@ -5,16 +5,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_postgres::access::LoginFallback;
-use quorate_postgres::credentials::{Login, Password};
-use quorate_postgres::history::TimelineHistory;
-use quorate_postgres::os_user::OsUser;
+use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::Timeline;
 
 use super::*;
 use crate::keys::wrapping::secret_fingerprint;
-use crate::log;
 use crate::member_state::PGDATA_FILE;
+use crate::wal;
 
 const SYSTEM: &str = "7";
 
@@ -88,7 +88,7 @@ impl Fixture {
             name: name.to_owned(),
             cluster: "main".to_owned(),
             control_plane: "north".to_owned(),
-            server: connect::LocalTarget {
+            server: connection::LocalTarget {
                 socket_dir: data.clone(),
                 port: 1,
                 login: Login::new("postgres", Password::new("none").unwrap()).unwrap(),
@@ -455,7 +455,7 @@ async fn forged_control_objects_are_refused_with_or_without_a_signature() {
     let third =
         TimelineHistory::parse(Timeline(3), &format!("{HISTORY}2\t0/4000000\tx\n")).unwrap();
     repositories
-        .create("timeline/00000003", log::signed_history(repositories, &third))
+        .create("timeline/00000003", wal::signed_history(repositories, &third))
         .await
         .unwrap();
     let signed = fs::read_to_string(fixture.object("timeline/00000003")).unwrap();
@@ -467,7 +467,7 @@ async fn forged_control_objects_are_refused_with_or_without_a_signature() {
     watch.rotate_key().await.unwrap();
     let reader = fixture.reader(Some(&export(&watch).await), None).await.unwrap();
     let history =
-        async |timeline| log::history_text(&reader.repositories, Timeline(timeline)).await;
+        async |timeline| wal::history_text(&reader.repositories, Timeline(timeline)).await;
     assert_eq!(history(2).await.unwrap().unwrap(), HISTORY);
     assert_eq!(history(3).await.unwrap().unwrap(), third.render());
     let forgeries = [
@@ -515,7 +515,7 @@ async fn printed_keys_of_other_clusters_do_not_count_and_removed_ones_still_do()
     let printed = format!("{foreign}\n{}", export(&watch).await);
     let reader = fixture.reader(Some(&printed), None).await.unwrap();
     assert_eq!((reader.keys.count(), reader.keys.generation()), (1, 0));
-    log::history(&reader.repositories, Timeline(2)).await.unwrap().unwrap();
+    wal::history(&reader.repositories, Timeline(2)).await.unwrap().unwrap();
 
     watch.rotate_key().await.unwrap();
     let printed = format!("{foreign}\n{}", export(&watch).await);
@@ -524,7 +524,7 @@ async fn printed_keys_of_other_clusters_do_not_count_and_removed_ones_still_do()
     fs::write(fixture.object("timeline/00000002"), HISTORY.replace("0/3", "0/2")).unwrap();
     let reader = fixture.reader(Some(&printed), None).await.unwrap();
     assert_eq!(reader.keys.count(), 2);
-    log::history(&reader.repositories, Timeline(2)).await.unwrap_err();
+    wal::history(&reader.repositories, Timeline(2)).await.unwrap_err();
 }
 
 #[tokio::test]

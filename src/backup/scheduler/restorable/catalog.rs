@@ -7,12 +7,12 @@ use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 
 use super::timeline::{SkippedPeriod, TimelineInfo, split_window};
 use crate::base::{self, BackupList, BackupSummary};
-use crate::keep::OpenRepository;
-use crate::log::{self, TimelineLsn, WalChunk, WalDamage, WalIndex, WalRange};
 use crate::restore::{
     self, RecoveryTarget, RecoveryWindow, recovery_windows, select_backup_in_ranges,
 };
-use crate::trial::{self, Verification};
+use crate::scheduler::OpenRepository;
+use crate::test_restore::{self, Verification};
+use crate::wal::{self, TimelineLsn, WalChunk, WalDamage, WalIndex, WalRange};
 use crate::{Error, retention};
 
 /// The backups and timelines of a cluster. Damaged objects shorten its ranges; they never make
@@ -158,9 +158,9 @@ impl OpenRepository {
                 .await
                 .unwrap_or_default();
         let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
-        catalog
-            .suspect
-            .extend(marked.map(str::to_owned).chain(trial::failed(&verification.test_restores)));
+        catalog.suspect.extend(
+            marked.map(str::to_owned).chain(test_restore::failed(&verification.test_restores)),
+        );
         catalog.expected = catalog.expected.max(verification.wal_end());
         catalog.verification = verification;
         Ok(catalog)
@@ -205,14 +205,14 @@ impl Catalog {
                 probed => probed?,
             };
         }
-        let with_wal = repositories.folders(log::WAL_FOLDER).await?;
-        let all = log::timelines(repositories).await?;
+        let with_wal = repositories.folders(wal::WAL_FOLDER).await?;
+        let all = wal::timelines(repositories).await?;
         for &timeline in &all {
             let has_wal = with_wal.contains(&format!("{:08X}", timeline.0));
             if !has_wal && all.last() != Some(&timeline) {
                 continue;
             }
-            let history = log::usable_ancestry(repositories, cipher, timeline).await?;
+            let history = wal::usable_ancestry(repositories, cipher, timeline).await?;
             // The history of a timeline is uploaded before its WAL.
             expected = expected.max(Some((timeline, history.start())));
             let mut wal_ranges = match index.ranges(&history, usize::MAX).await {
@@ -313,7 +313,7 @@ impl Catalog {
     /// The periods that a WAL range skips, oldest first.
     fn skips(&self, wal_range: &WalRange) -> Vec<SkippedPeriod> {
         let forks = wal_range.lineage.0.iter().filter(|entry| entry.start >= wal_range.from);
-        let skip = |entry: &quorate_domain::lineage::LineageEntry| {
+        let skip = |entry: &quorate_domain::protocol::lineage::LineageEntry| {
             let period = self.timelines.get(&entry.epoch.timeline())?.skipped.clone()?;
             Some(SkippedPeriod { fork: entry.start, period })
         };

@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_postgres::history::TimelineHistory;
+use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, Timeline, WallMillis};
 
-use crate::log::{self, SearchResult, WalRange};
 use crate::restore::{RecoveryWindow, WallMicros};
+use crate::wal::{self, SearchResult, WalRange};
 use crate::{Cipher, Error, Repositories};
 
 /// The history and archived WAL of one timeline.
@@ -47,11 +47,11 @@ impl TimelineInfo {
             Self { history, wal_ranges, began: None, skipped: None, abandons_parent: false };
         let Some(parent) = info.history.parent() else { return Ok(info) };
         if let SearchResult::Found(at) =
-            log::first_time(repositories, cipher, (timeline, fork)).await?
+            wal::first_time(repositories, cipher, (timeline, fork)).await?
         {
             info.began = Some(at);
         }
-        let on_parent = log::first_time(repositories, cipher, (parent, fork)).await?;
+        let on_parent = wal::first_time(repositories, cipher, (parent, fork)).await?;
         info.abandons_parent = on_parent != SearchResult::Absent;
         let spans_fork =
             |wal_range: &&WalRange| wal_range.from <= fork && wal_range.timeline() == timeline;
@@ -69,7 +69,7 @@ impl TimelineInfo {
             // The cluster continued elsewhere, but when is unknown: assume the earliest possible time.
             SearchResult::Absent | SearchResult::Unknown => {
                 let last =
-                    log::last_time_before(repositories, cipher, (parent, timeline), fork).await?;
+                    wal::last_time_before(repositories, cipher, (parent, timeline), fork).await?;
                 Some(WallMicros(last.map_or(0, |at| at.0.saturating_add(1))))
             }
         };

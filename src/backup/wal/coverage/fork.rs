@@ -2,16 +2,16 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_postgres::history::{HistoryEntry, TimelineHistory};
+use quorate_postgres::wal::timeline_history::{HistoryEntry, TimelineHistory};
 use quorate_types::{Lsn, Timeline, WallMillis};
 
 use super::record::{EventDecoder, PAGE_BYTES, WalEvent};
-use crate::log::gather::read_chunk;
-use crate::log::piece::{
+use crate::restore::WallMicros;
+use crate::wal::chunk::{
     SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder, next_boundary,
 };
-use crate::log::{history, list_chunks, timelines};
-use crate::restore::WallMicros;
+use crate::wal::download::read_chunk;
+use crate::wal::{history, list_chunks, timelines};
 use crate::{Cipher, Error, Repositories};
 
 /// WAL is decoded in batches of at least this size, if that much is archived.

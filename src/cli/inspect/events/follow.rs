@@ -12,10 +12,11 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use super::track::EventCursor;
+use super::cursor::EventCursor;
 use super::{ClusterEvent, EventsArgs, cluster_names, request_history, show};
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::{CommandContext, output};
+use crate::render::output;
 
 /// Time without a message on the watch after which the leader is polled.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(3);

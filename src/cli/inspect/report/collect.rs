@@ -9,14 +9,16 @@ use quorate_pb::v1;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::archive::Tarball;
-use super::secrets::{HIDDEN, Redactor};
+use super::redact::{HIDDEN, Redactor};
+use super::tarball::Tarball;
 use super::timeline::timeline;
+use crate::CommandContext;
 use crate::failure::Failure;
-use crate::logs::{self, LINES_MAX, NodeLogLine};
-use crate::output::{bytes, time};
-use crate::table::Screen;
-use crate::{CommandContext, doctor, explain, history, masked, status};
+use crate::inspect::logs::{self, LINES_MAX, NodeLogLine};
+use crate::inspect::{doctor, explain, history, status};
+use crate::render::output::{bytes, time};
+use crate::render::redact;
+use crate::render::table::Screen;
 
 /// Maximum time for one node to send its logs.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +38,7 @@ impl ReportBuilder<'_> {
     /// Adds a value as a JSON file, masking fields whose names suggest a secret.
     fn add_json(&mut self, name: &str, value: &impl Serialize) {
         let mut value = serde_json::to_value(value).unwrap_or_default();
-        masked::mask(&mut value, HIDDEN);
+        redact::mask(&mut value, HIDDEN);
         let text = serde_json::to_string_pretty(&value).unwrap_or_default();
         self.archive.add(name, text + "\n");
     }

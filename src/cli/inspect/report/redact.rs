@@ -4,7 +4,7 @@
 //! look like secrets by name or format. Finally, anything a user may have written is removed from
 //! PostgreSQL's server log, because no rule can tell which parts of a statement are secret.
 
-use quorate_domain::specification::{is_secret_name, may_be_secret};
+use quorate_domain::spec::{is_secret_name, may_be_secret};
 use quorate_pb::v1;
 
 /// Placeholder for a secret.

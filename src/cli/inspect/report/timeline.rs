@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use quorate_pb::v1;
 
-use crate::logs::{NodeLogLine, label, sanitize};
-use crate::output::{age, time};
-use crate::takeover::{failover_phases, failover_title};
+use crate::inspect::logs::{NodeLogLine, label, sanitize};
+use crate::render::failover_text::{failover_phases, failover_title};
+use crate::render::output::{age, time};
 
 /// Margin before and after a failover within which events and log lines are included, to allow for
 /// clock skew.

@@ -7,9 +7,10 @@ use std::process::ExitStatus;
 
 use quorate_pb::v1;
 
+use crate::CommandContext;
 use crate::confirm::read_line;
 use crate::failure::Failure;
-use crate::{CommandContext, output};
+use crate::render::output;
 
 /// An action bound to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,12 +4,12 @@
 
 use quorate_pb::{text, v1};
 
-use super::verbs::SHORTCUTS;
-use crate::logs::sanitize;
-use crate::output::{age, wrap_lines};
-use crate::status::{cluster_lines, headline, members_table};
-use crate::table::{Screen, Tone, toned};
-use crate::takeover::{failover_phases, failover_title};
+use super::actions::SHORTCUTS;
+use crate::inspect::logs::sanitize;
+use crate::inspect::status::{cluster_lines, headline, members_table};
+use crate::render::failover_text::{failover_phases, failover_title};
+use crate::render::output::{age, wrap_lines};
+use crate::render::table::{Screen, Tone, toned};
 
 /// Maximum number of control plane findings shown.
 const FINDINGS_MAX: usize = 3;

@@ -10,22 +10,24 @@ use quorate_api::convert;
 use quorate_backup::daemon::configuration::{self, CurrentSpec};
 use quorate_backup::daemon::promotion::PromotionRehearsal;
 use quorate_backup::daemon::recover::{RecoveryJob, RecoveryProgress};
-use quorate_backup::log::WalRange;
-use quorate_domain::specification::{MergedSpec, StoredSpec};
+use quorate_backup::wal::WalRange;
+use quorate_domain::spec::{MergedSpec, StoredSpec};
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
-use quorate_postgres::distribution::HostServices;
-use quorate_postgres::standalone::{self, SetOverrides};
-use quorate_postgres::{adopt, files};
+use quorate_postgres::data_dir::adopt;
+use quorate_postgres::data_dir::standalone::{self, SetOverrides};
+use quorate_postgres::files;
+use quorate_postgres::process::autostart::HostServices;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
 use super::{LocalClusterMember, POLL_INTERVAL};
+use crate::CommandContext;
 use crate::backup::{failed, with_progress};
-use crate::clusters::send_adoption;
 use crate::failure::Failure;
-use crate::operate::{refuse_on_problems, requested_by};
-use crate::{CommandContext, output};
+use crate::operate::clusters::send_adoption;
+use crate::operate::switchover::{refuse_on_problems, requested_by};
+use crate::render::output;
 
 /// How long the agent may take to report the stopped data directory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,8 +3,8 @@
 use quorate_types::{Epoch, NodeName};
 
 use super::{DesiredState, desired, desired_on};
-use crate::command::Change;
 use crate::fixture::{Bench, SYSTEM, activation, any, grant, guard, holder, m, promotion, sealed};
+use crate::state::command::Change;
 use crate::state::{CloseReason, SynchronousMode};
 
 fn desired_states(bench: &Bench) -> Vec<String> {

@@ -11,7 +11,7 @@ use super::{
     HealthLimits, HealthMonitor, HealthProbe, HealthProbeResult, HealthVerdict, ProcessActivity,
     ProcessSnapshot,
 };
-use crate::alarm::AlarmCode;
+use crate::state::alarm::AlarmCode;
 
 const STEP_MS: u64 = 250;
 const PROBE_INTERVAL_MS: u64 = 2_000;

@@ -3,23 +3,23 @@
 
 use std::collections::BTreeSet;
 
-use quorate_types::space::DiskSpace;
+use quorate_types::disk_space::DiskSpace;
 use quorate_types::{Epoch, Lsn};
 
 use super::{CheckResult, NO_ANSWER, ReadinessCheck, ReadinessSchedule};
-use crate::alarm::{Alarm, AlarmCode};
-use crate::catch_up;
-use crate::command::Change;
 use crate::fixture::{
     Bench, TestLeader, at_ms, holder, m, primary, report, rules, sealed, sealed_report, standby,
 };
-use crate::level::FeatureLevel;
-use crate::lineage::Lineage;
-use crate::observation::{MemberCondition, MemberReport, SealedState};
-use crate::operation::Restart;
 use crate::plan::tests::{ended_report, grantee, healthy_cluster};
 use crate::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, check_restart, check_switchover};
+use crate::protocol::catch_up;
+use crate::protocol::lineage::Lineage;
 use crate::state::CloseReason;
+use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, MemberReport, SealedState};
+use crate::state::operation::Restart;
 
 fn failing(mut report: MemberReport, check: &ReadinessCheck) -> MemberReport {
     report.alarms.push(Alarm::with_subject(AlarmCode::ReadinessCheck, check.subject(), "broken"));

@@ -4,14 +4,14 @@
 use quorate_types::{Epoch, Lsn};
 
 use super::{Action, EndReason, LocalState, ProcessState, reconcile, reconcile_before_handover};
-use crate::desired::{DesiredState, PrimaryDuty, StandbyDuty, Upstream};
 use crate::fixture::{SYSTEM, any, at_ms, cluster, guard, holder, m, sealed, standby_duty};
-use crate::lease::{HolderLease, LeaseTiming};
-use crate::lineage::Lineage;
-use crate::observation::{ConfirmedSync, DataDirState};
-use crate::record::{DataMark, MemberRecord};
+use crate::member::desired::{DesiredState, PrimaryDuty, StandbyDuty, Upstream};
+use crate::member::member_record::{DataMark, MemberRecord};
+use crate::protocol::lease::{HolderLease, LeaseTiming};
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
 use crate::state::TenureStage;
-use crate::sync::SyncConfig;
+use crate::state::observation::{ConfirmedSync, DataDirState};
 
 const NOW_MS: u64 = 10_000;
 

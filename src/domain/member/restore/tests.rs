@@ -1,17 +1,17 @@
 use quorate_types::Lsn;
 
 use super::*;
-use crate::command::Change;
-use crate::desired::{PrimaryDuty, desired};
 use crate::fixture::{
     Bench, SYSTEM, TestLeader, activation, any, cluster, grant, guard, holder, m, promotion,
     sealed, sealed_report, standby_duty, without_seq,
 };
-use crate::level::FeatureLevel;
-use crate::lineage::Lineage;
-use crate::observation::{MemberCondition, MemberReport, SealedState};
+use crate::member::desired::{PrimaryDuty, desired};
 use crate::plan::check_restore;
 use crate::plan::tests::{ended_report, healthy_cluster, report_healthy};
+use crate::protocol::lineage::Lineage;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 use crate::state::{CloseReason, OperationOutcome, TenureStage};
 
 fn start(bench: &Bench, member: &str) -> Change {
@@ -95,7 +95,7 @@ fn the_next_epoch_is_granted_to_the_restored_data_alone() {
     assert_eq!(state.pending_restore(), None);
     assert!(matches!(
         desired(state, &m("b")),
-        crate::desired::DesiredState::Primary(PrimaryDuty {
+        crate::member::desired::DesiredState::Primary(PrimaryDuty {
             waived: true,
             stage: TenureStage::Granted,
             ..

@@ -3,10 +3,10 @@
 use quorate_types::Epoch;
 
 use super::{CandidateRefusal, GrantProof, choose};
-use crate::command::Change;
 use crate::fixture::{Bench, any, grant, guard, holder, m, register, sealed};
-use crate::observation::SealedState;
 use crate::state::CloseReason;
+use crate::state::command::Change;
+use crate::state::observation::SealedState;
 
 /// Builds a cluster of three members. Epoch 2, with primary `a` and `ANY 1 (b c)`, is closed.
 fn closed_cluster() -> Bench {

@@ -8,17 +8,17 @@ use super::{
     Abstention, PromiseDenial, PromiseRequest, TTL_MS_MAX, Witnesses, check_request,
     extendable_tenure, is_lapsed, next_request_time, sealed_promises,
 };
-use crate::command::{Change, GrantBasis, Rejection};
-use crate::desired::desired;
 use crate::fixture::{
     Bench, TERM, TestLeader, activation, any, at_ms, cluster, grant, guard, holder, m, names,
     promotion, register, rules, sealed, sealed_report, spec, standby,
 };
-use crate::lease::{HolderLease, LeaseTiming};
-use crate::membership::MembershipChange;
-use crate::observation::SealedState;
-use crate::reconcile::{Action, LocalState, ProcessState, reconcile};
-use crate::record::MemberRecord;
+use crate::member::desired::desired;
+use crate::member::member_record::MemberRecord;
+use crate::member::reconcile::{Action, LocalState, ProcessState, reconcile};
+use crate::protocol::lease::{HolderLease, LeaseTiming};
+use crate::state::command::{Change, GrantBasis, Rejection};
+use crate::state::membership::MembershipChange;
+use crate::state::observation::SealedState;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode, Tenure};
 
 /// Builds a cluster in which `a` is active in epoch 2, granted with failsafe and `ANY 2 (b c)`.
@@ -73,7 +73,8 @@ fn lapsed(state: &ClusterState, tenure: &Tenure, evidence: &[SealedState]) -> bo
 
 /// Evidence of `b`, sealed for epoch 3 with all WAL of epoch 2.
 fn sealed_b() -> SealedState {
-    let lineage = crate::lineage::Lineage::root(Epoch(1)).with(Epoch(2), quorate_types::Lsn(200));
+    let lineage =
+        crate::protocol::lineage::Lineage::root(Epoch(1)).with(Epoch(2), quorate_types::Lsn(200));
     SealedState { lineage, ..sealed("b", 3, 2, 500) }
 }
 
@@ -324,7 +325,8 @@ fn abstaining_member_does_not_accept_epoch() {
     bench.ok(grant(&bench, "b", vec![sealed_b()], any(3, 1, "c")));
     let wanted = desired(bench.state(), &m("b"));
     let record = MemberRecord { promised: Epoch(3), ..MemberRecord::new(cluster(), m("b")) };
-    let data = crate::observation::DataDirState::Present { system_id: crate::fixture::SYSTEM };
+    let data =
+        crate::state::observation::DataDirState::Present { system_id: crate::fixture::SYSTEM };
     let mut local = LocalState {
         guard: Some(guard(b'b')),
         process: ProcessState::Sealed { promise: Epoch(3), position: Some(sealed_b()) },
@@ -377,10 +379,14 @@ fn recovered_state_assumes_failsafe() {
     assert!(lapsed(&state, &tenure, &[sealed("c", 3, 2, 100)]));
     // The operator declared the holder and all peers permanently lost.
     let lost = names("a b c");
-    state.verify = Some(crate::rescue::Verification { raised: true, lost, complete: true });
-    assert!(lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     state.verify =
-        Some(crate::rescue::Verification { raised: true, lost: names("a b"), complete: true });
+        Some(crate::state::recovery::Verification { raised: true, lost, complete: true });
+    assert!(lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
+    state.verify = Some(crate::state::recovery::Verification {
+        raised: true,
+        lost: names("a b"),
+        complete: true,
+    });
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     // A state from before peers were recorded.
     state.tenure.as_mut().unwrap().peers.clear();

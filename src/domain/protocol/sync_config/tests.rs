@@ -8,7 +8,7 @@ use quorate_types::{Epoch, MemberName};
 
 use super::{SyncConfig, configs_to_cover, uncovered};
 use crate::fixture::{any, holder, sealed};
-use crate::observation::SealedState;
+use crate::state::observation::SealedState;
 
 fn covered(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
     uncovered(in_force, &evidence.iter().collect::<Vec<_>>()).is_empty()

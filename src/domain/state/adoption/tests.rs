@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId};
 
 use super::{AdoptableData, AdoptedData, Adoption, LastRole, choose_primary_data};
-use crate::command::Change;
-use crate::desired::{DesiredState, desired};
 use crate::fixture::{
     Bench, SYSTEM, TestLeader, activation, any, grant, holder, m, promotion, register, report,
     rules, sealed,
 };
-use crate::lineage::Lineage;
-use crate::observation::{DataDirState, MemberCondition};
+use crate::member::desired::{DesiredState, desired};
+use crate::member::member_record::{DataMark, MemberRecord};
 use crate::plan::check_adoption;
 use crate::plan::tests::ended_report;
-use crate::record::{DataMark, MemberRecord};
+use crate::protocol::lineage::Lineage;
+use crate::state::command::Change;
+use crate::state::observation::{DataDirState, MemberCondition};
 use crate::state::{CloseReason, ClusterPhase, SynchronousMode};
 
 /// History of timeline 3, with timeline switches at LSN 100 and 200.
@@ -216,9 +216,8 @@ fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
     assert_eq!(tenure.closed.map(|c| c.reason), Some(CloseReason::Initial));
 
     // The first grant needs the member with the primary's data, and is for the next timeline.
-    let with_lineage = |s: crate::observation::SealedState| crate::observation::SealedState {
-        lineage: lineage(),
-        ..s
+    let with_lineage = |s: crate::state::observation::SealedState| {
+        crate::state::observation::SealedState { lineage: lineage(), ..s }
     };
     let standby = grant(&bench, "b", vec![with_lineage(sealed("b", 4, 3, 400))], any(4, 1, "a"));
     assert_eq!(bench.rejected(standby).rule().name, "takeover.read-quorum");
@@ -291,7 +290,7 @@ fn first_grant_exceeds_epochs_of_earlier_incarnations() {
     assert!(bench.state().adopted.as_ref().unwrap().life > 1 << 60);
     bench.ok(Change::FinishBootstrap { member: m("a"), system_id: SYSTEM, epoch: Epoch(3) });
     assert_eq!((bench.state().epoch, bench.state().lineage.clone()), (Epoch(9), lineage()));
-    let with_lineage = |s| crate::observation::SealedState { lineage: lineage(), ..s };
+    let with_lineage = |s| crate::state::observation::SealedState { lineage: lineage(), ..s };
     // Holding epoch 8 in another incarnation does not count in this one.
     let old = grant(&bench, "b", vec![with_lineage(holder("b", 10, 3, 400, 8))], any(10, 1, "a"));
     assert_eq!(bench.rejected(old).rule().name, "takeover.read-quorum");

@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 
 use super::{check, spec_problem};
-use crate::command::{Change, CommandReply, Grant, GrantBasis};
 use crate::fixture::{Bench, SYSTEM, TERM, any, guard, m, register, spec, tagged};
-use crate::lineage::Lineage;
-use crate::observation::SealedState;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::{Change, CommandReply, Grant, GrantBasis};
+use crate::state::observation::SealedState;
 use crate::state::{CloseReason, OperationOutcome, SynchronousMode};
-use crate::sync::SyncConfig;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 

@@ -4,19 +4,19 @@
 use quorate_types::Epoch;
 
 use super::{MembershipChange, REMOVED_MAX};
-use crate::clusters::ClustersChange;
-use crate::command::{Change, CommandReply};
-use crate::desired::{DesiredState, desired};
 use crate::fixture::{
     Bench, SYSTEM, TestLeader, activation, any, at_ms, cluster, grant, guard, holder, m, names,
     numbered, primary, promotion, register, rules, sealed, spec, standby, without_seq,
 };
-use crate::lease::{HolderLease, LeaseTiming};
-use crate::observation::DataDirState;
+use crate::member::desired::{DesiredState, desired};
+use crate::member::member_record::MemberRecord;
+use crate::member::reconcile::{Action, EndReason, LocalState, ProcessState, reconcile};
 use crate::plan::tests::{healthy_cluster, report_healthy};
 use crate::plan::{PossiblyRunning, REMOVAL_DEADLINE, check_member_removal, members_not_down};
-use crate::reconcile::{Action, EndReason, LocalState, ProcessState, reconcile};
-use crate::record::MemberRecord;
+use crate::protocol::lease::{HolderLease, LeaseTiming};
+use crate::state::clusters::ClustersChange;
+use crate::state::command::{Change, CommandReply};
+use crate::state::observation::DataDirState;
 use crate::state::{CloseReason, SynchronousMode};
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;

@@ -4,8 +4,8 @@ use quorate_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{NODES_MAX, NodeChange, NodeEventKind, Nodes, NodesAction, NodesCommand};
-use crate::command::{CommandReply, Rejection};
 use crate::rule::Rule;
+use crate::state::command::{CommandReply, Rejection};
 
 /// Reason why a node command was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

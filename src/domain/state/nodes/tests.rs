@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::command::{CommandReply, Rejection};
+use crate::state::command::{CommandReply, Rejection};
 
 fn name(name: &str) -> NodeName {
     NodeName::new(name).unwrap()

@@ -3,17 +3,17 @@
 use quorate_types::Epoch;
 
 use super::explain_failure;
-use crate::command::Change;
 use crate::fixture::{
     Bench, TestLeader, activation, any, grant, holder, m, primary, promotion, report, rules,
     sealed, sealed_report, standby, tagged,
 };
-use crate::observation::{ClientSlot, MemberCondition, MemberReport};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
 use crate::plan::{
     DATA_LOSS_DELAY, FAILOVER_TARGET_TIMEOUT, SWITCHOVER_DEADLINE, SlotPolicy, check_failover,
     check_switchover, check_switchover_with, slots_missing_on,
 };
+use crate::state::command::Change;
+use crate::state::observation::{ClientSlot, MemberCondition, MemberReport};
 use crate::state::{CloseReason, OperationKind, OperationOutcome};
 
 fn switchover(target: &str) -> Change {

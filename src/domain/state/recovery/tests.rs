@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use quorate_types::{Epoch, Lsn};
 
 use super::{RECOVERY_EPOCH_GAP, Recovery, RecoverySource, recover};
-use crate::command::{Change, Rejection};
-use crate::event::EventKind;
 use crate::fixture::{
     Bench, QUIET_MS, TestLeader, WALL, activation, any, cluster, grant, holder, m, promotion,
     report, rules, sealed, sealed_report, standby,
 };
-use crate::generation::Generation;
-use crate::lineage::Lineage;
-use crate::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::plan::tests::grantee;
+use crate::protocol::lineage::Lineage;
+use crate::state::command::{Change, Rejection};
+use crate::state::event::EventKind;
+use crate::state::generation::Generation;
+use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::state::{CloseReason, SynchronousMode};
 
 fn recovery(lost: &[&str], proven: bool) -> Recovery {

@@ -6,7 +6,7 @@ use quorate_types::MemberName;
 
 use super::remedy::remedy;
 use super::{Diagnosis, DoctorInput, Severity};
-use crate::alarm::{Alarm, AlarmCode, bounded};
+use crate::state::alarm::{Alarm, AlarmCode, bounded};
 
 /// Reports each member's alarms: from its report if that is recent, otherwise from the replicated
 /// state.

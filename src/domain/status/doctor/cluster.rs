@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 
 use quorate_types::MemberName;
-use quorate_types::space::SpaceLevel;
+use quorate_types::disk_space::SpaceLevel;
 
 use super::{Diagnosis, DoctorInput};
-use crate::alarm::bounded;
-use crate::candidate::crash_limit_exceeded;
-use crate::invariants;
-use crate::observation::MemberCondition;
-use crate::present::{PrimaryStatus, Reachability};
-use crate::readiness::PROMOTION_FAILED;
-use crate::standby::StandbyCluster;
-use crate::state::{ClusterPhase, Member, SynchronousMode, TenureStage};
+use crate::member::readiness::PROMOTION_FAILED;
+use crate::member::standby_cluster::StandbyCluster;
+use crate::protocol::candidate::crash_limit_exceeded;
+use crate::state::alarm::bounded;
+use crate::state::observation::MemberCondition;
+use crate::state::{ClusterPhase, Member, SynchronousMode, TenureStage, invariants};
+use crate::status::live_status::{PrimaryStatus, Reachability};
 
 /// Failover wait for lease expiry, in milliseconds, above which a warning is reported.
 const FAILOVER_WAIT_MS_MAX: u128 = 15_000;

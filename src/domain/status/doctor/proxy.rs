@@ -4,8 +4,8 @@
 use core::net::{IpAddr, Ipv4Addr};
 
 use super::{Diagnosis, DoctorInput};
-use crate::alarm::bounded;
-use crate::specification::access::split_fields;
+use crate::spec::hba::split_fields;
+use crate::state::alarm::bounded;
 
 /// Maximum number of proxies that a finding names.
 const LISTED_PROXIES_MAX: usize = 5;

@@ -28,7 +28,7 @@ fn tool_remedy(text: &str) -> Option<&'static str> {
 
 /// Returns a hint for an error that a member reported, if the error is recognized.
 pub fn remedy(text: &str) -> Option<&'static str> {
-    if text.starts_with(crate::readiness::PROMOTION_FAILED) {
+    if text.starts_with(crate::member::readiness::PROMOTION_FAILED) {
         return Some(
             "fix the error on that node; another standby is promoted instead if it has, or can \
              fetch, all acknowledged commits",

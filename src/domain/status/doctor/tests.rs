@@ -3,25 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_types::space::{DiskSpace, Disks};
+use quorate_types::disk_space::{DiskSpace, Disks};
 use quorate_types::{BootTime, Epoch, Lsn, WallMillis};
 
 use super::{
     CHECK_NAMES, CONFIGURATION_DIFFERS, Diagnosis, DoctorInput, Severity, Voter, check_controllers,
     cluster as examine, proxies,
 };
-use crate::alarm::{Alarm, AlarmCode};
-use crate::backup::BackupCoverage;
-use crate::command::Change;
-use crate::event::EventKind;
 use crate::fixture::{Bench, WALL, any, at_ms, cluster, m, primary, report, standby};
-use crate::observation::{Fencing, MemberCondition, MemberReport, NodeInfo, Observations};
-use crate::specification::PendingSetting;
+use crate::protocol::sync_config::SyncConfig;
+use crate::spec::PendingSetting;
+use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::backup::BackupCoverage;
+use crate::state::command::Change;
+use crate::state::event::EventKind;
+use crate::state::observation::{Fencing, MemberCondition, MemberReport, NodeInfo, Observations};
 use crate::state::{
     CloseReason, ClusterPause, ClusterPhase, ClusterState, EpochClosure, SynchronousMode,
     TenureStage,
 };
-use crate::sync::SyncConfig;
 
 const NOW_MS: u64 = 50_000;
 
@@ -612,7 +612,7 @@ fn standby_cluster_is_healthy_while_members_replay() {
     let mut case = Fixture::healthy();
     (case.state.phase, case.state.tenure) = (crate::state::ClusterPhase::AwaitingMembers, None);
     let follow = |case: &mut Fixture, member: &str, lag_ms, age_ms: u64| {
-        let following = crate::standby::StandbyClusterMember {
+        let following = crate::member::standby_cluster::StandbyClusterMember {
             serves_reads: true,
             lag_ms,
             ..Default::default()

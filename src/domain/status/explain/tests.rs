@@ -3,12 +3,12 @@
 use quorate_types::{Epoch, Lsn};
 
 use super::*;
-use crate::doctor::Voter;
 use crate::fixture::{
     Bench, TestLeader, WALL, cluster, primary, report, sealed, sealed_report, standby,
 };
-use crate::observation::MemberReport;
 use crate::state::CloseReason;
+use crate::state::observation::MemberReport;
+use crate::status::doctor::Voter;
 
 /// Builds a cluster of three members that has lost `a`, the primary of epoch 2. The epoch is
 /// closed.

@@ -3,9 +3,9 @@
 use quorate_types::{Epoch, Lsn};
 
 use super::*;
-use crate::command::Change;
 use crate::fixture::{Bench, TestLeader, any, cluster, m, numbered, primary, report, standby};
-use crate::observation::MemberReport;
+use crate::state::command::Change;
+use crate::state::observation::MemberReport;
 
 /// A three-member cluster in epoch 2 with primary `a`, and a leader that was elected long ago.
 struct Fixture {

@@ -2,7 +2,7 @@
 
 use quorate_types::{Epoch, MemberName, WallMillis};
 
-use crate::event::EventKind;
+use crate::state::event::EventKind;
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
 /// Maximum number of records returned, newest first.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use crate::doctor::DoctorInput;
+use crate::status::doctor::DoctorInput;
 
 /// Time without a response after which a controller counts as lost.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ fn all_combinations<'a>(
 }
 
 fn survives(input: &DoctorInput<'_>, lost: &[&str]) -> bool {
-    let responds = |v: &&crate::doctor::Voter| {
+    let responds = |v: &&crate::status::doctor::Voter| {
         !lost.contains(&v.name.as_str())
             && (v.is_leader || v.since_last_response.is_some_and(|s| s < UNREACHABLE_TIMEOUT))
     };

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use super::survival::losses_survived;
+use super::fault_tolerance::losses_survived;
 use super::{ClusterSummary, Urgency, recent_failovers};
-use crate::doctor::{self, DoctorInput, Severity};
+use crate::member::standby_cluster::StandbyCluster;
 use crate::plan::Finding;
-use crate::present::{DISCONNECT_GRACE, PrimaryStatus};
-use crate::standby::StandbyCluster;
 use crate::state::{ClusterPhase, ClusterState, Tenure, TenureStage};
+use crate::status::doctor::{self, DoctorInput, Severity};
+use crate::status::live_status::{DISCONNECT_GRACE, PrimaryStatus};
 
 /// Time after which an unfinished failover counts as an outage. One that waits for the old lease
 /// takes four seconds.

@@ -3,14 +3,14 @@ use std::time::Duration;
 use quorate_types::WallMillis;
 
 use super::*;
-use crate::doctor::{DoctorInput, Voter};
 use crate::fixture::{
     Bench, WALL, activation, any, at_ms, cluster, grant, m, primary, promotion, sealed, standby,
 };
-use crate::lease::LeaseTiming;
-use crate::observation::{MemberReport, Observations};
 use crate::plan::{Finding, successors};
+use crate::protocol::lease::LeaseTiming;
+use crate::state::observation::{MemberReport, Observations};
 use crate::state::{CloseReason, ClusterPause, ClusterState, SynchronousMode};
+use crate::status::doctor::{DoctorInput, Voter};
 
 const NOW_MS: u64 = 50_000;
 

@@ -40,12 +40,12 @@ fn fail_start(validator: &mut SettingsValidator, settings: &ServerSettings) {
 
 #[test]
 fn reads_files_of_released_versions() {
-    let file = include_str!("../../../tests/released/settings.json");
+    let file = include_str!("../../../../tests/released/settings.json");
     let record: SettingsRecord = serde_json::from_str(file).unwrap();
     assert_eq!(record.good.unwrap().settings.parameters["work_mem"], "8MB");
     assert_eq!(record.started.unwrap().revision, 1);
 
-    let file = include_str!("../../../tests/released/b3ad1af/settings.json");
+    let file = include_str!("../../../../tests/released/b3ad1af/settings.json");
     let record: SettingsRecord = serde_json::from_str(file).unwrap();
     assert_eq!(record.good.unwrap().settings.parameters["work_mem"], "8MB");
     assert_eq!(record.started.unwrap().revision, 6);

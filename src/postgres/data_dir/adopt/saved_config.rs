@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use super::{Error, ParsedSettings, locate_config};
-use crate::conf::{self, HEADER};
-use crate::distribution::undo::{self, UndoStep};
-use crate::distribution::{HostServices, UNDO_SCRIPT};
+use crate::config::conf::{self, HEADER};
+use crate::data_dir::layout::Layout;
 use crate::files;
-use crate::layout::Layout;
-use crate::os_user::OsUser;
+use crate::process::autostart::undo_script::{self, UndoStep};
+use crate::process::autostart::{HostServices, UNDO_SCRIPT};
+use crate::process::os_user::OsUser;
 
 /// Maximum number of saved versions of one file.
 pub(super) const SAVED_VERSIONS_MAX: usize = 9;
@@ -48,7 +48,7 @@ pub fn save_original_config(
         .collect();
     if !steps.is_empty() {
         steps.push(UndoStep::Limits { program: controldata, pgdata, by: postgres });
-        undo::add_steps(&dir.join(UNDO_SCRIPT), &steps, owner)?;
+        undo_script::add_steps(&dir.join(UNDO_SCRIPT), &steps, owner)?;
     }
     Ok(())
 }
@@ -131,6 +131,6 @@ pub fn clear_adopted_config(layout: &Layout, user: &OsUser) -> Result<(), Error>
     {
         files::write_if_changed(&layout.pgdata.join(name), text, 0o600, user)?;
     }
-    files::remove_if_exists(&layout.pgdata.join(quorate_domain::specification::STORED_SPEC_FILE))?;
+    files::remove_if_exists(&layout.pgdata.join(quorate_domain::spec::STORED_SPEC_FILE))?;
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Tests that adoption parses and saves an existing configuration without leaking secrets.
 
-use super::aside::{CLEARED_BASE_CONF, SAVED_VERSIONS_MAX, save_original_config};
+use super::saved_config::{CLEARED_BASE_CONF, SAVED_VERSIONS_MAX, save_original_config};
 use super::*;
-use crate::conf::{self, HEADER};
+use crate::config::conf::{self, HEADER};
 
 #[test]
 fn parses_lines_like_postgresql() {
@@ -174,7 +174,7 @@ fn undo_script_restores_configuration() {
     // Adoption restarts, as after a reboot. Files that we generated since must not be restored.
     save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for _ in 0..2 {
-        let script = aside.join(crate::distribution::UNDO_SCRIPT);
+        let script = aside.join(crate::process::autostart::UNDO_SCRIPT);
         let done = std::process::Command::new("sh").arg(script).output().unwrap();
         assert!(done.status.success(), "{done:?}");
         for (name, text) in theirs {

@@ -6,8 +6,10 @@ use std::fs;
 use quorate_types::{ClusterName, Epoch, MemberName};
 
 use super::*;
-use crate::distribution::HostServices;
-use crate::{adopt, start, tls};
+use crate::config::tls;
+use crate::data_dir::adopt;
+use crate::process::autostart::HostServices;
+use crate::process::start;
 
 const OPERATOR_RULE: &str = "host app app 192.0.2.0/24 scram-sha-256";
 

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::files;
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 
 /// Valid modes.
 const MODES: [&str; 3] = ["auto", "manual", "disabled"];

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::command::{self, MatchContext};
+use super::exec_start::{self, MatchContext};
 use super::{DebianCluster, is_not_found, list_safe_names, path_exists};
 use crate::files;
 
@@ -23,7 +23,7 @@ pub(super) fn starting_server_on(
             service.apply(&text);
         }
         let context = MatchContext { data_dir: own, pgdata: service.pgdata.as_deref(), debian };
-        if service.exec_start.iter().any(|line| command::starts_server(line, &context)) {
+        if service.exec_start.iter().any(|line| exec_start::starts_server(line, &context)) {
             found.push(name);
         }
     }
@@ -121,7 +121,7 @@ impl ServiceUnit {
             match key.trim_end() {
                 "Environment" if value.is_empty() => self.pgdata = None,
                 "Environment" => {
-                    let words = command::split_words(value);
+                    let words = exec_start::split_words(value);
                     let last = words.iter().filter_map(|w| w.strip_prefix("PGDATA=")).next_back();
                     if let Some(last) = last {
                         self.pgdata = Some(last.to_owned());

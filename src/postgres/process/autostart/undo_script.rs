@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use crate::files;
-use crate::os_user::OsUser;
+use crate::process::os_user::OsUser;
 
 /// Prefixes of the script's step lines: its function names and the `systemctl` command.
 const STEP_PREFIXES: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back ", "limits "];

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use quorate_pgwire::refusal::ErrorResponse;
+use quorate_pgwire::error_response::ErrorResponse;
 
 use super::matching::{CandidateRules, ConnectionOrigin, LoginAttempt, ServerHost, Uncertainty};
 use super::rules::{AuthMethod, HbaRule, HbaRules};
-use crate::wire::MessageStream;
+use crate::message_stream::MessageStream;
 
 /// The first authentication request of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use tokio::sync::OnceCell;
 
 use super::network;
 use super::rules::{AddressEntry, HbaRule, HbaRules, NameEntry, Subnet, Transport};
-use crate::opening::{ReplicationMode, StartupMessage};
-use crate::verifiers::LocalCatalog;
+use crate::auth::local_catalog::LocalCatalog;
+use crate::frontend::startup::{ReplicationMode, StartupMessage};
 
 /// Why it is unknown whether a rule matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use tracing::warn;
 
 use super::rules::{Dialect, HbaRules};
-use crate::sessions::lock;
-use crate::verifiers::{LocalCatalog, unhex};
+use crate::auth::local_catalog::{LocalCatalog, unhex};
+use crate::session::registry::lock;
 
 /// Changes with every reload and restart.
 const LOAD_TIME_QUERY: &str = "SELECT extract(epoch FROM pg_conf_load_time())";

@@ -4,14 +4,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_pgwire::refusal::ErrorResponse;
+use quorate_pgwire::error_response::ErrorResponse;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::failure::{QUERY_CANCELED, sqlstate};
 use super::{Attachment, AttachmentEnd, ClientPhase};
-use crate::login::{LoginFailure, server_lost};
-use crate::opening::CancelKey;
+use crate::auth::login::{LoginFailure, server_lost};
+use crate::frontend::startup::CancelKey;
 use crate::pool::client::ResumeTransaction;
 use crate::pool::exchange::{FAILED, IDLE, IN_TRANSACTION};
 use crate::pool::inspect::Inspection;
@@ -22,10 +22,10 @@ use crate::pool::routing::{self, Route};
 use crate::pool::server::timed_out;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
-use crate::positions::wait_for_catch_up;
-use crate::relay::{enter_failed_transaction, transaction_lost_response};
+use crate::routing::read_consistency::wait_for_catch_up;
+use crate::session::registry::signals;
+use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
 use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
-use crate::sessions::signals;
 use crate::settings::Consistency;
 
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.

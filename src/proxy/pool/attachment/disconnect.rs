@@ -8,13 +8,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Attachment;
-use crate::login::LoginFailure;
+use crate::auth::login::LoginFailure;
+use crate::message_stream::send_and_close;
 use crate::pool::exchange::IDLE;
 use crate::pool::server::CLOSE_TIMEOUT;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
 use crate::session::wait_for_epoch_end;
-use crate::wire::send_and_close;
 
 /// Timeout for sending the final error to the client, so that it cannot delay the cleanup.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -3,24 +3,24 @@
 
 use std::time::Duration;
 
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::refusal::{ErrorResponse, error_field};
 use quorate_pgwire::sql::{Lexer, split_cstring};
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Attachment, AttachmentEnd, ClientPhase};
-use crate::account::increment;
-use crate::login::LoginFailure;
-use crate::moving::accepts_logins;
-use crate::place::RouteSnapshot;
+use crate::auth::login::LoginFailure;
 use crate::pool::client::ResumeTransaction;
 use crate::pool::exchange::{FAILED, IDLE, Interruption};
 use crate::pool::internal::{Error, InternalBatch};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
-use crate::sessions::lock;
+use crate::routing::cluster::RouteSnapshot;
+use crate::session::migration::accepts_logins;
+use crate::session::registry::lock;
+use crate::stats::increment;
 
 /// Number of consecutive connections on which restoring the session state may fail before the
 /// client's statement fails.

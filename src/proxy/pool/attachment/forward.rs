@@ -5,22 +5,22 @@ use std::future::poll_fn;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
+use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, HEADER_BYTES, first_batch_end};
 use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::refusal::ErrorResponse;
 use tokio::time::Instant;
 
 use super::{Attachment, ClientPhase, RETRY_BYTES_MAX};
-use crate::flow::{READ_BUFFER, WriteBuffer, poll_read_some};
-use crate::login::LoginFailure;
+use crate::auth::login::LoginFailure;
 use crate::pool::client::{DISCONNECT_GRACE, NextInput, READ_AHEAD};
 use crate::pool::exchange::{IDLE, Interruption, SendStop};
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
-use crate::relay::transaction_lost_response;
 use crate::session::StandbyRouting;
-use crate::sessions::{lock, signals};
-use crate::touch::is_rollback;
+use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
+use crate::session::registry::{lock, signals};
+use crate::session::relay::transaction_lost_response;
+use crate::sql::statement_effects::is_rollback;
 
 /// Buffers that have grown beyond this are not kept.
 const BUFFER_MAX: usize = 128 * 1024;

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{self, HEADER_BYTES, INSPECT_BYTES_MAX, message};
 use quorate_pgwire::protocol::{backend as reply, frontend};
-use quorate_pgwire::refusal::error_field;
 use quorate_pgwire::sql::split_cstring;
 
 use super::{CopyIn, Exchange, IDLE, PendingRequest, Remainder};
-use crate::commit_guard::needs_body;
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
+use crate::session::commit_guard::needs_body;
 
 /// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers recognize it by its
 /// routine, and prepare the statement again.

@@ -13,7 +13,7 @@ use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{
     LoadedStatement, StatementReference, StatementSource, references, truncate_statement_name,
 };
-use crate::touch::StatementEffect;
+use crate::sql::statement_effects::StatementEffect;
 
 /// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives, and pins the session.
 pub(crate) const TEXT_MAX: usize = 64 * 1024 * 1024;

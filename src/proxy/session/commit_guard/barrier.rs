@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::error_field;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use super::gate::GateState;
 use super::is_interrupted_wait;
 use super::side_connection::SideConnector;
-use crate::place::ClusterHandle;
-use crate::sessions::signals;
-use crate::wire::MessageStream;
+use crate::message_stream::MessageStream;
+use crate::routing::cluster::ClusterHandle;
+use crate::session::registry::signals;
 
 /// Delay before retrying a barrier that failed or could not be started.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);

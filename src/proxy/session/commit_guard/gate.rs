@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::side_connection::{SideConnections, SideConnector};
-use crate::routes::ClusterRoutes;
+use crate::routing::routes::ClusterRoutes;
 
 /// Maximum number of logins remembered for running a barrier.
 const CONNECTORS_MAX: usize = 4;

@@ -5,21 +5,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::refusal::error_field;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::login::{self, LoginFailure, LoginSecret};
-use crate::opening::{self, StartupMessage, StartupPacket};
-use crate::place::ClusterHandle;
-use crate::reach::BackendConnector;
-use crate::relay::{Row, run_internal_query};
-use crate::scram::ScramKeys;
+use crate::auth::login::{self, LoginFailure, LoginSecret};
+use crate::auth::scram::ScramKeys;
+use crate::backend::connector::BackendConnector;
+use crate::frontend::startup::{self, StartupMessage, StartupPacket};
+use crate::message_stream::MessageStream;
+use crate::routing::cluster::ClusterHandle;
 use crate::session::ProxyPort;
-use crate::sessions::{SessionRegistry, lock};
-use crate::wire::MessageStream;
+use crate::session::registry::{SessionRegistry, lock};
+use crate::session::relay::{Row, run_internal_query};
 
 /// Time limit for a login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,8 +82,8 @@ impl SideConnector {
 
     async fn log_in(&self, address: &str) -> Option<MessageStream> {
         let identity = [("user", self.user.as_str()), ("database", self.database.as_str())];
-        let packet = opening::encode_packet(&[&identity[..], &SETTINGS].concat());
-        let Ok(StartupPacket::Startup(start)) = opening::parse(&packet) else { return None };
+        let packet = startup::encode_packet(&[&identity[..], &SETTINGS].concat());
+        let Ok(StartupPacket::Startup(start)) = startup::parse(&packet) else { return None };
         let mut server = self.backend_connector.connect_and_start(address, &start).await.ok()?;
         if let Some(keys) = &self.keys
             && let Err(failure) = login::log_in(&mut server, &LoginSecret::Keys(keys.clone())).await

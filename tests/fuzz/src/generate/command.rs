@@ -1,13 +1,13 @@
 //! Generates commands close to what a given state would accept.
 
-use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
-use quorate_domain::candidate::{self, GrantProof};
-use quorate_domain::clusters::ClustersChange;
-use quorate_domain::command::{Change, Command, Grant, GrantBasis};
-use quorate_domain::membership::MembershipChange;
-use quorate_domain::observation::{ReportSequence, SealedState};
+use quorate_domain::protocol::candidate::{self, GrantProof};
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
+use quorate_domain::state::clusters::ClustersChange;
+use quorate_domain::state::command::{Change, Command, Grant, GrantBasis};
+use quorate_domain::state::membership::MembershipChange;
+use quorate_domain::state::observation::{ReportSequence, SealedState};
 use quorate_domain::state::{CloseReason, ClusterSpec, OperationOutcome, SynchronousMode, Tags};
-use quorate_domain::sync::SyncConfig;
 use quorate_domain::{ClusterState, ControlState};
 use quorate_types::{Epoch, MemberName, WallMillis};
 

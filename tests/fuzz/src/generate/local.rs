@@ -1,10 +1,10 @@
 //! Generates a member's local state, as its agent sees it.
 
 use quorate_domain::ClusterState;
-use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::{ConfirmedSync, DataDirState};
-use quorate_domain::reconcile::{LocalState, ProcessState};
-use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
+use quorate_domain::member::reconcile::{LocalState, ProcessState};
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::state::observation::{ConfirmedSync, DataDirState};
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 
 use super::{epoch, guard, lsn, sealed, system_id};

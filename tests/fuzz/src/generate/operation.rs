@@ -1,9 +1,9 @@
 //! Generates operator commands.
 
 use quorate_domain::ClusterState;
-use quorate_domain::command::Change;
-use quorate_domain::operation::{OperationStep, Restart, ScheduledAction};
-use quorate_domain::token::RequestToken;
+use quorate_domain::state::command::Change;
+use quorate_domain::state::operation::{OperationStep, Restart, ScheduledAction};
+use quorate_domain::state::request_token::RequestToken;
 use quorate_types::{Epoch, WallMillis};
 
 use super::{guard, member};

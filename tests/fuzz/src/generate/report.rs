@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use quorate_domain::ClusterState;
-use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
-use quorate_domain::observation::{
+use quorate_domain::state::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
+use quorate_domain::state::observation::{
     ConfirmedSync, DataDirState, Fencing, MemberCondition, MemberReport, PrimaryView,
     PromotionProgress, ReportSequence, StandbyProgress, StandbyView,
 };
-use quorate_types::space::{DiskSpace, Disks, SetAsideDir};
+use quorate_types::disk_space::{DiskSpace, Disks, SetAsideDir};
 use quorate_types::{Epoch, MemberName};
 
 use super::{epoch, guard_of, lineage, lsn, member, sealed, system_id};

@@ -4,8 +4,8 @@ use quorate_domain::Command;
 use quorate_domain::apply::RaftPosition;
 use quorate_types::WallMillis;
 
+use crate::checked_apply::CheckedLog;
 use crate::input::FuzzInput;
-use crate::judge::CheckedLog;
 use crate::{generate, states};
 
 /// Maximum number of commands per input. More would only slow fuzzing down, since few commands

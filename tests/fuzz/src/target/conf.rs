@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quorate_postgres::conf::{
+use quorate_postgres::config::conf::{
     self, ManagedSettings, ReplicationRole, Standby, SyncStandbyNames, is_managed, render,
     render_operator, render_replication, strip_managed, validate_operator_settings,
 };
-use quorate_postgres::hba::{self, HbaConfig};
+use quorate_postgres::config::hba::{self, HbaConfig};
 use quorate_types::{ClusterName, Epoch};
 
 use crate::input::FuzzInput;
-use crate::{generate, postgresql};
+use crate::{generate, pg_parsers};
 
 /// The first byte selects how the rest is interpreted.
 pub fn run(bytes: &[u8]) {
@@ -54,7 +54,7 @@ fn check_operator_settings(input: &mut FuzzInput<'_>) {
         assert!(validate_operator_settings(&given).is_err());
         return;
     };
-    let read = postgresql::parse_settings(&text)
+    let read = pg_parsers::parse_settings(&text)
         .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
     let read: BTreeMap<String, String> = read.into_iter().collect();
     for (name, value) in &given {
@@ -122,7 +122,7 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
         logical_pending_restart: input.flag(),
     };
     let Ok(text) = render(&settings) else { return };
-    let read = postgresql::parse_settings(&text)
+    let read = pg_parsers::parse_settings(&text)
         .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
     let get = |name: &str| {
         let found: Vec<&String> = read.iter().filter(|(n, _)| n == name).map(|(_, v)| v).collect();
@@ -137,13 +137,13 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
     assert_eq!(get("restore_command"), "");
     assert_eq!(get("primary_conninfo"), "", "the data directory has no replication identity");
     let Ok(text) = render_replication(&settings) else { return };
-    let read = postgresql::parse_settings(&text)
+    let read = pg_parsers::parse_settings(&text)
         .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
     let (_, line) = read.into_iter().find(|(n, _)| n == "primary_conninfo").expect("a conninfo");
     match &settings.role {
         ReplicationRole::Standby { host, name, .. } => {
             let read =
-                postgresql::parse_conninfo(&line).unwrap_or_else(|| panic!("libpq: {line:?}"));
+                pg_parsers::parse_conninfo(&line).unwrap_or_else(|| panic!("libpq: {line:?}"));
             let last = |name: &str| read.iter().rfind(|(n, _)| n == name).map(|(_, v)| v.as_str());
             assert_eq!(last("host"), Some(host.as_str()), "{line:?}");
             assert_eq!(last("user"), Some(settings.replication_user.as_str()), "{line:?}");
@@ -158,14 +158,14 @@ fn check_alter_system(text: &str) {
     let (stripped, removed) = strip_managed(text);
     assert!(removed.iter().all(|name| conf::is_managed(name)));
     assert_eq!(strip_managed(&stripped), (stripped.clone(), Default::default()), "{text:?}");
-    if let Ok(read) = postgresql::parse_settings(&stripped) {
+    if let Ok(read) = pg_parsers::parse_settings(&stripped) {
         for (name, _) in read {
             assert!(!is_managed(&name), "{name} is ours, and is kept of {text:?}");
         }
     }
-    if let Ok(read) = postgresql::parse_settings(text) {
+    if let Ok(read) = pg_parsers::parse_settings(text) {
         let others = read.iter().filter(|(name, _)| !is_managed(name)).count();
-        let left = postgresql::parse_settings(&stripped).map(|read| read.len());
+        let left = pg_parsers::parse_settings(&stripped).map(|read| read.len());
         assert_eq!(left, Ok(others), "{text:?} becomes {stripped:?}");
     }
 }
@@ -194,12 +194,12 @@ fn check_hba(input: &mut FuzzInput<'_>) {
     };
     let Ok(text) = hba::render(&rules) else { return };
     let lines: Vec<_> =
-        text.split('\n').map(postgresql::hba_fields).filter(|f| !f.is_empty()).collect();
+        text.split('\n').map(pg_parsers::hba_fields).filter(|f| !f.is_empty()).collect();
     let peers = rules.peers.len().max(1) * if rules.slot_sync { 3 } else { 2 };
     let operator = if rules.operator.is_empty() { 2 } else { rules.operator.len() };
     assert_eq!(lines.len(), 4 + peers + operator, "{text:?}");
-    for line in text.split('\n').filter(|line| !postgresql::hba_fields(line).is_empty()) {
-        assert_eq!(postgresql::check_hba_line(line), Ok(()), "{line:?}");
+    for line in text.split('\n').filter(|line| !pg_parsers::hba_fields(line).is_empty()) {
+        assert_eq!(pg_parsers::check_hba_line(line), Ok(()), "{line:?}");
     }
     let first: Vec<&str> = lines[0].iter().filter_map(|f| f.first()).map(String::as_str).collect();
     assert_eq!(first, ["local", "all", "quorate_agent", "peer", "map=quorate"]);

@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use quorate_config::{Config, Error};
-use quorate_domain::invariants::spec_problem;
-use quorate_postgres::conf::validate_operator_settings;
+use quorate_domain::state::invariants::spec_problem;
+use quorate_postgres::config::conf::validate_operator_settings;
 
-use crate::{alloc, postgresql};
+use crate::{alloc, pg_parsers};
 
 /// The input is the file's contents.
 pub fn run(bytes: &[u8]) {
@@ -48,7 +48,7 @@ fn check_accepted(text: &str, file: &Path, config: &Config) {
         assert_eq!(spec_problem(cluster), None, "{cluster:?}");
         for line in &cluster.hba {
             assert_eq!(
-                postgresql::check_hba_line(line),
+                pg_parsers::check_hba_line(line),
                 Ok(()),
                 "accepted by the configuration: {line}"
             );

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use quorate_postgres::controldata::{ControlData, DbState, Error, FLOOR_SETTINGS, parse};
+use quorate_postgres::tools::controldata::{ControlData, DbState, Error, FLOOR_SETTINGS, parse};
 use quorate_postgres::wal::is_segment_size;
 use quorate_types::Lsn;
 

@@ -1,7 +1,7 @@
 //! Fuzz target for timeline history files and the lineage derived from them.
 
-use quorate_postgres::history::{TimelineHistory, file_name, parse_file_name};
 use quorate_postgres::wal::Segment;
+use quorate_postgres::wal::timeline_history::{TimelineHistory, file_name, parse_file_name};
 use quorate_types::{Lsn, Timeline};
 
 use crate::alloc;

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use quorate_api::convert::{self, LeaderView};
 use quorate_domain::apply::RaftPosition;
-use quorate_domain::desired::{DesiredState, desired};
-use quorate_domain::lease::LeaderLedger;
-use quorate_domain::observation::Observations;
+use quorate_domain::member::desired::{DesiredState, desired};
+use quorate_domain::member::reconcile::{Action, LocalState, ProcessState, reconcile};
 use quorate_domain::plan::{check_failover, check_switchover, plan};
-use quorate_domain::reconcile::{Action, LocalState, ProcessState, reconcile};
+use quorate_domain::protocol::lease::LeaderLedger;
 use quorate_domain::state::TenureStage;
+use quorate_domain::state::observation::Observations;
 use quorate_domain::{ClusterState, Command, CommandReply};
 use quorate_types::{BootTime, MemberName, WallMillis};
 
+use crate::checked_apply::CheckedLog;
 use crate::input::FuzzInput;
-use crate::judge::CheckedLog;
 use crate::{generate, states};
 
 const STEPS_MAX: usize = 96;

@@ -1,7 +1,7 @@
 //! Fuzz target for untrusted input to the proxy: startup packets, SQL text and messages on a pooled
 //! connection.
 
-use quorate_proxy::trial;
+use quorate_proxy::fuzz;
 
 use crate::input::FuzzInput;
 
@@ -9,12 +9,12 @@ use crate::input::FuzzInput;
 pub fn run(bytes: &[u8]) {
     let mut input = FuzzInput::new(bytes);
     match input.byte() % 3 {
-        0 => trial::fuzz_startup(input.rest()),
-        1 => trial::fuzz_sql(input.rest()),
+        0 => fuzz::fuzz_startup(input.rest()),
+        1 => fuzz::fuzz_sql(input.rest()),
         _ => {
             let chunk_size = 1 + input.below(200);
             let messages = frontend_messages(&mut input);
-            trial::fuzz_pool(&messages, chunk_size);
+            fuzz::fuzz_pool(&messages, chunk_size);
         }
     }
 }

@@ -11,17 +11,17 @@ use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{RaftLogReader, StorageHelper};
 use openraft_rt_tokio::TokioRuntime;
 use quorate_domain::ControlState;
-use quorate_raft::identity::{PeerStores, load_or_create};
-use quorate_raft::kv::Keyspace;
-use quorate_raft::kv_mem::KvMem;
-use quorate_raft::log_store::LogStore;
-use quorate_raft::state_machine::StateMachine;
+use quorate_raft::storage::identity::{PeerStores, load_or_create};
+use quorate_raft::storage::kv::Keyspace;
+use quorate_raft::storage::kv_mem::KvMem;
+use quorate_raft::storage::log_store::LogStore;
+use quorate_raft::storage::state_machine::StateMachine;
+use quorate_raft::transport::wire::StoreId;
 use quorate_raft::types::{Entry, TypeConfig, Vote};
-use quorate_raft::wire::StoreId;
 use quorate_store::wal_check;
 
+use crate::executor::block_on;
 use crate::input::FuzzInput;
-use crate::run::block_on;
 use damage::Damage;
 use node::SimulatedRaftNode;
 

@@ -5,10 +5,10 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft_rt_tokio::TokioRuntime;
-use quorate_raft::types::{SnapshotMeta, TypeConfig, Vote};
-use quorate_raft::wire::{
+use quorate_raft::transport::wire::{
     self, ChunkReply, Hello, HelloReply, Message, PeerRefusal, SnapshotChunk,
 };
+use quorate_raft::types::{SnapshotMeta, TypeConfig, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 use prost::Message;
 use quorate_api::{Api, NodeSource, ProposeError};
 use quorate_domain::apply::RaftPosition;
-use quorate_domain::observation::Observations;
-use quorate_domain::view::{ClusterView, NodeView, RaftLeadership};
+use quorate_domain::state::observation::Observations;
+use quorate_domain::status::view::{ClusterView, NodeView, RaftLeadership};
 use quorate_domain::{Command, CommandReply};
 use quorate_host::watch::{Receiver, Sender};
 use quorate_pb::v1::control_plane_server::ControlPlane;
@@ -17,9 +17,9 @@ use quorate_types::{BootTime, WallMillis};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
 
+use crate::executor::block_on;
 use crate::input::FuzzInput;
-use crate::run::block_on;
-use crate::{generate, judge, states};
+use crate::{checked_apply, generate, states};
 
 /// Maximum number of stream messages to check.
 const MESSAGES_MAX: usize = 2;
@@ -146,7 +146,7 @@ impl NodeSource for FakeNode {
             let view = Arc::make_mut(view);
             let position = RaftPosition { term: 1, index: 8 };
             (view.index, reply) =
-                (8, judge::step(Arc::make_mut(&mut view.state), position, &command));
+                (8, checked_apply::step(Arc::make_mut(&mut view.state), position, &command));
             true
         });
         Ok(reply)

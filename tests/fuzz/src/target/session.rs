@@ -6,7 +6,7 @@ use quorate_agent_rpc::wire::{
     PollReply, PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, ReportReply,
     ReportRequest, RpcError, decode, encode,
 };
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::member_record::MemberRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,9 +1,10 @@
 //! Fuzz target for the parsers of PostgreSQL tool output and of the kernel's process information.
 
-use quorate_postgres::aside::{SetAsideDir, utc_timestamp};
-use quorate_postgres::basebackup::{parse_lsns, parse_progress};
-use quorate_postgres::binaries::Version;
-use quorate_postgres::{activity, rewind};
+use quorate_postgres::data_dir::set_aside::{SetAsideDir, utc_timestamp};
+use quorate_postgres::process::binaries::Version;
+use quorate_postgres::process::proc_stats;
+use quorate_postgres::tools::basebackup::{parse_lsns, parse_progress};
+use quorate_postgres::tools::rewind;
 use quorate_types::WallMillis;
 
 /// Feeds the text to each parser. If a parser needs two files, the first line serves as one of
@@ -21,7 +22,7 @@ pub fn run(bytes: &[u8]) {
         );
     }
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    activity::parse(first, rest);
+    proc_stats::parse(first, rest);
     let aside = |stamp: String| {
         SetAsideDir { path: "/x".into(), timestamp: stamp, reason: String::new(), bytes: 0 }
             .at_unix_ms()

@@ -12,7 +12,7 @@ use std::time::Instant;
 use quorate_harness::config::write_file;
 use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, until};
 
-use super::old::{UnmanagedServer, path, postgres};
+use super::unmanaged::{UnmanagedServer, path, postgres};
 use super::{adoption_options, dry_run, goods_summary};
 
 /// Writes a file owned by the `postgres` user.

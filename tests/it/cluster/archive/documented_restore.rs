@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, restored, until};
 
-use super::store::TestArchive;
+use super::wal_archive::TestArchive;
 
 /// Returns the shell blocks of a manual section, each with its first line, which says where to run
 /// it.

@@ -2,7 +2,7 @@
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, until, write_file};
 
-use super::store::TestArchive;
+use super::wal_archive::TestArchive;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pgbackrest_backs_up_and_reinitializes_a_member() {

@@ -9,7 +9,7 @@ use quorate_harness::{
 };
 use serde_json::Value;
 
-use super::back::{read_manual, shell_blocks};
+use super::documented_restore::{read_manual, shell_blocks};
 
 /// Runs a script where no node's files exist, and returns its output.
 fn shell(script: &str) -> String {

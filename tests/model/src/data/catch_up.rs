@@ -3,10 +3,10 @@
 //! The leader's order is not modeled: any member may catch up from any other, for any reason. That
 //! covers every failed promotion, readiness check and full disk that could cause an order.
 
-use quorate_domain::catch_up::is_possible;
+use quorate_domain::protocol::catch_up::is_possible;
 
 use super::state::{DataCondition, DataState, ModelProcess};
-use super::world::{Successors, TransitionLabel};
+use super::transitions::{Successors, TransitionLabel};
 
 /// Member `i` fetches some or all of the WAL that it lacks, with or without reporting it to the
 /// leader.

@@ -9,7 +9,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use super::bounds::Bounds;
 use super::state::{DataState, Violation};
-use super::world::{DataModel, TransitionLabel};
+use super::transitions::{DataModel, TransitionLabel};
 use crate::report::{Counterexample, Expected, ExplorationResult};
 
 /// A labeled transition and its target state.

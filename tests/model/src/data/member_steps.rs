@@ -4,16 +4,16 @@
 //! A step is atomic if its intermediate states are reachable in other ways. For example, a crash
 //! between writing the record and its effect is modeled as the whole step followed by a crash.
 
-use quorate_domain::flushed::has_regressed;
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::place::DurableLsn;
+use quorate_domain::protocol::flushed::has_regressed;
 use quorate_types::Lsn;
 
-use super::asked::MemberStep;
 use super::bounds::MemberMutant;
-use super::log::ModelWal;
+use super::next_step::MemberStep;
 use super::state::{DataCondition, DataState, ModelProcess, WalSender};
-use super::world::{Successors, TransitionLabel, can_stream, connect_if_possible};
+use super::transitions::{Successors, TransitionLabel, can_stream, connect_if_possible};
+use super::wal::ModelWal;
 use super::{oracle, tables};
 
 /// Adds the successor states in which member `i` has executed `step`.

@@ -1,16 +1,16 @@
 //! Chooses a member's next step by converting its model state to production types and calling
 //! `reconcile`.
 
-use quorate_domain::desired::{DesiredState, StandbyDuty};
-use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::{ConfirmedSync, DataDirState};
-use quorate_domain::reconcile::{Action, LocalState, ProcessState, reconcile};
-use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::member::desired::{DesiredState, StandbyDuty};
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
+use quorate_domain::member::reconcile::{Action, LocalState, ProcessState, reconcile};
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::state::observation::{ConfirmedSync, DataDirState};
 use quorate_types::BootTime;
 
-use super::log::ModelWal;
 use super::state::{DataCondition, Id, ModelMember, ModelProcess};
 use super::tables::{InternTables, SYSTEM, cluster_name, epoch, epoch_to_u8, guard_id};
+use super::wal::ModelWal;
 
 /// Next step of a member, as chosen by production's `reconcile`.
 #[derive(Debug, Clone, PartialEq)]

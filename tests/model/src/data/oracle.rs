@@ -3,9 +3,9 @@
 use quorate_domain::mutant::{Mutant, without};
 
 use super::bounds::Bounds;
-use super::log::ModelWal;
 use super::state::{DataState, ModelProcess, Violation, WalSender};
 use super::tables::InternTables;
+use super::wal::ModelWal;
 
 /// Checks whether `standby` is connected to `primary` and receives its WAL.
 pub fn streams(s: &DataState, standby: usize, primary: usize) -> bool {

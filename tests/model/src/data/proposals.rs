@@ -5,20 +5,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_domain::apply::{RaftPosition, apply};
-use quorate_domain::command::{Change, Command, CommandReply, Grant, GrantBasis};
-use quorate_domain::invariants;
-use quorate_domain::observation::SealedState;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::command::{Change, Command, CommandReply, Grant, GrantBasis};
+use quorate_domain::state::observation::SealedState;
 use quorate_domain::state::{
     CloseReason, ClusterSpec, ControlState, OperationOutcome, SynchronousMode, Tags, Tenure,
-    TenureStage,
+    TenureStage, invariants,
 };
-use quorate_domain::sync::SyncConfig;
 use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
 
 use super::bounds::{MEMBERS_MAX, SyncChoice};
-use super::log::ModelWal;
 use super::state::Id;
 use super::tables::{InternTables, SYSTEM, TERM, cluster_name, epoch, epoch_to_u8};
+use super::wal::ModelWal;
 
 /// A proposal that `apply` accepted.
 #[derive(Debug, Clone)]

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use super::bounds::MEMBERS_MAX;
-use super::log::ModelWal;
+use super::wal::ModelWal;
 
 /// Index of an interned cluster state, synchronous configuration, configuration list or desired
 /// state.

@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_domain::desired::{DesiredState, desired};
-use quorate_domain::observation::SealedState;
+use quorate_domain::member::desired::{DesiredState, desired};
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::observation::SealedState;
 use quorate_domain::state::{CloseReason, ControlState, TenureStage};
-use quorate_domain::sync::SyncConfig;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId, WallMillis};
 
-use super::agreed::{Proposal, ProposalInput};
-use super::asked::MemberStep;
 use super::bounds::{Bounds, MEMBERS_MAX};
-use super::log::ModelWal;
+use super::next_step::MemberStep;
+use super::proposals::{Proposal, ProposalInput};
 use super::state::{Id, ModelMember, name};
+use super::wal::ModelWal;
 
 /// The only Raft term. Terms and leases belong to the lease model.
 pub(super) const TERM: u64 = 1;

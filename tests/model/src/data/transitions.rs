@@ -4,18 +4,18 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use quorate_domain::lineage::WalRelation;
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::lineage::WalRelation;
 use quorate_types::{Epoch, Lsn};
 
-use super::agreed::{ProposalInput, ProposalKind};
 use super::bounds::{Bounds, MEMBERS_MAX, MemberMutant, SyncChoice};
-use super::log::ModelWal;
+use super::proposals::{ProposalInput, ProposalKind};
 use super::state::{
     DataCondition, DataState, ModelMember, ModelProcess, Violation, WalSender, name,
 };
 use super::tables::{InternTables, InternedCluster};
-use super::{act, oracle};
+use super::wal::ModelWal;
+use super::{member_steps, oracle};
 
 /// Description of a transition, for traces.
 #[derive(Clone, PartialEq)]
@@ -277,7 +277,7 @@ impl Successors<'_> {
             self.add(TransitionLabel::Member(i, "hears what is agreed"), to);
         }
         let step = self.tables.step(i, &member);
-        act::execute_step(self, i, &step);
+        member_steps::execute_step(self, i, &step);
         if self.bounds.catch_up {
             super::catch_up::catch_up(self, i);
         }

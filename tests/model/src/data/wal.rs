@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use quorate_domain::lineage::{Lineage, LineageEntry};
+use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
 use quorate_types::{Epoch, Lsn};
 
 /// WAL of one member. Byte `i` is record `i`, and no record is zero.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use quorate_domain::mutant::{self, Mutant};
 use stateright::{Checker, HasDiscoveries, Model};
 
-use super::told::TraceStep;
+use super::trace::TraceStep;
 use super::{Bounds, LeaseModel, LeaseRule, StartStates};
 use crate::report::{self, Counterexample, Expected, ExplorationResult, Scale};
 

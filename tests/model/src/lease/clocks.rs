@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::lease::{HolderLease, LeaseTiming};
+use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_types::{BootTime, Epoch};
 
 /// Ticks of real time since an event. It saturates once further growth makes no difference.

@@ -5,7 +5,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::logs::Cmd;
+use super::raft_logs::Cmd;
 use super::state::{ControllerState, LeaseState, Renewal};
 use super::{Action, LeaseModel};
 

@@ -1,16 +1,16 @@
 //! Transitions of a member's processes and agent, using production's `reconcile`, record and lease
 //! code.
 
-use quorate_domain::lease::HolderLease;
-use quorate_domain::observation::{DataDirState, SealedState};
-use quorate_domain::reconcile::{self, LocalState, ProcessState, reconcile};
-use quorate_domain::record::MemberRecord;
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::reconcile::{self, LocalState, ProcessState, reconcile};
+use quorate_domain::protocol::lease::HolderLease;
+use quorate_domain::state::observation::{DataDirState, SealedState};
 use quorate_types::{Epoch, SystemId};
 
 use super::clocks::Age;
-use super::logs::{LogId, UNKNOWN, guard_id, member_name};
 use super::memo::Memo;
 use super::planner::{fixed_lsn, lineage};
+use super::raft_logs::{LogId, UNKNOWN, guard_id, member_name};
 use super::state::{
     Claim, CompactRecord, LeaseMember, LeaseState, ProcessTree, ProcessView, Renewal, TreePhase,
 };
@@ -460,7 +460,7 @@ impl LeaseModel {
 }
 
 fn production_record(member: u8, record: &CompactRecord) -> MemberRecord {
-    let mut full = MemberRecord::new(super::logs::cluster(), member_name(member));
+    let mut full = MemberRecord::new(super::raft_logs::cluster(), member_name(member));
     full.system_id = Some(SystemId(7));
     full.promised = epoch_from_u8(record.promised);
     full.held = epoch_from_u8(record.held);

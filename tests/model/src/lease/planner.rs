@@ -1,18 +1,18 @@
 //! The leader's decisions, made by production's planner and lease ledger.
 
-use quorate_domain::command::{Change, GrantBasis};
-use quorate_domain::lease::{LeaderLedger, RenewalTicket};
-use quorate_domain::lineage::Lineage;
-use quorate_domain::observation::{
+use quorate_domain::plan::plan;
+use quorate_domain::protocol::lease::{LeaderLedger, RenewalTicket};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::state::command::{Change, GrantBasis};
+use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, MemberReport, Observations, ReportSequence, StandbyView,
 };
-use quorate_domain::plan::plan;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, SystemId, WallMillis};
 use serde_json::json;
 
 use super::clocks::Age;
-use super::logs::{Cmd, LogId, cluster, evidence, from_json, guard_id, member_name};
 use super::memo::Memo;
+use super::raft_logs::{Cmd, LogId, cluster, evidence, from_json, guard_id, member_name};
 use super::state::{CompactLedger, LeaseState, MEMBERS_MAX, ProcessView, TreePhase};
 use super::{Action, LeaseModel, LeaseRule};
 

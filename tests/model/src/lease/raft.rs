@@ -3,10 +3,9 @@
 //! An election is one step. A voter that votes earlier merely receives less from the old leader in
 //! the meantime, which equals a lost message. One other node completes the majority of three.
 
-use super::LeaseModel;
-use super::logs::{Cmd, Entry, LogId, ROOT};
+use super::raft_logs::{Cmd, Entry, LogId, ROOT};
 use super::state::{Claim, CompactLedger, ControllerState, LeaseMember, LeaseState, Renewal};
-use super::{Action, LeaseRule};
+use super::{Action, LeaseModel, LeaseRule};
 
 fn node(state: &LeaseState, n: u8) -> &ControllerState {
     &state.nodes[usize::from(n)]

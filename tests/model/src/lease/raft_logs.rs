@@ -6,15 +6,14 @@
 use std::sync::{Mutex, OnceLock, PoisonError, RwLock};
 
 use quorate_domain::apply::{RaftPosition, apply};
-use quorate_domain::command::{Change, Command, Grant, GrantBasis};
-use quorate_domain::desired::{DesiredState, desired};
-use quorate_domain::invariants;
-use quorate_domain::lease::LeaseTiming;
-use quorate_domain::observation::SealedState;
+use quorate_domain::member::desired::{DesiredState, desired};
+use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::command::{Change, Command, Grant, GrantBasis};
+use quorate_domain::state::observation::SealedState;
 use quorate_domain::state::{
-    CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags,
+    CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags, invariants,
 };
-use quorate_domain::sync::SyncConfig;
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

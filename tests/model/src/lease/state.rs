@@ -6,7 +6,7 @@
 use std::hash::{Hash, Hasher};
 
 use super::clocks::Age;
-use super::logs::{Cmd, LogId};
+use super::raft_logs::{Cmd, LogId};
 
 /// Number of controllers.
 pub const NODES: usize = 3;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::Action;
-use super::logs::Cmd;
+use super::raft_logs::Cmd;
 use super::state::{LeaseState, MEMBERS_MAX, NODES};
 
 /// Displays an action, given the state in which it is taken.

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_agent::driver::{Error, RunState};
+use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::record::MemberRecord;
-use quorate_types::space::SetAsideDir;
+use quorate_types::disk_space::SetAsideDir;
 use quorate_types::{Epoch, GuardId};
 use quorate_world::exec;
 

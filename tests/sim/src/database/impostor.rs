@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 use quorate_world::exec;
-use quorate_world::pg::stream::{ReplicationHello, ReplicationMessage, Start};
+use quorate_world::pg::replication_protocol::{ReplicationHello, ReplicationMessage, Start};
 use quorate_world::pg::{ConnId, Server};
 
 use super::machine::Machine;

@@ -25,9 +25,9 @@ use tokio::sync::{Notify, oneshot};
 
 use super::faults::ActiveFaults;
 use super::files::MemberFiles;
-use super::links::ReplicationLinks;
 use super::registry::Registry;
 use super::remote;
+use super::replication_links::ReplicationLinks;
 use crate::Rt;
 use crate::node::NodeLocation;
 use crate::raft::AsyncRuntime as _;
@@ -216,7 +216,7 @@ impl Machine {
     fn spawn_tasks(&self) {
         let scope = self.lock().scope;
         drop(exec::spawn_on(scope, run_due_work(self.clone())));
-        super::links::serve(self, scope);
+        super::replication_links::serve(self, scope);
         remote::serve(self, scope);
     }
 
@@ -300,7 +300,7 @@ impl Machine {
     fn handle_event(&self, inner: &mut MachineState, event: ServerEvent) {
         match event {
             ServerEvent::Connect { conn, address, hello } => {
-                super::links::dial(self, inner, conn, address, hello);
+                super::replication_links::dial(self, inner, conn, address, hello);
             }
             ServerEvent::Send { conn, wire } => inner.links.send(&self.0.registry, conn, wire),
             ServerEvent::Close { conn } => inner.links.close(conn),

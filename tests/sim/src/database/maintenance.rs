@@ -5,13 +5,13 @@ use std::time::Duration;
 use quorate_agent::driver::{CopySpace, DiskUsage, Error, MaintenanceInput, MaintenanceResult};
 use quorate_agent::steps::Server as _;
 use quorate_agent::steps::slots::{self, SlotOps, SlotState};
-use quorate_domain::alarm::NoticeCode;
-use quorate_types::space::{DiskSpace, Disks};
+use quorate_domain::state::alarm::NoticeCode;
+use quorate_types::disk_space::{DiskSpace, Disks};
 use quorate_types::{Lsn, MemberName};
 use quorate_world::pg::{Server, ServerError};
 
 use super::SimDatabase;
-use super::server::SimSession;
+use super::step_driver::SimSession;
 
 /// Capacity of a simulated disk.
 const TOTAL_BYTES: u64 = 100 << 30;

@@ -6,10 +6,12 @@ use std::time::Duration;
 use quorate_agent::driver::{Error, ServerStatus};
 use quorate_agent::steps::WalsenderState;
 use quorate_agent::steps::following::lacks_wal;
-use quorate_domain::health::{HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot};
-use quorate_domain::observation::StandbyProgress;
+use quorate_domain::member::health::{
+    HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
+};
+use quorate_domain::state::observation::StandbyProgress;
 use quorate_types::Lsn;
-use quorate_world::pg::sender::SenderState;
+use quorate_world::pg::walsender::SenderState;
 use quorate_world::pg::{Server, ServerError, SimStatus};
 
 use super::SimDatabase;

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_agent::steps::{confirm, open, promote};
-use quorate_domain::lineage::Lineage;
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_types::{Epoch, Lsn};
 use quorate_world::pg::{Pid, RequestOutcome, Server, ServerError};
 
 use super::SimDatabase;
 use super::machine::{Machine, STATEMENT_TIMEOUT, refusal_to_error, timed_out};
-use super::server::SimSession;
+use super::step_driver::SimSession;
 use crate::Rt;
 use crate::raft::AsyncRuntime as _;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::{AttachedTree, Error, ExitProof, ProcessTree, StartMode, StartedTree};
 use quorate_agent::steps::following::FollowProgress;
-use quorate_domain::observation::Fencing;
+use quorate_domain::state::observation::Fencing;
 use quorate_host::runtime;
 use quorate_types::{BootTime, GuardId, Timeline};
 use quorate_world::exec;

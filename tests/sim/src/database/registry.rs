@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_world::exec::MachineId;
 use quorate_world::pg::ConnId;
-use quorate_world::pg::stream::{ReplicationHello, ReplicationMessage};
+use quorate_world::pg::replication_protocol::{ReplicationHello, ReplicationMessage};
 
 type Value = Box<dyn Any + Send>;
 

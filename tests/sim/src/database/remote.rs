@@ -10,7 +10,7 @@ use quorate_agent::driver::Error;
 use quorate_agent::steps::MonotonicTime;
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::source::RemoteQuery;
-use quorate_types::shown::{UpstreamInfo, WalPosition, WritePosition};
+use quorate_types::pg_status::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{BootTime, Lsn, SystemId, Timeline};
 use quorate_world::exec::{MachineId, ScopeId};
 use quorate_world::net::{self, RequestError};

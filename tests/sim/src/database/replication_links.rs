@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_host::runtime;
 use quorate_world::exec::{self, ScopeId};
 use quorate_world::net::{self, Connection, Incoming};
-use quorate_world::pg::stream::{ReplicationHello, ReplicationMessage};
+use quorate_world::pg::replication_protocol::{ReplicationHello, ReplicationMessage};
 use quorate_world::pg::{ConnId, ServerError};
 use tokio::sync::Notify;
 

@@ -2,13 +2,13 @@
 
 use quorate_agent::driver::{Error, SealedWalEnd};
 use quorate_agent::steps;
-use quorate_domain::lineage::{Lineage, LineageEntry};
+use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
 use quorate_types::{Epoch, Lsn, Timeline};
 use quorate_world::pg::{DataDir, TimelineHistory};
 use quorate_world::schedule::TriggerEvent;
 
 use super::SimDatabase;
-use super::server::SimSession;
+use super::step_driver::SimSession;
 use crate::Rt;
 
 /// Builds the lineage of a timeline from its history.

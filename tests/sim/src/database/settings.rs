@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
-use quorate_domain::desired::StandbyDuty;
+use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::sync::SyncConfig;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_types::{Epoch, MemberName};
 use quorate_world::pg::{Server, Settings, SyncNames, Upstream};
 

@@ -5,16 +5,18 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_agent::driver::{PendingShutdown, StillRequested};
-use quorate_agent::steps::{CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, ready, stop};
+use quorate_agent::steps::{
+    CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, pre_checkpoint, stop,
+};
 use quorate_types::MemberName;
-use quorate_types::shown::Walsender;
+use quorate_types::pg_status::Walsender;
 use quorate_world::pg::{DbState, ShutdownMode};
 use quorate_world::schedule::TriggerEvent;
 
-use super::lead::checkpoint;
 use super::machine::{Machine, timed_out};
-use super::server::SimSession;
+use super::primary::checkpoint;
 use super::settings::member_for_standby_name;
+use super::step_driver::SimSession;
 use super::{Result, SimDatabase};
 use crate::raft::AsyncRuntime as _;
 use crate::{Rt, SimClock};
@@ -25,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 impl SimDatabase {
     pub(super) async fn pre_checkpoint(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
-        ready::prepare_shutdown::<Rt, _>(self).await
+        pre_checkpoint::prepare_shutdown::<Rt, _>(self).await
     }
 
     pub(super) async fn hand_over(

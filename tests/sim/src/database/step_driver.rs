@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
-use quorate_domain::lineage::Lineage;
-use quorate_domain::sync::SyncConfig;
-use quorate_types::shown::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_types::pg_status::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
-use quorate_world::pg::sender::SenderState;
+use quorate_world::pg::walsender::SenderState;
 use quorate_world::pg::{DataDir, Pid, Server, ServerError, SimStatus, TimelineHistory};
 
 use super::SimDatabase;
@@ -94,7 +94,7 @@ fn to_standby_status(status: SimStatus, dir: &DataDir) -> StandbyStatus {
 
 fn to_primary_status(status: SimStatus, dir: &DataDir) -> PrimaryStatus {
     let oldest = dir.wal.oldest();
-    let slot = |(name, slot): (&String, &quorate_world::pg::directory::Slot)| {
+    let slot = |(name, slot): (&String, &quorate_world::pg::data_dir::Slot)| {
         let lost = slot.restart_lsn.is_some_and(|at| at < oldest);
         let converted = ReplicationSlot {
             name: name.clone(),
@@ -108,7 +108,7 @@ fn to_primary_status(status: SimStatus, dir: &DataDir) -> PrimaryStatus {
         (name.clone(), converted)
     };
     let slots: BTreeMap<_, _> = dir.slots.iter().map(slot).collect();
-    let walsender = |w: quorate_world::pg::view::WalsenderRow| Walsender {
+    let walsender = |w: quorate_world::pg::status::WalsenderRow| Walsender {
         pid: w.pid as i32,
         slot_is_temporary: w
             .slot

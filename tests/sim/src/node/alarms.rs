@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::watch;
 
 /// Alarms of a node. Clones share them.

@@ -9,16 +9,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_controller::Consensus as _;
-use quorate_controller::LeaderMemory;
-use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_controller::{Consensus as _, LeaderMemory};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock as _;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
 
 use crate::disk::{Disk, SimKvEngine};
 use crate::node::alarms::NodeAlarms;
-use crate::node::front::{ActiveController, NodeServices};
+use crate::node::services::{ActiveController, NodeServices};
 use crate::raft::{self, AsyncRuntime as _, FastConsensus, FastHandle, RaftHandle};
 use crate::transport::SimTransport;
 use crate::world::Observer;
@@ -37,7 +36,7 @@ const STORE_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Error {
     /// The store cannot be opened.
     #[error(transparent)]
-    Store(#[from] quorate_raft::kv::Error),
+    Store(#[from] quorate_raft::storage::kv::Error),
     /// Raft failed to start, or the group rejected this node.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
@@ -75,8 +74,10 @@ impl Error {
     fn is_corruption(&self) -> bool {
         matches!(
             self,
-            Error::Store(quorate_raft::kv::Error::Corrupt { .. })
-                | Error::Raft(raft::StartError::Store(quorate_raft::kv::Error::Corrupt { .. }))
+            Error::Store(quorate_raft::storage::kv::Error::Corrupt { .. })
+                | Error::Raft(raft::StartError::Store(
+                    quorate_raft::storage::kv::Error::Corrupt { .. }
+                ))
         )
     }
 }
@@ -168,7 +169,8 @@ impl SimController {
             Box::pin(async {
                 wait_for_shutdown(self.shutdown_rx.clone()).await;
                 None
-            }) as Boxed<'_, Option<Result<Arc<SimKvEngine>, quorate_raft::kv::Error>>>,
+            })
+                as Boxed<'_, Option<Result<Arc<SimKvEngine>, quorate_raft::storage::kv::Error>>>,
             Box::pin(async { Some(self.disk.open().await) }),
         ]);
         let engine = match opened.await {

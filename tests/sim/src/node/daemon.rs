@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_agent::{ManagedMember, driver};
 use quorate_agent_rpc::RpcClient;
-use quorate_domain::alarm::Alarm;
+use quorate_domain::state::alarm::Alarm;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
 use quorate_types::NodeName;
@@ -14,7 +14,7 @@ use quorate_types::NodeName;
 use crate::database::SimMachines;
 use crate::node::NodeLocation;
 use crate::node::controller::{self, SimController};
-use crate::node::front::NodeServices;
+use crate::node::services::NodeServices;
 use crate::raft::AsyncRuntime as _;
 use crate::transport::SimTransport;
 use crate::{Rt, SimClock};

@@ -10,7 +10,7 @@
 //! including their faults.
 
 mod elections;
-mod entries;
+mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use quorate_domain::CommandReply;
 use quorate_host::clock::Clock as _;
 use quorate_host::watch;
+use quorate_raft::transport::wire::StoreId;
 use quorate_raft::types::Proposal;
-use quorate_raft::wire::StoreId;
 use quorate_raft::{AppliedState, LeaderFitness, LeaderInfo, Peer, Role};
 use quorate_world::exec::{self, MachineClock, MachineId, Nanos, RngStream, ScopeId};
 use quorate_world::net;

@@ -9,21 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::CommandReply;
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::nodes::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::nodes::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView};
 use quorate_host::watch;
-use quorate_raft::kv::{Batch, Error, KvEngine as _};
+use quorate_raft::storage::identity;
+use quorate_raft::storage::kv::{Batch, Error, KvEngine as _};
 use quorate_raft::types::Proposal;
 use quorate_raft::{
     AppliedState, AsyncRuntime as _, BarrierError, FatalReason, FormationError, LeaderFitness,
     LeaderInfo, MembershipError, Options, Peer, ProposeError, RaftNodeMetrics, Role, StartError,
-    TransferError, identity,
+    TransferError,
 };
 use quorate_world::exec::Nanos;
 use tokio::sync::oneshot;
 
-use super::agreement::{ConsensusState, EntryBody, FastConsensus, GroupMembers, Watchers};
+use super::fast_consensus::{ConsensusState, EntryBody, FastConsensus, GroupMembers, Watchers};
 use crate::Rt;
 use crate::disk::SimKvEngine;
 

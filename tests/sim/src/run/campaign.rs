@@ -14,7 +14,7 @@ use quorate_world::check::CheckRule;
 use quorate_world::schedule::{self, FaultPlan, Profile};
 
 use super::outcome::{CampaignStats, RunOutcome, ViolationSummary};
-use super::play::{Verbosity, run_plan};
+use super::runner::{Verbosity, run_plan};
 
 /// Parameters of a campaign.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use quorate_world::shrink::{ShrinkResult, shrink};
 
 use super::campaign::run_catching_panics;
 use super::outcome::ViolationSummary;
-use super::play::{FinishedRun, Verbosity, run_plan};
+use super::runner::{FinishedRun, Verbosity, run_plan};
 
 /// Maximum number of event lines in a report.
 pub const LINES_MAX: usize = 90;

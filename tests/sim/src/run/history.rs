@@ -3,7 +3,7 @@
 //! Every decision is recorded as an event. An observer can miss a state when several commands are
 //! applied at once, but it cannot miss an event.
 
-use quorate_domain::event::{DataLossRisk, Event, EventKind};
+use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
 use quorate_domain::state::{ClusterState, OperationKind, OperationOutcome, TenureStage};
 use quorate_types::Epoch;
 use quorate_world::check::SyncCoverage;

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use quorate_domain::event::EventKind;
+use quorate_domain::state::event::EventKind;
 use quorate_world::check::{Convergence, FinalState, Micros, RowId, RunChecker};
 use quorate_world::clients::{self, Clients, Recorder, Servers};
 use quorate_world::exec::{self, MachineId, ScopeId};
@@ -14,8 +14,8 @@ use quorate_world::schedule::{FaultPlan, NodeIndex};
 use quorate_world::timeline::{EventClass, RunReport};
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::control::{HistoryReader, describe_event};
 use super::failure::LINES_MAX;
+use super::history::{HistoryReader, describe_event};
 use super::outcome::{RunOutcome, ViolationSummary};
 use crate::database::SimMachines;
 use crate::node;

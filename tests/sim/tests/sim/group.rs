@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_controller::Consensus as _;
-use quorate_domain::command::{Change, Command};
-use quorate_domain::level::FeatureLevel;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::command::{Change, Command};
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_sim::world::Sim;
 use quorate_types::{ClusterName, MemberName, WallMillis};
 use quorate_world::exec;

@@ -1,11 +1,11 @@
 //! Tests of the reader of the cluster's event history.
 
-use quorate_domain::event::{DataLossRisk, Event, EventKind};
+use quorate_domain::protocol::sync_config::{SyncConfig, UncoveredConfig};
+use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
 use quorate_domain::state::{
     ClusterSpec, ClusterState, OperationKind, OperationOutcome, Tenure, TenureStage,
 };
-use quorate_domain::sync::{SyncConfig, UncoveredConfig};
-use quorate_sim::run::control::{HistoryReader, describe_event};
+use quorate_sim::run::history::{HistoryReader, describe_event};
 use quorate_types::{Epoch, GuardId, Lsn, MemberName, WallMillis};
 use quorate_world::check::SyncCoverage;
 

@@ -6,4 +6,4 @@ mod group;
 mod history;
 mod mutants;
 mod nodes;
-mod play;
+mod runner;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use quorate_sim::database::SimMachines;
-use quorate_sim::run::play::{FinishedRun, Verbosity, run_plan, run_plan_with};
+use quorate_sim::run::runner::{FinishedRun, Verbosity, run_plan, run_plan_with};
 use quorate_world::check::RowId;
 use quorate_world::clients::{BackendId, CommitResult, Servers, SessionError, SessionRole};
 use quorate_world::schedule::{

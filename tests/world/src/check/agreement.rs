@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_domain::invariants;
-use quorate_domain::state::ControlState;
+use quorate_domain::state::{ControlState, invariants};
 
 use super::violation::{CheckRule, Micros, Violation};
 use crate::schedule::NodeIndex;
@@ -112,8 +111,8 @@ fn difference(a: &ControlState, b: &ControlState) -> String {
 #[cfg(test)]
 mod tests {
     use quorate_domain::apply::{RaftPosition, apply};
-    use quorate_domain::command::{Change, Command};
     use quorate_domain::state::ClusterSpec;
+    use quorate_domain::state::command::{Change, Command};
     use quorate_types::{ClusterName, Epoch, MemberName, WallMillis};
 
     use super::*;

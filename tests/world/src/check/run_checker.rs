@@ -6,14 +6,14 @@ use std::sync::Arc;
 use quorate_domain::state::ControlState;
 
 use super::agreement::AgreementChecker;
-use super::finale::{FinalState, check_convergence};
-use super::promises::{
+use super::convergence::{FinalState, check_convergence};
+use super::history::{
     HistoryChecker, ReadGuarantees, ReadObservation, SessionId, SyncCoverage, WriteCounts,
     WriteOutcome,
 };
 use super::rows::RowId;
+use super::single_writer::{AcknowledgedWrite, SingleWriterChecker};
 use super::violation::{CheckRule, Micros, Violation};
-use super::writers::{AcknowledgedWrite, SingleWriterChecker};
 use crate::schedule::{FailoverBounds, Guarantees, NodeIndex};
 
 /// Checks one run. Observations must be reported in order of true time.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime as _;
 
 use super::PORT;
-use super::wire::{ClientMessage, ServerMessage, SessionRole};
+use super::protocol::{ClientMessage, ServerMessage, SessionRole};
 use crate::exec::{MachineId, SimRuntime};
 use crate::net::{self, Connection};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 
-use super::wire::{ClientMessage, ServerMessage};
+use super::protocol::{ClientMessage, ServerMessage};
 use super::{BackendId, CommitResult, PORT, Servers, SessionError};
 use crate::exec::{self, MachineId, ScopeId, SimRuntime};
 use crate::net::{self, Connection, Incoming};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 
-use super::link::ClientConnection;
-use super::wire::{ClientMessage, ServerMessage, SessionRole};
+use super::connection::ClientConnection;
+use super::protocol::{ClientMessage, ServerMessage, SessionRole};
 use super::{Recorder, Shared, now};
 use crate::check::{ReadObservation, RowId, SessionId};
 use crate::exec::{self, MachineId, SimRuntime};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime as _;
 
-use super::link::{ClientConnection, NoResponse};
-use super::wire::{ClientMessage, ServerMessage, SessionRole};
+use super::connection::{ClientConnection, NoResponse};
+use super::protocol::{ClientMessage, ServerMessage, SessionRole};
 use super::{Recorder, Shared, now};
 use crate::check::{SessionId, WriteOutcome};
 use crate::exec::{self, SimRuntime};

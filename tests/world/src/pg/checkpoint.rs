@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{RequestOutcome, Ticket};
-use super::conf::Settings;
-use super::directory::DbState;
+use super::data_dir::DbState;
 use super::server::{RunningServer, ServerPhase};
+use super::settings::Settings;
+use super::types::{RequestOutcome, Ticket};
 use super::wal::{RecordKind, WalRecord, segment_start};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

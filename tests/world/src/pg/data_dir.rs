@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Lsn, SystemId, Timeline};
 
-use super::conf::Settings;
-use super::history::{HistoryFiles, TimelineHistory};
+use super::settings::Settings;
+use super::timeline_history::{HistoryFiles, TimelineHistory};
 use super::wal::{RecordKind, Wal, WalRecord, Xid};
 use crate::check::RowSet;
 

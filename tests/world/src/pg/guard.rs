@@ -10,7 +10,7 @@ use quorate_domain::mutant::{Mutant, without};
 use quorate_types::{BootTime, GuardId};
 
 use super::server::Server;
-use super::stop::SurvivingTail;
+use super::shutdown::SurvivingTail;
 
 /// One instance of the guard, which runs one process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]

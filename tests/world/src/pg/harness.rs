@@ -4,19 +4,19 @@
 //! Each call returns once all instantaneous effects have happened. Time passes only with
 //! [`Harness::advance`]. A server's name is also its address.
 
-mod calls;
+mod operations;
 
-pub use calls::ClientSession;
+pub use operations::ClientSession;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_types::{BootTime, SystemId};
 
-use super::base::{ConnId, Latencies, RequestOutcome, ServerError, ServerEvent, Ticket};
-use super::directory::DataDir;
+use super::data_dir::DataDir;
+use super::replication_protocol::ReplicationMessage;
 use super::server::Server;
-use super::stream::ReplicationMessage;
+use super::types::{ConnId, Latencies, RequestOutcome, ServerError, ServerEvent, Ticket};
 
 /// A message or connection close in transit.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@
 
 use quorate_types::{Lsn, SystemId, Timeline};
 
-use super::history::TimelineHistory;
+use super::timeline_history::TimelineHistory;
 use super::wal::WalRecord;
 
 /// First message of a walreceiver.

@@ -5,11 +5,11 @@
 
 use quorate_types::{BootTime, Lsn};
 
-use super::base::{ConnId, Pid, ServerError, Ticket};
-use super::conf::{Settings, SynchronousCommit};
-use super::directory::Slot;
+use super::data_dir::Slot;
+use super::replication_protocol::{ReplicationHello, ReplicationMessage};
 use super::server::{Server, ServerPhase};
-use super::stream::{ReplicationHello, ReplicationMessage};
+use super::settings::{Settings, SynchronousCommit};
+use super::types::{ConnId, Pid, ServerError, Ticket};
 use crate::check::RowSet;
 
 type Result<T> = std::result::Result<T, ServerError>;
@@ -74,7 +74,7 @@ impl Server {
     pub fn write(&mut self, now: BootTime, session: Pid, value: u64, ticket: Ticket) {
         let sent = self.with_running(now, |live| live.write(session, value, ticket));
         if sent.is_none() {
-            self.env.respond(ticket, super::base::RequestOutcome::Lost);
+            self.env.respond(ticket, super::types::RequestOutcome::Lost);
         }
     }
 

@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{
+use super::checkpoint::Checkpointer;
+use super::data_dir::{ControlFile, DataDir, Pages};
+use super::replication_protocol::ReplicationMessage;
+use super::session::BackendSession;
+use super::settings::{Settings, Upstream};
+use super::shutdown::ShutdownProgress;
+use super::startup::StartupProcess;
+use super::syncrep::SyncRep;
+use super::types::{
     ConnId, DiskFaults, DurationRange, Pid, RequestOutcome, ServerEnv, ServerEvent,
     StoppedProcesses,
 };
-use super::checkpoint::Checkpointer;
-use super::conf::{Settings, Upstream};
-use super::directory::{ControlFile, DataDir, Pages};
-use super::receiver::WalReceiverProcess;
-use super::sender::WalSenderProcess;
-use super::session::BackendSession;
-use super::startup::StartupProcess;
-use super::stop::ShutdownProgress;
-use super::stream::ReplicationMessage;
-use super::syncrep::SyncRep;
 use super::wal::{RecordKind, WalRecord, Xid};
+use super::walreceiver::WalReceiverProcess;
+use super::walsender::WalSenderProcess;
 
 /// `wal_writer_delay`: how long WAL that no commit waits for stays unflushed.
 const WAL_WRITER_DELAY: DurationRange = DurationRange::millis(200, 200);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn};
 
-use super::base::{Pid, RequestOutcome, ServerError, ServerEvent, Ticket};
-use super::conf::{Settings, SynchronousCommit};
 use super::server::{RunningServer, ServerPhase};
+use super::settings::{Settings, SynchronousCommit};
 use super::syncrep::WaitMode;
+use super::types::{Pid, RequestOutcome, ServerError, ServerEvent, Ticket};
 use super::wal::{RecordKind, Xid};
 
 /// Current activity of a backend.

@@ -2,11 +2,11 @@
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::ServerEvent;
 use super::checkpoint::CheckpointKind;
-use super::directory::{DataDir, DbState};
-use super::sender::SenderState;
+use super::data_dir::{DataDir, DbState};
 use super::server::{NO_WAL_AT_RISK, PersistedState, Server, ServerPhase};
+use super::types::ServerEvent;
+use super::walsender::SenderState;
 
 /// Shutdown mode, as in `pg_ctl stop`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

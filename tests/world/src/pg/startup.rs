@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{ServerError, Ticket};
 use super::checkpoint::CheckpointKind;
-use super::directory::DbState;
-use super::history::TimelineHistory;
+use super::data_dir::DbState;
 use super::server::{RunningServer, ServerPhase};
+use super::timeline_history::TimelineHistory;
+use super::types::{ServerError, Ticket};
 use super::wal::{RecordKind, WalRecord};
 
 /// Where the startup process reads WAL from.
@@ -529,7 +529,7 @@ impl RunningServer<'_> {
         control.state = DbState::InProduction;
         self.run.phase = ServerPhase::Primary;
         if let Some(ticket) = startup.promote_ticket {
-            self.env.respond(ticket, super::base::RequestOutcome::Acknowledged);
+            self.env.respond(ticket, super::types::RequestOutcome::Acknowledged);
         }
         self.begin_checkpoint(CheckpointKind::Online, false);
     }

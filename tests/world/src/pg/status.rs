@@ -2,11 +2,11 @@
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{Pid, ServerError};
-use super::receiver::ReceiverState;
-use super::sender::SenderState;
 use super::server::{Server, ServerPhase, ServerProcesses};
 use super::startup::WalSource;
+use super::types::{Pid, ServerError};
+use super::walreceiver::ReceiverState;
+use super::walsender::SenderState;
 
 /// A row of `pg_stat_replication`, joined with its slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub struct SimStatus {
 }
 
 fn walsenders(run: &ServerProcesses) -> Vec<WalsenderRow> {
-    let to_row = |(pid, s): (&Pid, &super::sender::WalSenderProcess)| WalsenderRow {
+    let to_row = |(pid, s): (&Pid, &super::walsender::WalSenderProcess)| WalsenderRow {
         pid: *pid,
         name: s.name.clone(),
         slot: s.slot.clone(),

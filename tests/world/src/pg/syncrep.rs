@@ -6,9 +6,9 @@
 
 use quorate_types::Lsn;
 
-use super::base::Pid;
-use super::conf::{SyncNames, SynchronousCommit};
-use super::sender::{SenderState, WalSenderProcess};
+use super::settings::{SyncNames, SynchronousCommit};
+use super::types::Pid;
+use super::walsender::{SenderState, WalSenderProcess};
 
 /// What standbys must do with a commit before it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::ServerError;
-use super::directory::{BackupLabel, DataDir, DbState};
-use super::history::TimelineHistory;
+use super::data_dir::{BackupLabel, DataDir, DbState};
 use super::server::Server;
+use super::timeline_history::TimelineHistory;
+use super::types::ServerError;
 use super::wal::{RecordKind, segment_start};
 
 /// A base backup in progress.
@@ -118,7 +118,7 @@ impl Server {
 #[derive(Debug, Clone)]
 pub struct RewindSource {
     dir: DataDir,
-    pages: super::directory::Pages,
+    pages: super::data_dir::Pages,
     end: Lsn,
     timeline: Timeline,
 }
@@ -222,16 +222,16 @@ pub fn recover_single_user(dir: DataDir, now: BootTime) -> Result<DataDir, Strin
     let mut server = Server::new(u32::MAX, 0);
     let conf = dir.conf.clone();
     let mut dir = dir;
-    dir.conf = super::conf::Settings { synchronous: None, primary: None, ..conf.clone() };
+    dir.conf = super::settings::Settings { synchronous: None, primary: None, ..conf.clone() };
     dir.standby_signal = false;
     server.set_dir(Some(dir));
     server.start(now, 0)?;
     server.tick(now);
-    server.stop(now, super::stop::ShutdownMode::Fast);
+    server.stop(now, super::shutdown::ShutdownMode::Fast);
     let events = server.take_events();
     let Some(mut dir) = server.set_dir(None).filter(|d| d.control.is_clean()) else {
         let reason = events.iter().find_map(|e| match e {
-            super::base::ServerEvent::PostmasterExited { cause: how } => Some(how.clone()),
+            super::types::ServerEvent::PostmasterExited { cause: how } => Some(how.clone()),
             _ => None,
         });
         return Err(reason.unwrap_or_else(|| "it did not stop".to_owned()));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, Timeline};
 
-use super::stream::{ReplicationHello, ReplicationMessage};
+use super::replication_protocol::{ReplicationHello, ReplicationMessage};
 
 /// ID of a server process. Never reused.
 pub type Pid = u64;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Lsn, Timeline};
 
-use super::history::TimelineHistory;
+use super::timeline_history::TimelineHistory;
 
 /// Default WAL segment size of `initdb`, in bytes.
 pub const SEGMENT_SIZE: u64 = 16 << 20;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{ConnId, ServerEvent};
-use super::conf::{Settings, Upstream};
+use super::replication_protocol::{ReplicationHello, ReplicationMessage, Start};
 use super::server::RunningServer;
-use super::stream::{ReplicationHello, ReplicationMessage, Start};
+use super::settings::{Settings, Upstream};
+use super::types::{ConnId, ServerEvent};
 use super::wal::segment_start;
 
 /// The `connect_timeout` that Quorate sets in `primary_conninfo`.

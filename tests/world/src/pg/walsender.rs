@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::base::{ConnId, Pid};
-use super::conf::Settings;
+use super::replication_protocol::{ReplicationHello, ReplicationMessage, Start};
 use super::server::{RunningServer, ServerPhase};
-use super::stream::{ReplicationHello, ReplicationMessage, Start};
+use super::settings::Settings;
 use super::syncrep;
+use super::types::{ConnId, Pid};
 
 /// State of a walsender, as in `pg_stat_replication`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,7 +158,7 @@ impl RunningServer<'_> {
 
     pub(super) fn refuse(&mut self, conn: ConnId, reason: String) {
         self.env.send(conn, ReplicationMessage::Refused { reason });
-        self.env.events.push(super::base::ServerEvent::Close { conn });
+        self.env.events.push(super::types::ServerEvent::Close { conn });
     }
 
     /// Queues a message in the walsender's socket.
@@ -178,7 +178,7 @@ impl RunningServer<'_> {
             }
         }
         if notify_peer {
-            self.env.events.push(super::base::ServerEvent::Close { conn: sender.conn });
+            self.env.events.push(super::types::ServerEvent::Close { conn: sender.conn });
         }
     }
 

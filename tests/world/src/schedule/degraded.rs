@@ -5,11 +5,11 @@
 //! happened by its horizon.
 
 use super::fault::{Fault, FaultKind};
+use super::fault_target::{Links, NodeSelector, Traffic};
 use super::operation::{OperatorAction, PlannedOperation};
 use super::plan::{FailoverBounds, PlanSettings, Topology};
 use super::rng::Rng;
-use super::scenes::between;
-use super::who::{Links, NodeSelector, Traffic};
+use super::scenarios::between;
 use super::witnesses;
 
 pub(super) const HORIZON_MS: u64 = 50_000;

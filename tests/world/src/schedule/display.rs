@@ -3,8 +3,8 @@
 use std::fmt;
 
 use super::fault::FaultKind;
+use super::fault_target::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic, WipeScope};
 use super::operation::{OperatorAction, TriggerEvent};
-use super::who::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic, WipeScope};
 
 impl fmt::Display for NodeSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

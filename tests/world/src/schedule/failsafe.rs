@@ -7,11 +7,11 @@ use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;
 
 use super::fault::{Fault, FaultKind};
+use super::fault_target::{Links, NodeSelector, ProcessSelector, Traffic};
 use super::operation::OperatorAction;
 use super::plan::{ControllerRole, MemberPlan, NodePlan, PlanSettings, Topology};
 use super::rng::Rng;
-use super::scenes::{Scenario, ScenarioKind, random_outage};
-use super::who::{Links, NodeSelector, ProcessSelector, Traffic};
+use super::scenarios::{Scenario, ScenarioKind, random_outage};
 
 /// Number of controller-only machines. They come last in the topology.
 const CONTROLLERS: usize = 3;

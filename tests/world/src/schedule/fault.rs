@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::fault_target::{DiskSelector, Links, NodeSelector, ProcessSelector, WipeScope};
 use super::operation::{Trigger, TriggerEvent};
-use super::who::{DiskSelector, Links, NodeSelector, ProcessSelector, WipeScope};
 
 /// A kind of fault with its parameters. Lasting faults end after the fault's `for_ms`, and at the
 /// latest at the plan's horizon.
@@ -231,7 +231,7 @@ impl Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::who::NodeSelector;
+    use crate::schedule::fault_target::NodeSelector;
 
     #[test]
     fn kind_names_match_plan_text() {

@@ -5,19 +5,19 @@
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
 
-use super::episode::{FaultFamily, PlanGenerator, START_MS, random_tags};
-use super::moments::{
-    CONTROL_PLANE_SCENARIOS, DURABILITY_SCENARIOS, EARLY_FAILOVER_SCENARIOS, FENCING_SCENARIOS,
-    OPENING_SCENARIOS,
-};
+use super::fault_target::NodeSelector;
 use super::operation::{OperatorAction, PlannedOperation, SpecChange};
 use super::plan::{
     ClockClass, ControllerRole, DiskClass, FaultPlan, MemberPlan, NodePlan, PlanSettings, Topology,
     Workload,
 };
+use super::random_faults::{FaultFamily, PlanGenerator, START_MS, random_tags};
 use super::rng::Rng;
-use super::scenes::{GENERAL_SCENARIOS, Scenario, ScenarioKind};
-use super::who::NodeSelector;
+use super::scenarios::{GENERAL_SCENARIOS, Scenario, ScenarioKind};
+use super::targeted_scenarios::{
+    CONTROL_PLANE_SCENARIOS, DURABILITY_SCENARIOS, EARLY_FAILOVER_SCENARIOS, FENCING_SCENARIOS,
+    OPENING_SCENARIOS,
+};
 use super::{degraded, failsafe, witnesses};
 
 /// The kind of plans to generate.

@@ -4,7 +4,7 @@ use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
 use serde::{Deserialize, Serialize};
 
-use super::who::{NodeIndex, NodeSelector};
+use super::fault_target::{NodeIndex, NodeSelector};
 
 /// A protocol event that can trigger a fault. Steps of the protocol can be milliseconds apart, so a
 /// fault at a fixed time would rarely fall between them.

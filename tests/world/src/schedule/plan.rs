@@ -6,8 +6,8 @@ use quorate_types::{MemberName, NodeName, Tags};
 use serde::{Deserialize, Serialize};
 
 use super::fault::{Fault, FaultKind};
+use super::fault_target::{DiskSelector, NodeIndex, NodeSelector, Traffic, WipeScope};
 use super::operation::{OperatorAction, PlannedOperation, TriggerEvent};
-use super::who::{DiskSelector, NodeIndex, NodeSelector, Traffic, WipeScope};
 
 /// A node's role in the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -328,7 +328,7 @@ impl FaultPlan {
         if self.topology.voters().is_empty() || self.topology.members().is_empty() {
             return Some("there must be a voter and a member".to_owned());
         }
-        if let Some(reason) = quorate_domain::invariants::spec_problem(&self.settings.spec) {
+        if let Some(reason) = quorate_domain::state::invariants::spec_problem(&self.settings.spec) {
             return Some(reason);
         }
         for name in &self.settings.spec.bootstrap_members {

@@ -7,14 +7,14 @@
 use quorate_types::Tags;
 
 use super::fault::{Fault, FaultKind};
-use super::moments::random_directions;
+use super::fault_target::{
+    DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Traffic, WipeScope,
+};
 use super::operation::{OperatorAction, PlannedOperation, Trigger, TriggerEvent};
 use super::plan::{ClockClass, ControllerRole, DiskClass, PlanSettings, Topology};
 use super::rng::Rng;
-use super::scenes::{ScenarioKind, scenario};
-use super::who::{
-    DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Traffic, WipeScope,
-};
+use super::scenarios::{ScenarioKind, scenario};
+use super::targeted_scenarios::random_directions;
 
 /// A group of fault kinds that are enabled or disabled together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,12 +2,11 @@
 //!
 //! Defines all kinds of scenarios, and generates those that are modeled on known failures.
 
-use super::failsafe;
 use super::fault::{Fault, FaultKind};
-use super::moments;
+use super::fault_target::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic};
 use super::operation::{OperatorAction, PlannedOperation, Trigger, TriggerEvent};
 use super::rng::Rng;
-use super::who::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic};
+use super::{failsafe, targeted_scenarios};
 
 /// The faults and operations of one scenario, a building block of a plan.
 #[derive(Debug, Default)]
@@ -424,7 +423,7 @@ pub fn scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64, nodes: usiz
         | ScenarioKind::PeersDivided => {
             s = failsafe::scenario(rng, scenario_kind, at, nodes);
         }
-        targeted => s = moments::scenario(rng, targeted, at, nodes),
+        targeted => s = targeted_scenarios::scenario(rng, targeted, at, nodes),
     }
     s
 }

@@ -4,10 +4,10 @@
 //! Also lists the scenarios that each profile uses.
 
 use super::fault::{Fault, FaultKind};
+use super::fault_target::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic, WipeScope};
 use super::operation::{OperatorAction, TriggerEvent};
 use super::rng::Rng;
-use super::scenes::{Scenario, ScenarioKind, between, random_outage};
-use super::who::{DiskSelector, Links, NodeSelector, ProcessSelector, Traffic, WipeScope};
+use super::scenarios::{Scenario, ScenarioKind, between, random_outage};
 
 /// Control plane faults that affect the primary.
 pub const CONTROL_PLANE_SCENARIOS: &[ScenarioKind] = &[

@@ -7,11 +7,11 @@
 use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;
 
-use super::episode::START_MS;
 use super::fault::{Fault, FaultKind};
+use super::fault_target::{Links, NodeSelector, Traffic};
 use super::plan::{ControllerRole, MemberPlan, NodePlan, PlanSettings, Topology};
+use super::random_faults::START_MS;
 use super::rng::Rng;
-use super::who::{Links, NodeSelector, Traffic};
 
 /// Long enough for the longest plan.
 pub(super) const HORIZON_MS: u64 = 55_000;

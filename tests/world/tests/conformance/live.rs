@@ -7,8 +7,8 @@
 mod conf;
 mod disk;
 mod operations;
-mod place;
 mod process;
+mod sandbox;
 mod session;
 mod throttle;
 
@@ -21,8 +21,8 @@ use tokio::runtime::Runtime;
 
 use crate::servers::{Lsn, Name, Process, ServersExt};
 use conf::ScenarioSettings;
-use place::Sandbox;
 use process::Proc;
+use sandbox::Sandbox;
 use session::{BlockingStatement, Session};
 
 /// Sleeps for one polling interval.

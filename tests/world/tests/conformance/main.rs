@@ -8,9 +8,9 @@
 //! PostgreSQL refuses to run as root, so under root they run as the user `postgres`.
 
 mod live;
-mod modelled;
 mod scenarios;
 mod servers;
+mod simulated;
 
 /// Generates both sets of tests from one list of scenarios.
 macro_rules! conformance {
@@ -30,7 +30,7 @@ macro_rules! conformance {
             $($(
                 #[test]
                 fn $name() {
-                    crate::scenarios::$file::$name(&mut crate::modelled::SimulatedServers::new());
+                    crate::scenarios::$file::$name(&mut crate::simulated::SimulatedServers::new());
                 }
             )+)+
         }

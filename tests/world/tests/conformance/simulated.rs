@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_types::Timeline;
-use quorate_world::pg::sender::SenderState;
 use quorate_world::pg::session::BackendState;
-use quorate_world::pg::stop::ShutdownMode;
-use quorate_world::pg::view::SimStatus;
+use quorate_world::pg::shutdown::ShutdownMode;
+use quorate_world::pg::status::SimStatus;
 use quorate_world::pg::wal::SEGMENT_SIZE;
+use quorate_world::pg::walsender::SenderState;
 use quorate_world::pg::{self, DataDir, Harness, Server, SyncNames, SynchronousCommit, Ticket};
 
 use crate::servers::{

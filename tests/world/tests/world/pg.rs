@@ -1,8 +1,8 @@
 //! Tests of the simulated PostgreSQL, one for each rule that it models.
 
 mod commits;
-mod ends;
-mod lines;
+mod shutdown;
+mod timelines;
 mod tools;
 
 use quorate_world::pg::{Harness, SyncNames};

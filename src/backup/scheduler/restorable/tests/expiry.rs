@@ -1,14 +1,14 @@
 //! Tests of recovery targets on an abandoned timeline whose WAL has expired.
 
-use quorate_postgres::history::TimelineHistory;
+use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
 use crate::base::BackupSummary;
 use crate::base::manifest::{FileList, Manifest};
-use crate::keep::OpenRepository;
-use crate::log::{self, SLICE_BYTES, WalChunk};
 use crate::restore::RecoveryTarget;
 use crate::retention::{self, GRACE_MS, RetentionRules};
+use crate::scheduler::OpenRepository;
+use crate::wal::{self, SLICE_BYTES, WalChunk};
 use crate::{Keys, Repositories};
 
 const PAGE_BYTES: u64 = 8192;
@@ -101,7 +101,7 @@ async fn fork(repository: &OpenRepository, timeline: Timeline, commits: &[u64]) 
     let name = format!("timeline/{:08X}", timeline.0);
     repository
         .repositories
-        .create(&name, log::signed_history(&repository.repositories, &history))
+        .create(&name, wal::signed_history(&repository.repositories, &history))
         .await
         .unwrap();
     archive(repository, timeline, 0, &[2000]).await;
@@ -117,7 +117,7 @@ async fn current_timeline(repository: &OpenRepository, timeline: Timeline) {
 /// Applies retention long after all commits, and again after the grace period.
 async fn expire(repository: &OpenRepository, pinned: &[&str]) {
     let pinned = pinned.iter().map(|id| (*id).to_owned()).collect();
-    let current = log::timelines(&repository.repositories).await.unwrap().pop_last();
+    let current = wal::timelines(&repository.repositories).await.unwrap().pop_last();
     let rules = RetentionRules {
         pinned,
         current,

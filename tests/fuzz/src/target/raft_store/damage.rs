@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use quorate_raft::kv::{Batch, Keyspace, KvEngine};
-use quorate_raft::kv_mem::KvMem;
-use quorate_raft::record;
+use quorate_raft::storage::kv::{Batch, Keyspace, KvEngine};
+use quorate_raft::storage::kv_mem::KvMem;
+use quorate_raft::storage::record;
 
 use crate::input::FuzzInput;
 

@@ -6,16 +6,15 @@ use std::sync::Arc;
 use futures_util::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, Membership};
-use quorate_domain::ControlState;
-use quorate_domain::{RaftPosition, apply};
-use quorate_raft::identity::{PeerStores, load_or_create};
-use quorate_raft::kv_mem::KvMem;
-use quorate_raft::log_store::LogStore;
-use quorate_raft::state_machine::StateMachine;
+use quorate_domain::{ControlState, RaftPosition, apply};
+use quorate_raft::storage::identity::{PeerStores, load_or_create};
+use quorate_raft::storage::kv_mem::KvMem;
+use quorate_raft::storage::log_store::LogStore;
+use quorate_raft::storage::state_machine::StateMachine;
+use quorate_raft::transport::wire::StoreId;
 use quorate_raft::types::{
     Entry, LeaderId, LogId, Peer, Proposal, SnapshotMeta, StoredMembership, Vote, log_id,
 };
-use quorate_raft::wire::StoreId;
 
 use super::{CONTROL_PLANE, RecoveredStore, Rt, Types};
 use crate::input::FuzzInput;

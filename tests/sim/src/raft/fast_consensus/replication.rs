@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 
 use quorate_domain::CommandReply;
 use quorate_domain::apply::RaftPosition;
-use quorate_raft::kv::{Batch, Error, KvEngine as _};
+use quorate_raft::storage::kv::{Batch, Error, KvEngine as _};
 use quorate_raft::{AppliedState, FatalReason};
 use quorate_world::exec;
 use tokio::sync::oneshot;

@@ -3,13 +3,13 @@
 use quorate_types::{Lsn, Timeline};
 
 use super::Harness;
-use crate::pg::base::{DiskFaults, Pid, RequestOutcome, ServerError, StoppedProcesses, Ticket};
-use crate::pg::conf::{Settings, SyncNames, SynchronousCommit, Upstream};
-use crate::pg::directory::{ControlFile, DataDir, Slot};
-use crate::pg::history::TimelineHistory;
-use crate::pg::stop::{ShutdownMode, SurvivingTail};
+use crate::pg::data_dir::{ControlFile, DataDir, Slot};
+use crate::pg::settings::{Settings, SyncNames, SynchronousCommit, Upstream};
+use crate::pg::shutdown::{ShutdownMode, SurvivingTail};
+use crate::pg::status::{SimStatus, WalsenderRow};
+use crate::pg::timeline_history::TimelineHistory;
 use crate::pg::tools::{self, RewindOutcome};
-use crate::pg::view::{SimStatus, WalsenderRow};
+use crate::pg::types::{DiskFaults, Pid, RequestOutcome, ServerError, StoppedProcesses, Ticket};
 
 /// A client's session with a server of the harness.
 #[derive(Debug, Clone, PartialEq, Eq)]

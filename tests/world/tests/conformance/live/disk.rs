@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use super::place::SEGMENT_SIZE;
+use super::sandbox::SEGMENT_SIZE;
 use super::throttle::Throttle;
 use super::{RealServers, conf};
 use crate::servers::{ControlData, Lsn, Name, RewindResult, ServersExt};

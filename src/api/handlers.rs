@@ -1,0 +1,15 @@
+//! Implementations of the RPCs, by subject.
+
+pub(crate) mod access;
+pub(crate) mod clients;
+pub(crate) mod describe_node;
+pub(crate) mod doctor;
+pub(crate) mod jobs;
+pub(crate) mod logs;
+pub(crate) mod membership;
+pub(crate) mod nodes;
+pub(crate) mod operations;
+pub(crate) mod spec;
+pub(crate) mod spec_presence;
+pub(crate) mod status;
+pub(crate) mod watch;

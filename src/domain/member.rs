@@ -1,0 +1,11 @@
+//! Decisions of an agent about one member: its desired state, and the next action toward it.
+
+pub mod cascade;
+pub mod data_identity;
+pub mod desired;
+pub mod health;
+pub mod member_record;
+pub mod readiness;
+pub mod reconcile;
+pub mod restore;
+pub mod standby_cluster;

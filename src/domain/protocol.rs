@@ -1,0 +1,12 @@
+//! The safety rules: leases, synchronous quorums, timelines and the choice of a failover candidate.
+
+pub mod candidate;
+pub mod catch_up;
+pub mod cloned_standby;
+pub mod connectivity;
+pub mod failsafe;
+pub mod flushed;
+pub mod lease;
+pub mod lineage;
+pub mod primary_probe;
+pub mod sync_config;

@@ -1,0 +1,8 @@
+//! Read-only views of the state, for status output, diagnostics and explanations.
+
+pub mod doctor;
+pub mod explain;
+pub mod live_status;
+pub mod local_member;
+pub mod summary;
+pub mod view;

@@ -1,0 +1,11 @@
+//! The server process: its binaries, operating system user, startup and log.
+
+pub mod autostart;
+pub mod binaries;
+pub mod exit_reason;
+pub mod os_user;
+pub mod proc_stats;
+pub mod replaced_binaries;
+pub mod server_log;
+pub mod shared_memory;
+pub mod start;

@@ -1,0 +1,9 @@
+//! SQL connections to a server, and the queries that Quorate runs on them.
+
+pub mod connection;
+pub mod probe;
+pub mod readiness;
+pub mod remote;
+pub mod session;
+pub mod slot_xmin;
+pub mod status;

@@ -1,0 +1,6 @@
+//! Wrappers of `initdb`, `pg_basebackup`, `pg_rewind` and `pg_controldata`.
+
+pub mod basebackup;
+pub mod controldata;
+pub mod initdb;
+pub mod rewind;

@@ -1,0 +1,8 @@
+//! The client side of a connection: listening, TLS and the startup packet.
+
+pub(crate) mod certificate;
+pub(crate) mod handshake;
+pub(crate) mod listener;
+pub(crate) mod proxy_protocol;
+pub(crate) mod startup;
+pub(crate) mod tls_passthrough;

@@ -1,0 +1,10 @@
+//! Detection of slow disks, slow peers and a lost quorum.
+
+pub mod append_monitor;
+pub(crate) mod disk_probe;
+pub(crate) mod fitness;
+pub(crate) mod liveness;
+pub(crate) mod quorum_loss;
+pub(crate) mod slow_peers;
+pub(crate) mod stalls;
+pub(crate) mod watchdog;
