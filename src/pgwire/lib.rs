@@ -3,5 +3,6 @@
 pub mod error_response;
 pub mod frames;
 pub mod protocol;
+pub mod quote;
 pub mod sql;
 pub mod tls;

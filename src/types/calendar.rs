@@ -1,25 +1,22 @@
-//! Conversions between Unix time and Gregorian dates in UTC.
+//! Conversions between Unix time and Gregorian dates in UTC. Nothing here reads a clock or a time
+//! zone.
 //!
-//! Years start in March, so that the leap day is the last day of a year. An era of 400 years has
-//! 146097 days.
+//! `jiff` ends at the year 9999, but the arguments come from files and peers and may be anything.
+//! The calendar repeats every 400 years, so whole cycles are split off first.
 
-/// Days from the start of the first era to 1970-01-01.
-const DAYS_TO_1970: i64 = 719_468;
-const DAYS_PER_ERA: i64 = 146_097;
+use jiff::SignedDuration;
+use jiff::civil::Date;
+
+const UNIX_EPOCH: Date = Date::constant(1970, 1, 1);
+const YEARS_PER_CYCLE: u32 = 400;
+const DAYS_PER_CYCLE: u32 = 146_097;
 
 /// Converts days since 1970-01-01 to year, month and day.
 pub fn date(days: u64) -> (u64, u64, u64) {
-    let shifted = days + DAYS_TO_1970.unsigned_abs();
-    let (era, day_of_era) =
-        (shifted / DAYS_PER_ERA.unsigned_abs(), shifted % DAYS_PER_ERA.unsigned_abs());
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    (year, month, day)
+    let (cycles, days) = (days / u64::from(DAYS_PER_CYCLE), days % u64::from(DAYS_PER_CYCLE));
+    let date = UNIX_EPOCH.saturating_add(SignedDuration::from_hours(days as i64 * 24));
+    let year = cycles * u64::from(YEARS_PER_CYCLE) + date.year() as u64;
+    (year, date.month() as u64, date.day() as u64)
 }
 
 /// Formats a Unix time in milliseconds to whole seconds: `2026-11-22 01:45:07Z`.
@@ -29,13 +26,15 @@ pub fn format_timestamp(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
 }
 
-/// Converts a date to days since 1970-01-01.
+/// Converts a date to days since 1970-01-01. A month or day out of range carries over, as in
+/// `timegm`: February 30 is a day in March.
 pub fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let (era, year_of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * DAYS_PER_ERA + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year
-        - DAYS_TO_1970
+    let (year, month) = (year + (month - 1).div_euclid(12), (month - 1).rem_euclid(12) + 1);
+    let cycles = year.div_euclid(YEARS_PER_CYCLE.into());
+    let year = year.rem_euclid(YEARS_PER_CYCLE.into());
+    let first = Date::new(year as i16, month as i8, 1).expect("year and month are in range");
+    let days = first.duration_since(UNIX_EPOCH).as_hours() / 24;
+    cycles * i64::from(DAYS_PER_CYCLE) + days + day - 1
 }
 
 #[cfg(test)]
@@ -54,5 +53,21 @@ mod tests {
         }
         assert_eq!((date(0), date(19_782)), ((1970, 1, 1), (2024, 2, 29)));
         assert_eq!(days_since_1970(1969, 12, 31), -1);
+    }
+
+    #[test]
+    fn years_after_9999_are_supported() {
+        assert_eq!(format_timestamp(253_402_300_799_999), "9999-12-31 23:59:59Z");
+        assert_eq!(format_timestamp(253_402_300_800_000), "10000-01-01 00:00:00Z");
+        assert_eq!(format_timestamp(u64::MAX), "584556019-04-03 14:25:51Z");
+        assert_eq!(days_since_1970(10_000, 1, 1), 2_932_897);
+    }
+
+    #[test]
+    fn months_and_days_out_of_range_carry_over() {
+        assert_eq!(days_since_1970(2023, 2, 30), days_since_1970(2023, 3, 2));
+        assert_eq!(days_since_1970(2023, 3, 0), days_since_1970(2023, 2, 28));
+        assert_eq!(days_since_1970(2023, 13, 1), days_since_1970(2024, 1, 1));
+        assert_eq!(days_since_1970(2023, 0, 1), days_since_1970(2022, 12, 1));
     }
 }

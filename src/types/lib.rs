@@ -1,9 +1,13 @@
 //! Basic value types shared by all modules: names, epochs, timelines, LSNs, identifiers and
 //! timestamps.
 
+pub mod backoff;
 pub mod calendar;
 pub mod disk_space;
+pub mod hex;
+pub mod lock;
 pub mod pg_status;
+pub mod shell;
 
 use std::fmt;
 use std::str::FromStr;
@@ -294,7 +298,7 @@ impl GuardId {
 
     /// Formats 16 random bytes.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
-        Self(bytes.iter().map(|b| format!("{b:02x}")).collect())
+        Self(hex::encode(bytes))
     }
 
     pub fn as_str(&self) -> &str {
