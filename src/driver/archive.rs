@@ -194,7 +194,7 @@ impl PgDatabase {
         Ok(mode)
     }
 
-    /// See [`quorate_agent::driver::Database::maintain_archive`].
+    /// See [`quorate_agent::driver::Maintenance::maintain_archive`].
     pub(super) async fn maintain_archive(
         &self,
         epoch: Epoch,

@@ -1,7 +1,8 @@
 //! The driver for a real database: PostgreSQL under its guard.
 //!
-//! [`PgDatabase`] is the production implementation of [`Database`]. It combines the operations of
-//! the PostgreSQL and guard crates, and makes no decisions. Its submodules cover:
+//! [`PgDatabase`] is the production implementation of [`quorate_agent::driver::Database`]. It
+//! combines the operations of the PostgreSQL and guard crates, and makes no decisions. Its
+//! submodules cover:
 //!
 //! - the driver's settings and errors, credentials derived from the nodes' secret, and TLS;
 //! - the directories and files beside the data directory;
@@ -42,10 +43,10 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
-    AttachedTree, ControlInfo, CopySpace, Database, DiskUsage, Error, ExitProof, Installation,
-    MaintenanceInput, MaintenanceResult, PendingShutdown, ProcessTree, ProgressCallback,
-    RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus, StartMode, StartedTree,
-    StillRequested,
+    AttachedTree, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage, Error, ExitProof,
+    Installation, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring, PendingShutdown,
+    PrimaryRole, ProcessControl, ProcessTree, ProgressCallback, RewindOutcome, RunRole, RunState,
+    SealedWalEnd, ServerStatus, StandbyRole, StartMode, StartedTree, StillRequested,
 };
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
@@ -372,8 +373,9 @@ impl PgDatabase {
     }
 }
 
-/// Each method delegates to an inherent method in the submodule for its topic.
-impl Database for PgDatabase {
+// In the traits below, most methods delegate to an inherent method in the submodule for its topic.
+
+impl DataStorage for PgDatabase {
     async fn load_record(&self) -> Result<Option<MemberRecord>> {
         self.load_record().await
     }
@@ -386,6 +388,10 @@ impl Database for PgDatabase {
         self.save_run(run).await
     }
 
+    fn record_path(&self) -> String {
+        self.settings.record_file().display().to_string()
+    }
+
     async fn inspect(&self) -> Result<DataDirState> {
         self.inspect().await
     }
@@ -394,14 +400,173 @@ impl Database for PgDatabase {
         self.data_location().await
     }
 
-    async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
-        self.reattach().await
+    async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
+        self.external_dirs().await
     }
 
     async fn initialize(&self, spec: &ClusterSpec) -> Result<SystemId> {
         self.initialize(spec).await
     }
 
+    async fn control_info(&self) -> Result<ControlInfo> {
+        self.control_info().await
+    }
+
+    async fn scan_disks(&self) -> Result<DiskUsage> {
+        self.scan_disks().await
+    }
+}
+
+impl ProcessControl for PgDatabase {
+    async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
+        self.reattach().await
+    }
+
+    async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
+        self.start(mode, spec).await
+    }
+
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
+        self.tree.subscribe()
+    }
+
+    async fn arm(&self, guard: &GuardId, kill_at: BootTime) -> Result<()> {
+        self.arm(guard, kill_at).await
+    }
+
+    async fn kill(&self) -> Result<()> {
+        self.kill().await
+    }
+
+    async fn stop(&self) -> Result<()> {
+        self.stop().await
+    }
+
+    async fn prove_empty(&self) -> Result<ExitProof> {
+        self.prove_empty().await
+    }
+
+    async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
+        self.foreign_postmaster_pid().await
+    }
+
+    fn hooks(&self) -> Arc<dyn Hooks> {
+        self.hooks.clone()
+    }
+
+    async fn logged_disk_full(&self) -> Result<bool> {
+        self.logged_disk_full().await
+    }
+
+    async fn is_data_corrupt(&self) -> Result<bool> {
+        PgDatabase::is_data_corrupt(self).await
+    }
+
+    async fn last_fatal_error(&self) -> Result<Option<String>> {
+        Ok(self.read_fatal_error().await?.map(|fatal| fatal.text))
+    }
+}
+
+impl PrimaryRole for PgDatabase {
+    async fn promote(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        spec: &ClusterSpec,
+    ) -> Result<Lineage> {
+        self.promote(epoch, sync, spec).await
+    }
+
+    async fn confirm_sync(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        writes_open: bool,
+        spec: &ClusterSpec,
+    ) -> Result<i64> {
+        self.confirm_sync(epoch, sync, writes_open, spec).await
+    }
+
+    async fn open_writes(&self, epoch: Epoch, sync: &SyncConfig, spec: &ClusterSpec) -> Result<()> {
+        self.open_writes(epoch, sync, spec).await
+    }
+
+    fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
+        lock(&self.state).process.impostors.impersonated = members;
+    }
+
+    async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
+        self.prepare_shutdown().await
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
+        PgDatabase::stop_for_switchover(self, target, asked).await
+    }
+}
+
+impl StandbyRole for PgDatabase {
+    async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
+        self.seal(promise, spec).await
+    }
+
+    async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
+        self.idle_sealed(promise, spec).await
+    }
+
+    async fn check_standby(
+        &self,
+        duty: &StandbyDuty,
+        standby: &Upstream,
+        spec: &ClusterSpec,
+    ) -> Result<()> {
+        self.check_standby(duty, standby, spec).await
+    }
+
+    async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
+        self.follow(duty, spec).await
+    }
+
+    fn prefetch_addresses(&self, others: &[String]) {
+        self.prefetch_addresses(others);
+    }
+
+    async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+        self.primary_lsn(duty).await
+    }
+
+    async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
+        self.may_rewind(duty).await
+    }
+
+    async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
+        self.prepare_rewind(duty).await
+    }
+
+    async fn rewind(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<RewindOutcome> {
+        self.record_tls_requirement(spec);
+        self.rewind(duty).await
+    }
+
+    async fn clone_from(
+        &self,
+        duty: &StandbyDuty,
+        spec: &ClusterSpec,
+        progress: ProgressCallback,
+    ) -> Result<SystemId> {
+        self.record_tls_requirement(spec);
+        self.clone_from(duty, progress).await
+    }
+
+    async fn space_for_copy(&self, duty: &StandbyDuty) -> Result<CopySpace> {
+        self.space_for_copy(duty).await
+    }
+}
+
+impl DataImport for PgDatabase {
     async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
         self.inspect_for_adoption().await
     }
@@ -433,178 +598,9 @@ impl Database for PgDatabase {
     async fn undo_restore(&self, operation: u64) -> Result<bool> {
         self.undo_restore(operation).await
     }
+}
 
-    async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
-        self.foreign_postmaster_pid().await
-    }
-
-    async fn control_info(&self) -> Result<ControlInfo> {
-        self.control_info().await
-    }
-
-    async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
-        self.start(mode, spec).await
-    }
-
-    fn version(&self) -> String {
-        self.binaries.version().full
-    }
-
-    async fn check_installation(&self, standby: bool) -> Result<Installation> {
-        Box::pin(self.check_installation(standby)).await
-    }
-
-    async fn check_readiness(&self, check: &ReadinessCheck, state: &ClusterState) -> CheckResult {
-        Box::pin(self.check_readiness(check, state)).await
-    }
-
-    fn hooks(&self) -> Arc<dyn Hooks> {
-        self.hooks.clone()
-    }
-
-    fn tree(&self) -> watch::Receiver<ProcessTree> {
-        self.tree.subscribe()
-    }
-
-    async fn arm(&self, guard: &GuardId, kill_at: BootTime) -> Result<()> {
-        self.arm(guard, kill_at).await
-    }
-
-    async fn kill(&self) -> Result<()> {
-        self.kill().await
-    }
-
-    async fn stop(&self) -> Result<()> {
-        self.stop().await
-    }
-
-    async fn prove_empty(&self) -> Result<ExitProof> {
-        self.prove_empty().await
-    }
-
-    async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
-        self.seal(promise, spec).await
-    }
-
-    async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
-        self.idle_sealed(promise, spec).await
-    }
-
-    async fn check_standby(
-        &self,
-        duty: &StandbyDuty,
-        standby: &Upstream,
-        spec: &ClusterSpec,
-    ) -> Result<()> {
-        self.check_standby(duty, standby, spec).await
-    }
-
-    async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
-        self.follow(duty, spec).await
-    }
-
-    async fn reload(&self, _spec: &ClusterSpec) -> Result<Option<String>> {
-        self.reload().await
-    }
-
-    async fn promote(
-        &self,
-        epoch: Epoch,
-        sync: &SyncConfig,
-        spec: &ClusterSpec,
-    ) -> Result<Lineage> {
-        self.promote(epoch, sync, spec).await
-    }
-
-    async fn confirm_sync(
-        &self,
-        epoch: Epoch,
-        sync: &SyncConfig,
-        writes_open: bool,
-        spec: &ClusterSpec,
-    ) -> Result<i64> {
-        self.confirm_sync(epoch, sync, writes_open, spec).await
-    }
-
-    async fn open_writes(&self, epoch: Epoch, sync: &SyncConfig, spec: &ClusterSpec) -> Result<()> {
-        self.open_writes(epoch, sync, spec).await
-    }
-
-    fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
-        lock(&self.state).process.impostors.impersonated = members;
-    }
-
-    fn prefetch_addresses(&self, others: &[String]) {
-        self.prefetch_addresses(others);
-    }
-
-    async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
-        self.prepare_shutdown().await
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Relaxed)
-    }
-
-    async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
-        PgDatabase::stop_for_switchover(self, target, asked).await
-    }
-
-    async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
-        self.may_rewind(duty).await
-    }
-
-    async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
-        self.prepare_rewind(duty).await
-    }
-
-    async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
-        self.external_dirs().await
-    }
-
-    fn record_path(&self) -> String {
-        self.settings.record_file().display().to_string()
-    }
-
-    async fn rewind(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<RewindOutcome> {
-        self.record_tls_requirement(spec);
-        self.rewind(duty).await
-    }
-
-    async fn clone_from(
-        &self,
-        duty: &StandbyDuty,
-        spec: &ClusterSpec,
-        progress: ProgressCallback,
-    ) -> Result<SystemId> {
-        self.record_tls_requirement(spec);
-        self.clone_from(duty, progress).await
-    }
-
-    async fn space_for_copy(&self, duty: &StandbyDuty) -> Result<CopySpace> {
-        self.space_for_copy(duty).await
-    }
-
-    async fn scan_disks(&self) -> Result<DiskUsage> {
-        self.scan_disks().await
-    }
-
-    async fn is_data_corrupt(&self) -> Result<bool> {
-        PgDatabase::is_data_corrupt(self).await
-    }
-
-    async fn last_fatal_error(&self) -> Result<Option<String>> {
-        Ok(self.read_fatal_error().await?.map(|fatal| fatal.text))
-    }
-
-    async fn logged_disk_full(&self) -> Result<bool> {
-        self.logged_disk_full().await
-    }
-
-    async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
-        self.primary_lsn(duty).await
-    }
-
+impl Monitoring for PgDatabase {
     async fn observe(&self) -> Result<ServerStatus> {
         self.observe().await
     }
@@ -621,26 +617,24 @@ impl Database for PgDatabase {
         self.checkpointer().await
     }
 
+    async fn check_installation(&self, standby: bool) -> Result<Installation> {
+        Box::pin(self.check_installation(standby)).await
+    }
+
+    async fn check_readiness(&self, check: &ReadinessCheck, state: &ClusterState) -> CheckResult {
+        Box::pin(self.check_readiness(check, state)).await
+    }
+
     async fn catalog(&self) -> Result<SettingsCatalog> {
         self.catalog().await
     }
 
-    async fn advance_slots(&self, members: &[(MemberName, Lsn)]) -> Result<()> {
-        self.advance_slots(members).await
+    fn version(&self) -> String {
+        self.binaries.version().full
     }
 
-    async fn maintain_archive(
-        &self,
-        epoch: Epoch,
-        leads: bool,
-        reported: Option<ArchiveProgress>,
-        level: FeatureLevel,
-    ) -> Result<()> {
-        Box::pin(self.maintain_archive(epoch, leads, reported, level)).await
-    }
-
-    fn archived(&self) -> Option<ArchiveProgress> {
-        lock(&self.state).archive.progress()
+    fn server(&self) -> ServerDetails {
+        lock(&self.state).process.server.clone()
     }
 
     async fn standby_cluster_problems(&self) -> Result<Vec<String>> {
@@ -659,14 +653,34 @@ impl Database for PgDatabase {
         let note = lock(&self.state).archive.backup.as_ref().map(|note| note.coverage.clone());
         note.filter(BackupCoverage::is_known)
     }
+}
 
-    fn server(&self) -> ServerDetails {
-        lock(&self.state).process.server.clone()
-    }
-
+impl Maintenance for PgDatabase {
     async fn maintain(&self, upkeep_duty: &MaintenanceInput) -> Result<MaintenanceResult> {
         // This future is large and rarely run. Boxing keeps it from enlarging the futures that
         // contain it.
         Box::pin(self.maintain(upkeep_duty)).await
+    }
+
+    async fn reload(&self, _spec: &ClusterSpec) -> Result<Option<String>> {
+        self.reload().await
+    }
+
+    async fn advance_slots(&self, members: &[(MemberName, Lsn)]) -> Result<()> {
+        self.advance_slots(members).await
+    }
+
+    async fn maintain_archive(
+        &self,
+        epoch: Epoch,
+        leads: bool,
+        reported: Option<ArchiveProgress>,
+        level: FeatureLevel,
+    ) -> Result<()> {
+        Box::pin(self.maintain_archive(epoch, leads, reported, level)).await
+    }
+
+    fn archived(&self) -> Option<ArchiveProgress> {
+        lock(&self.state).archive.progress()
     }
 }

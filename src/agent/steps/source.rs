@@ -72,7 +72,7 @@ pub trait RemoteQuery: Sync {
     fn following<T>(&self, access: impl FnOnce(&mut FollowProgress) -> T) -> Option<T>;
 }
 
-/// See [`crate::driver::Database::check_standby`].
+/// See [`crate::driver::StandbyRole::check_standby`].
 pub async fn check_standby(
     querier: &impl RemoteQuery,
     duty: &StandbyDuty,
@@ -116,7 +116,7 @@ pub async fn check_promise(
     Err(Error::NotReady(format!("{} cannot serve: {reason}", standby.member)))
 }
 
-/// See [`crate::driver::Database::primary_lsn`].
+/// See [`crate::driver::StandbyRole::primary_lsn`].
 pub async fn primary_lsn(querier: &impl RemoteQuery, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
     let wal_position =
         querier.query_wal_position(&querier.remote(&duty.address)?, QUERY_TIMEOUT).await?;

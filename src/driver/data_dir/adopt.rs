@@ -22,7 +22,7 @@ use crate::{PgDatabase, blocking};
 const MAJOR_MIN: u32 = 13;
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::inspect_for_adoption`].
+    /// See [`quorate_agent::driver::DataImport::inspect_for_adoption`].
     pub(crate) async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
         let layout = &self.settings.layout;
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata)
@@ -135,7 +135,7 @@ impl PgDatabase {
         })
     }
 
-    /// See [`quorate_agent::driver::Database::adopt`].
+    /// See [`quorate_agent::driver::DataImport::adopt`].
     pub(crate) async fn adopt(&self, system_id: SystemId, epoch: Epoch) -> Result<()> {
         self.ensure_stopped()?;
         let found = self.inspect_for_adoption().await?;
@@ -164,7 +164,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// See [`crate::agent::driver::Database::save_original_config`]. Otherwise this member's own
+    /// See [`quorate_agent::driver::DataImport::save_original_config`]. Otherwise this member's own
     /// settings, such as a library that no longer exists, would stay in effect wherever the cluster
     /// does not override them.
     pub(crate) async fn save_original_config(&self) -> Result<()> {
@@ -187,7 +187,7 @@ impl PgDatabase {
         blocking(work).await?.map_err(failed)
     }
 
-    /// See [`quorate_agent::driver::Database::disable_autostart`].
+    /// See [`quorate_agent::driver::DataImport::disable_autostart`].
     pub(crate) async fn disable_autostart(&self) -> Result<Option<String>> {
         // Another server may have been started in the meantime. Do not disrupt it.
         if let Some(pid) = self.foreign_postmaster_pid().await? {
@@ -202,13 +202,13 @@ impl PgDatabase {
         work.map_err(|e| Error::Failed(e.to_string()))
     }
 
-    /// See [`quorate_agent::driver::Database::holds_wal_from`].
+    /// See [`quorate_agent::driver::DataImport::holds_wal_from`].
     pub(crate) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         let wal = self.settings.layout.wal_dir();
         adopt::has_wal_from(&self.binaries, &self.user, &wal, timeline, lsn).await.map_err(failed)
     }
 
-    /// See [`quorate_agent::driver::Database::foreign_postmaster_pid`].
+    /// See [`quorate_agent::driver::ProcessControl::foreign_postmaster_pid`].
     pub(crate) async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
         let layout = self.settings.layout.clone();
         blocking(move || start::unmanaged_postmaster_pid(&layout)).await?.map_err(error::file)

@@ -46,7 +46,7 @@ struct CopyDirs {
 }
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::clone_from`]. Prefers the backups, which puts no load
+    /// See [`quorate_agent::driver::StandbyRole::clone_from`]. Prefers the backups, which puts no load
     /// on other members, and falls back to cloning a member.
     pub(crate) async fn clone_from(
         &self,

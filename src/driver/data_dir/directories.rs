@@ -90,7 +90,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// See [`quorate_agent::driver::Database::external_dirs`].
+    /// See [`quorate_agent::driver::DataStorage::external_dirs`].
     pub(crate) async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
@@ -101,7 +101,7 @@ impl PgDatabase {
         found.await?.map_err(error::file)
     }
 
-    /// See [`quorate_agent::driver::Database::data_location`].
+    /// See [`quorate_agent::driver::DataStorage::data_location`].
     pub(crate) async fn data_location(&self) -> Result<(VolumeIdentity, bool)> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {

@@ -160,7 +160,7 @@ impl PgDatabase {
         Ok(RemoteServer { host, port, login, encrypted: self.requires_tls() })
     }
 
-    /// See [`quorate_agent::driver::Database::control_info`].
+    /// See [`quorate_agent::driver::DataStorage::control_info`].
     pub(crate) async fn control_info(&self) -> Result<ControlInfo> {
         let pgdata = &self.settings.layout.pgdata;
         let control =
@@ -177,7 +177,7 @@ impl PgDatabase {
         })
     }
 
-    /// See [`quorate_agent::driver::Database::check_standby`].
+    /// See [`quorate_agent::driver::StandbyRole::check_standby`].
     pub(crate) async fn check_standby(
         &self,
         duty: &StandbyDuty,

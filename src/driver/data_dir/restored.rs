@@ -9,7 +9,7 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::check_restored_data`].
+    /// See [`quorate_agent::driver::DataImport::check_restored_data`].
     pub(crate) async fn check_restored_data(&self) -> Result<()> {
         let layout = self.settings.layout.clone();
         let found = blocking(move || {
@@ -25,7 +25,7 @@ impl PgDatabase {
         }
     }
 
-    /// See [`quorate_agent::driver::Database::install_restored_data`].
+    /// See [`quorate_agent::driver::DataImport::install_restored_data`].
     pub(crate) async fn install_restored_data(&self, operation: u64) -> Result<()> {
         let work = move |layout: &Layout, user: &OsUser| {
             layout.install_restored(operation, BootClock.wall(), user)
@@ -36,7 +36,7 @@ impl PgDatabase {
         }
     }
 
-    /// See [`quorate_agent::driver::Database::undo_restore`].
+    /// See [`quorate_agent::driver::DataImport::undo_restore`].
     pub(crate) async fn undo_restore(&self, operation: u64) -> Result<bool> {
         let work =
             move |layout: &Layout, _: &OsUser| layout.undo_restore(operation, BootClock.wall());

@@ -68,7 +68,7 @@ impl Drop for DataDirChangeGuard {
 }
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::may_rewind`].
+    /// See [`quorate_agent::driver::StandbyRole::may_rewind`].
     pub(crate) async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
         // Read this now, because the record changes once the rewind starts.
         let foreign = self.load_record().await?.is_some_and(|r| r.data == DataMark::Foreign);
@@ -76,7 +76,7 @@ impl PgDatabase {
         self.await_primary(duty, true).await.map(drop)
     }
 
-    /// See [`crate::agent::driver::Database::prepare_rewind`]. This also runs in a task: copying
+    /// See [`quorate_agent::driver::StandbyRole::prepare_rewind`]. This also runs in a task: copying
     /// the WAL runs to completion, and nothing else touches the directory until then.
     pub(crate) async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
         self.ensure_stopped()?;

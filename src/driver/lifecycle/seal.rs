@@ -85,7 +85,7 @@ impl PgDatabase {
         }
     }
 
-    /// See [`quorate_agent::driver::Database::idle_sealed`].
+    /// See [`quorate_agent::driver::StandbyRole::idle_sealed`].
     pub(crate) async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         let role = ReplicationRole::SealedIdle { promised: promise };

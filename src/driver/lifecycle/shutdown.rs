@@ -17,7 +17,7 @@ use crate::server::{CheckpointSession, PgServer};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking, lock};
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::prepare_shutdown`].
+    /// See [`quorate_agent::driver::PrimaryRole::prepare_shutdown`].
     pub(crate) async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
         pre_checkpoint::prepare_shutdown::<BootRuntime, _>(self).await

@@ -41,7 +41,7 @@ pub(crate) struct ReadinessCache {
 }
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::Database::check_installation`].
+    /// See [`quorate_agent::driver::Monitoring::check_installation`].
     pub(crate) async fn check_installation(&self, standby: bool) -> Result<Installation> {
         self.running()?;
         let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
@@ -111,7 +111,7 @@ impl PgDatabase {
         Ok(error.map(|error| format!("the installed PostgreSQL would not start: {error}")))
     }
 
-    /// See [`quorate_agent::driver::Database::check_readiness`].
+    /// See [`quorate_agent::driver::Monitoring::check_readiness`].
     pub(crate) async fn check_readiness(
         &self,
         check: &ReadinessCheck,

@@ -1,9 +1,9 @@
 //! Database driver of the simulator: a modeled PostgreSQL under a modeled guard.
 //!
-//! [`SimDatabase`] implements [`Database`]. It mirrors production's driver, with the same timeouts,
-//! and makes no decisions. Promotions and switchovers run production's own steps. Running processes
-//! outlive the daemon, because they belong to a [`Machine`]. [`SimMachines`] holds all machines and
-//! is notified of their power events and faults.
+//! [`SimDatabase`] implements [`quorate_agent::driver::Database`]. It mirrors production's driver,
+//! with the same timeouts, and makes no decisions. Promotions and switchovers run production's own
+//! steps. Running processes outlive the daemon, because they belong to a [`Machine`].
+//! [`SimMachines`] holds all machines and is notified of their power events and faults.
 
 mod client_sessions;
 mod faults;
@@ -30,9 +30,10 @@ use std::time::Duration;
 
 use quorate_agent::ManagedMember;
 use quorate_agent::driver::{
-    AttachedTree, ControlInfo, CopySpace, Database, DiskUsage, Error, ExitProof, MaintenanceInput,
-    MaintenanceResult, PendingShutdown, ProcessTree, ProgressCallback, RewindOutcome, RunState,
-    SealedWalEnd, ServerStatus, StartMode, StartedTree, StillRequested,
+    AttachedTree, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage, Error, ExitProof,
+    Maintenance, MaintenanceInput, MaintenanceResult, Monitoring, PendingShutdown, PrimaryRole,
+    ProcessControl, ProcessTree, ProgressCallback, RewindOutcome, RunState, SealedWalEnd,
+    ServerStatus, StandbyRole, StartMode, StartedTree, StillRequested,
 };
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::{PreCheckpoint, WalsenderState, source};
@@ -198,11 +199,7 @@ impl SimMachines {
     }
 }
 
-impl Database for SimDatabase {
-    fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
-        members.iter().for_each(|member| self.machine.terminate_walsender_of(member));
-    }
-
+impl DataStorage for SimDatabase {
     async fn load_record(&self) -> Result<Option<MemberRecord>> {
         self.machine.lag((100, 1_000)).await;
         Ok(self.machine.lock().files.record().cloned())
@@ -220,16 +217,22 @@ impl Database for SimDatabase {
         self.inspect().await
     }
 
-    async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
-        self.reattach().await
-    }
-
     async fn initialize(&self, _spec: &ClusterSpec) -> Result<SystemId> {
         self.initialize().await
     }
 
     async fn control_info(&self) -> Result<ControlInfo> {
         self.read_control_info().await
+    }
+
+    async fn scan_disks(&self) -> Result<DiskUsage> {
+        self.disk_usage().await
+    }
+}
+
+impl ProcessControl for SimDatabase {
+    async fn reattach(&self) -> Result<std::result::Result<AttachedTree, ExitProof>> {
+        self.reattach().await
     }
 
     async fn start(&self, mode: &StartMode, _spec: &ClusterSpec) -> Result<StartedTree> {
@@ -256,23 +259,12 @@ impl Database for SimDatabase {
         self.prove_empty().await
     }
 
-    async fn seal(&self, promise: Epoch, _spec: &ClusterSpec) -> Result<SealedWalEnd> {
-        self.seal(promise).await
+    async fn logged_disk_full(&self) -> Result<bool> {
+        Ok(self.machine.lock().out_of_space)
     }
+}
 
-    async fn check_standby(
-        &self,
-        duty: &StandbyDuty,
-        standby: &Upstream,
-        spec: &ClusterSpec,
-    ) -> Result<()> {
-        source::check_standby(self, duty, standby, spec).await
-    }
-
-    async fn follow(&self, duty: &StandbyDuty, _spec: &ClusterSpec) -> Result<()> {
-        self.follow(duty).await
-    }
-
+impl PrimaryRole for SimDatabase {
     async fn promote(
         &self,
         epoch: Epoch,
@@ -301,6 +293,10 @@ impl Database for SimDatabase {
         self.open_writes(epoch, sync).await
     }
 
+    fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
+        members.iter().for_each(|member| self.machine.terminate_walsender_of(member));
+    }
+
     async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.pre_checkpoint().await
     }
@@ -311,6 +307,29 @@ impl Database for SimDatabase {
 
     async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
         SimDatabase::hand_over(self, target, asked).await
+    }
+}
+
+impl StandbyRole for SimDatabase {
+    async fn seal(&self, promise: Epoch, _spec: &ClusterSpec) -> Result<SealedWalEnd> {
+        self.seal(promise).await
+    }
+
+    async fn check_standby(
+        &self,
+        duty: &StandbyDuty,
+        standby: &Upstream,
+        spec: &ClusterSpec,
+    ) -> Result<()> {
+        source::check_standby(self, duty, standby, spec).await
+    }
+
+    async fn follow(&self, duty: &StandbyDuty, _spec: &ClusterSpec) -> Result<()> {
+        self.follow(duty).await
+    }
+
+    async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
+        source::primary_lsn(self, duty).await
     }
 
     async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
@@ -333,19 +352,11 @@ impl Database for SimDatabase {
     async fn space_for_copy(&self, _duty: &StandbyDuty) -> Result<CopySpace> {
         self.space_for_copy().await
     }
+}
 
-    async fn scan_disks(&self) -> Result<DiskUsage> {
-        self.disk_usage().await
-    }
+impl DataImport for SimDatabase {}
 
-    async fn logged_disk_full(&self) -> Result<bool> {
-        Ok(self.machine.lock().out_of_space)
-    }
-
-    async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
-        source::primary_lsn(self, duty).await
-    }
-
+impl Monitoring for SimDatabase {
     async fn observe(&self) -> Result<ServerStatus> {
         self.observe().await
     }
@@ -361,12 +372,14 @@ impl Database for SimDatabase {
     async fn checkpointer(&self) -> (ProcessActivity, bool) {
         self.checkpointer()
     }
+}
+
+impl Maintenance for SimDatabase {
+    async fn maintain(&self, upkeep_duty: &MaintenanceInput) -> Result<MaintenanceResult> {
+        self.maintain(upkeep_duty).await
+    }
 
     async fn advance_slots(&self, members: &[(MemberName, Lsn)]) -> Result<()> {
         self.advance_slots(members).await
-    }
-
-    async fn maintain(&self, upkeep_duty: &MaintenanceInput) -> Result<MaintenanceResult> {
-        self.maintain(upkeep_duty).await
     }
 }

@@ -16,8 +16,9 @@ use quorate_types::{BootTime, GuardId, Lsn, MemberName};
 
 use super::*;
 use crate::driver::{
-    AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
-    ProcessTree, ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StartMode,
+    AttachedTree, CopySpace, DataImport, DataStorage, DiskUsage, ExitProof, Maintenance,
+    MaintenanceInput, MaintenanceResult, Monitoring, PrimaryRole, ProcessControl, ProcessTree,
+    ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StandbyRole, StartMode,
     StartedTree, StillRequested,
 };
 use crate::shared::MemberContext;
@@ -58,7 +59,7 @@ macro_rules! failing_methods {
     };
 }
 
-impl Database for MockDatabase {
+impl DataStorage for MockDatabase {
     async fn load_record(&self) -> Outcome<Option<MemberRecord>> {
         Ok(self.lock().record.clone())
     }
@@ -68,6 +69,9 @@ impl Database for MockDatabase {
     }
     async fn save_run(&self, _: &RunState) -> Outcome<()> {
         Ok(())
+    }
+    fn record_path(&self) -> String {
+        "/own/member.json".to_owned()
     }
     async fn inspect(&self) -> Outcome<DataDirState> {
         Ok(self.lock().data.clone())
@@ -79,16 +83,42 @@ impl Database for MockDatabase {
     async fn external_dirs(&self) -> Outcome<Vec<ExternalVolume>> {
         Ok(self.lock().parts.clone())
     }
-    async fn reattach(&self) -> Outcome<std::result::Result<AttachedTree, ExitProof>> {
-        Ok(Err(ExitProof::Assumed))
-    }
-    fn record_path(&self) -> String {
-        "/own/member.json".to_owned()
-    }
     async fn initialize(&self, _: &ClusterSpec) -> Outcome<SystemId> {
         self.lock().initdb_calls += 1;
         Err(Error::Failed("a test".to_owned()))
     }
+    failing_methods! {
+        fn scan_disks() -> DiskUsage;
+    }
+}
+
+impl ProcessControl for MockDatabase {
+    async fn reattach(&self) -> Outcome<std::result::Result<AttachedTree, ExitProof>> {
+        Ok(Err(ExitProof::Assumed))
+    }
+    fn tree(&self) -> watch::Receiver<ProcessTree> {
+        self.1.subscribe()
+    }
+    failing_methods! {
+        fn start(&StartMode, &ClusterSpec) -> StartedTree;
+        fn arm(&GuardId, BootTime) -> ();
+        fn kill() -> ();
+        fn stop() -> ();
+        fn prove_empty() -> ExitProof;
+        fn logged_disk_full() -> bool;
+    }
+}
+
+impl PrimaryRole for MockDatabase {
+    failing_methods! {
+        fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage;
+        fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64;
+        fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> ();
+        fn stop_for_switchover(&MemberName, &StillRequested) -> ();
+    }
+}
+
+impl StandbyRole for MockDatabase {
     async fn may_rewind(&self, _: &StandbyDuty) -> Outcome<()> {
         Ok(())
     }
@@ -98,28 +128,26 @@ impl Database for MockDatabase {
     async fn rewind(&self, _: &StandbyDuty, _: &ClusterSpec) -> Outcome<RewindOutcome> {
         self.lock().rewound.clone()
     }
-    fn tree(&self) -> watch::Receiver<ProcessTree> {
-        self.1.subscribe()
-    }
-    stub_health_probes!();
     failing_methods! {
-        fn start(&StartMode, &ClusterSpec) -> StartedTree;
-        fn arm(&GuardId, BootTime) -> ();
-        fn kill() -> ();
-        fn stop() -> ();
-        fn prove_empty() -> ExitProof;
         fn seal(Epoch, &ClusterSpec) -> SealedWalEnd;
         fn follow(&StandbyDuty, &ClusterSpec) -> ();
-        fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage;
-        fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64;
-        fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> ();
-        fn stop_for_switchover(&MemberName, &StillRequested) -> ();
+        fn primary_lsn(&StandbyDuty) -> (Epoch, Lsn);
         fn clone_from(&StandbyDuty, &ClusterSpec, ProgressCallback) -> SystemId;
         fn space_for_copy(&StandbyDuty) -> CopySpace;
-        fn scan_disks() -> DiskUsage;
-        fn logged_disk_full() -> bool;
-        fn primary_lsn(&StandbyDuty) -> (Epoch, Lsn);
+    }
+}
+
+impl DataImport for MockDatabase {}
+
+impl Monitoring for MockDatabase {
+    stub_health_probes!();
+    failing_methods! {
         fn observe() -> ServerStatus;
+    }
+}
+
+impl Maintenance for MockDatabase {
+    failing_methods! {
         fn maintain(&MaintenanceInput) -> MaintenanceResult;
     }
 }

@@ -15,8 +15,9 @@ use quorate_types::{Epoch, GuardId, Lsn, SystemId};
 
 use super::*;
 use crate::driver::{
-    AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
-    ProgressCallback, RewindOutcome, RunState, SealedWalEnd, ServerStatus, StartMode, StartedTree,
+    AttachedTree, CopySpace, DataImport, DataStorage, DiskUsage, ExitProof, Maintenance,
+    MaintenanceInput, MaintenanceResult, Monitoring, PrimaryRole, ProcessControl, ProgressCallback,
+    RewindOutcome, RunState, SealedWalEnd, ServerStatus, StandbyRole, StartMode, StartedTree,
     StillRequested,
 };
 use crate::state_poll::StateCache;
@@ -65,7 +66,7 @@ fn unexpected_call<V>() -> Outcome<V> {
     Err(Error::Failed("no test asks for it".to_owned()))
 }
 
-impl Database for HangingDatabase {
+impl DataStorage for HangingDatabase {
     async fn load_record(&self) -> Outcome<Option<MemberRecord>> {
         unexpected_call()
     }
@@ -78,10 +79,16 @@ impl Database for HangingDatabase {
     async fn inspect(&self) -> Outcome<DataDirState> {
         Ok(DataDirState::Present { system_id: SYSTEM })
     }
-    async fn reattach(&self) -> Outcome<std::result::Result<AttachedTree, ExitProof>> {
+    async fn initialize(&self, _: &ClusterSpec) -> Outcome<SystemId> {
         unexpected_call()
     }
-    async fn initialize(&self, _: &ClusterSpec) -> Outcome<SystemId> {
+    async fn scan_disks(&self) -> Outcome<DiskUsage> {
+        unexpected_call()
+    }
+}
+
+impl ProcessControl for HangingDatabase {
+    async fn reattach(&self) -> Outcome<std::result::Result<AttachedTree, ExitProof>> {
         unexpected_call()
     }
     async fn start(&self, _: &StartMode, _: &ClusterSpec) -> Outcome<StartedTree> {
@@ -105,12 +112,12 @@ impl Database for HangingDatabase {
         self.tree.send_replace(ProcessTree::None);
         Ok(ExitProof::Proven)
     }
-    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<SealedWalEnd> {
-        unexpected_call()
+    async fn logged_disk_full(&self) -> Outcome<bool> {
+        Ok(false)
     }
-    async fn follow(&self, _: &StandbyDuty, _: &ClusterSpec) -> Outcome<()> {
-        self.hang().await
-    }
+}
+
+impl PrimaryRole for HangingDatabase {
     async fn promote(&self, _: Epoch, _: &SyncConfig, _: &ClusterSpec) -> Outcome<Lineage> {
         unexpected_call()
     }
@@ -134,6 +141,18 @@ impl Database for HangingDatabase {
         self.record_call("hand_over");
         Ok(())
     }
+}
+
+impl StandbyRole for HangingDatabase {
+    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<SealedWalEnd> {
+        unexpected_call()
+    }
+    async fn follow(&self, _: &StandbyDuty, _: &ClusterSpec) -> Outcome<()> {
+        self.hang().await
+    }
+    async fn primary_lsn(&self, _: &StandbyDuty) -> Outcome<(Epoch, Lsn)> {
+        unexpected_call()
+    }
     async fn may_rewind(&self, _: &StandbyDuty) -> Outcome<()> {
         unexpected_call()
     }
@@ -151,19 +170,18 @@ impl Database for HangingDatabase {
     async fn space_for_copy(&self, _: &StandbyDuty) -> Outcome<CopySpace> {
         unexpected_call()
     }
-    async fn scan_disks(&self) -> Outcome<DiskUsage> {
-        unexpected_call()
-    }
-    async fn logged_disk_full(&self) -> Outcome<bool> {
-        Ok(false)
-    }
-    async fn primary_lsn(&self, _: &StandbyDuty) -> Outcome<(Epoch, Lsn)> {
-        unexpected_call()
-    }
+}
+
+impl DataImport for HangingDatabase {}
+
+impl Monitoring for HangingDatabase {
     async fn observe(&self) -> Outcome<ServerStatus> {
         unexpected_call()
     }
     stub_health_probes!();
+}
+
+impl Maintenance for HangingDatabase {
     async fn maintain(&self, _: &MaintenanceInput) -> Outcome<MaintenanceResult> {
         self.hang().await
     }

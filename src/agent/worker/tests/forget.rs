@@ -20,8 +20,9 @@ use quorate_host::runtime::BootRuntime;
 use quorate_types::disk_space::{DiskSpace, Disks};
 
 use crate::driver::{
-    AttachedTree, CopySpace, DiskUsage, ExitProof, MaintenanceInput, MaintenanceResult,
-    ProgressCallback, RewindOutcome, SealedWalEnd, ServerStatus, StartedTree, StillRequested,
+    AttachedTree, CopySpace, DataImport, DataStorage, DiskUsage, ExitProof, Maintenance,
+    MaintenanceInput, MaintenanceResult, Monitoring, PrimaryRole, ProcessControl, ProgressCallback,
+    RewindOutcome, SealedWalEnd, ServerStatus, StandbyRole, StartedTree, StillRequested,
 };
 use crate::hooks::HookRole;
 use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fixture};
@@ -62,7 +63,7 @@ macro_rules! stub_methods {
     };
 }
 
-impl Database for MockDatabase {
+impl DataStorage for MockDatabase {
     async fn load_record(&self) -> Outcome<Option<MemberRecord>> {
         Ok(self.lock().record.clone())
     }
@@ -73,6 +74,15 @@ impl Database for MockDatabase {
     async fn data_location(&self) -> Outcome<(VolumeIdentity, bool)> {
         Ok((place(self.lock().disk), true))
     }
+    stub_methods! {
+        fn save_run(&RunState) -> () { () }
+        fn inspect() -> DataDirState { DataDirState::Present { system_id: SYSTEM } }
+        fn initialize(&ClusterSpec) -> SystemId { SYSTEM }
+        fn scan_disks() -> DiskUsage { ample_space() }
+    }
+}
+
+impl ProcessControl for MockDatabase {
     async fn start(&self, _: &StartMode, _: &ClusterSpec) -> Outcome<StartedTree> {
         self.1.send_replace(ProcessTree::Running);
         self.lock().guard_id += 1;
@@ -85,33 +95,51 @@ impl Database for MockDatabase {
         self.1.send_replace(ProcessTree::None);
         Ok(ExitProof::Proven)
     }
-    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<SealedWalEnd> {
-        self.lock().sealed.clone()
-    }
     async fn logged_disk_full(&self) -> Outcome<bool> {
         Ok(self.lock().out_of_space)
     }
-    stub_health_probes!();
     stub_methods! {
-        fn save_run(&RunState) -> () { () }
-        fn inspect() -> DataDirState { DataDirState::Present { system_id: SYSTEM } }
         fn reattach() -> std::result::Result<AttachedTree, ExitProof> { Err(ExitProof::Assumed) }
-        fn initialize(&ClusterSpec) -> SystemId { SYSTEM }
         fn arm(&GuardId, BootTime) -> () { () }
         fn kill() -> () { () }
         fn stop() -> () { () }
-        fn follow(&StandbyDuty, &ClusterSpec) -> () { () }
+    }
+}
+
+impl PrimaryRole for MockDatabase {
+    stub_methods! {
         fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage { Lineage::root(Epoch(1)) }
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> () { () }
         fn stop_for_switchover(&MemberName, &StillRequested) -> () { () }
+    }
+}
+
+impl StandbyRole for MockDatabase {
+    async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<SealedWalEnd> {
+        self.lock().sealed.clone()
+    }
+    stub_methods! {
+        fn follow(&StandbyDuty, &ClusterSpec) -> () { () }
+        fn primary_lsn(&StandbyDuty) -> (Epoch, Lsn) { (Epoch(2), Lsn(200)) }
         fn may_rewind(&StandbyDuty) -> () { () }
         fn rewind(&StandbyDuty, &ClusterSpec) -> RewindOutcome { RewindOutcome::Done }
         fn clone_from(&StandbyDuty, &ClusterSpec, ProgressCallback) -> SystemId { SYSTEM }
         fn space_for_copy(&StandbyDuty) -> CopySpace { CopySpace::default() }
-        fn scan_disks() -> DiskUsage { ample_space() }
-        fn primary_lsn(&StandbyDuty) -> (Epoch, Lsn) { (Epoch(2), Lsn(200)) }
+    }
+}
+
+impl DataImport for MockDatabase {}
+
+impl Monitoring for MockDatabase {
+    stub_health_probes!();
+    stub_methods! {
         fn observe() -> ServerStatus { ServerStatus::Starting }
+    }
+}
+
+impl Maintenance for MockDatabase {
+    stub_methods! {
         fn maintain(&MaintenanceInput) -> MaintenanceResult { MaintenanceResult { restart: Some("a test".to_owned()), ..MaintenanceResult::default() } }
     }
 }

@@ -1,0 +1,130 @@
+//! Periodic maintenance: replication slots, settings and WAL archiving.
+
+use std::future::Future;
+use std::time::Duration;
+
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::spec::SettingsReport;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::state::archive::ArchiveProgress;
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::observation::ClientSlot;
+use quorate_types::{Epoch, Lsn, MemberName};
+
+use super::Result;
+
+/// Status of another member, as needed to maintain its slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerStatus {
+    pub member: MemberName,
+    /// Last reported LSN.
+    pub lsn: Option<Lsn>,
+    /// Whether it has reported to the leader since the leader's election.
+    pub has_reported: bool,
+    /// Time since its last report to the leader, or since the election if there was none.
+    pub since_last_report: Duration,
+    /// Libraries of `shared_preload_libraries` that its PostgreSQL is known to run with.
+    pub preloaded: Vec<String>,
+}
+
+/// Input of a maintenance round.
+#[derive(Debug, Clone, PartialEq)]
+pub struct MaintenanceInput {
+    /// Slots to drop if they exist: those of removed members, and the one named after this member.
+    pub obsolete_slots: Vec<String>,
+    /// All other members.
+    pub peers: Vec<PeerStatus>,
+    /// The synchronous configuration that the primary runs with; `None` on a standby.
+    pub sync: Option<SyncConfig>,
+    /// The cluster configuration.
+    pub spec: ClusterSpec,
+    /// Revision of the cluster configuration.
+    pub revision: u64,
+    /// Whether the member is the primary that is open for writes.
+    pub active: bool,
+    /// Whether the file systems are nearly full. If so, no WAL is retained for unreachable members.
+    pub out_of_space: bool,
+}
+
+/// Findings and actions of a maintenance round.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MaintenanceResult {
+    /// Failures, for display.
+    pub problems: Vec<String>,
+    /// All active alarms among [`MAINTENANCE_ALARMS`].
+    pub alarms: Vec<Alarm>,
+    /// Actions taken.
+    pub notices: Vec<(NoticeCode, String)>,
+    /// Status of the cluster's settings on this server.
+    pub settings: SettingsReport,
+    /// Replication slots that belong to clients.
+    pub slots: Vec<ClientSlot>,
+    /// On a primary: the first few unlogged tables.
+    pub unlogged_tables: Vec<String>,
+    /// Reason that a standby must restart, if any.
+    pub restart: Option<String>,
+}
+
+/// Alarm codes that [`Maintenance::maintain`] raises.
+pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
+    AlarmCode::Wraparound,
+    AlarmCode::CopyFailing,
+    AlarmCode::WeakenedCommits,
+    AlarmCode::LogicalSlots,
+    AlarmCode::Impostor,
+    AlarmCode::SettingsChanged,
+    AlarmCode::PendingRestart,
+    AlarmCode::ParametersRefused,
+    AlarmCode::NextStart,
+    AlarmCode::SlotHoldsWal,
+    AlarmCode::ArchiveFailing,
+    AlarmCode::Backup,
+    AlarmCode::ObjectsMissing,
+];
+
+/// Keeps the slots, settings and WAL archive of a running server in order.
+pub trait Maintenance: Send + Sync + 'static {
+    /// Runs one maintenance round, which covers slots, manually changed settings, weak
+    /// `synchronous_commit` values and impostors.
+    fn maintain(
+        &self,
+        input: &MaintenanceInput,
+    ) -> impl Future<Output = Result<MaintenanceResult>> + Send;
+
+    /// Reloads PostgreSQL's configuration. Returns any errors in it, for display.
+    fn reload(&self, spec: &ClusterSpec) -> impl Future<Output = Result<Option<String>>> + Send {
+        let _ = spec;
+        async { Ok(None) }
+    }
+
+    /// On a primary, advances the unused slots of members that stream from another standby to their
+    /// current LSNs.
+    fn advance_slots(
+        &self,
+        members: &[(MemberName, Lsn)],
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = members;
+        async { Ok(()) }
+    }
+
+    /// Maintains the operator's WAL archive, if there is one. `is_primary` is whether the member is the
+    /// writable primary of the newest committed epoch. If so, it queues the files that earlier
+    /// primaries did not archive. `reported` is the progress that other members report, and `level` is
+    /// the feature level in use.
+    fn maintain_archive(
+        &self,
+        epoch: Epoch,
+        is_primary: bool,
+        reported: Option<ArchiveProgress>,
+        level: FeatureLevel,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (epoch, is_primary, reported, level);
+        async { Ok(()) }
+    }
+
+    /// Returns the known archive progress.
+    fn archived(&self) -> Option<ArchiveProgress> {
+        None
+    }
+}

@@ -1,0 +1,122 @@
+//! Monitoring: replication status, health probes and failover readiness checks.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::time::Duration;
+
+use quorate_domain::member::health::{
+    HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
+};
+use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
+use quorate_domain::spec::settings_catalog::SettingsCatalog;
+use quorate_domain::state::ClusterState;
+use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::observation::StandbyProgress;
+use quorate_domain::status::local_member::ServerDetails;
+use quorate_types::{BootTime, Lsn, MemberName, Timeline};
+
+use super::{Error, Result};
+
+/// Role and replication status that PostgreSQL reports.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ServerStatus {
+    /// Running, but not accepting connections yet.
+    Starting,
+    Standby {
+        /// Replay LSN.
+        replay: Lsn,
+        /// Flush LSN, as far as known.
+        flushed: Lsn,
+        /// Timeline being streamed, if streaming.
+        streaming: Option<Timeline>,
+        /// Explanation, if the upstream no longer has WAL that this standby needs.
+        lacks_wal: Option<String>,
+        /// The upstream's last reported end of WAL, while streaming.
+        primary_end: Option<Lsn>,
+    },
+    Primary {
+        /// Flush LSN.
+        flushed: Lsn,
+        /// Connected standbys, each identified by the slot that it holds.
+        standbys: BTreeMap<MemberName, StandbyProgress>,
+        /// Difference between the current and the confirmed settings, if any.
+        drift: Option<String>,
+    },
+}
+
+/// The running server's programs, compared with the installed ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Installation {
+    /// Paths of the executable and the libraries that were replaced since the server started.
+    pub replaced: Vec<String>,
+    /// PostgreSQL's error, if it cannot load the WAL receiver's library.
+    pub receiver_error: Option<String>,
+    /// A defect of the installation that a restart would not repair.
+    pub defect: Option<String>,
+    /// The databases that accept connections. They are listed in the same session.
+    pub databases: Vec<String>,
+}
+
+/// Reports the status and health of PostgreSQL and its backups.
+pub trait Monitoring: Send + Sync + 'static {
+    /// Queries the running PostgreSQL for its role and replication status.
+    fn observe(&self) -> impl Future<Output = Result<ServerStatus>> + Send;
+
+    /// Runs one health probe, and aborts it after the given timeout. Probes never wait for each
+    /// other.
+    fn probe(
+        &self,
+        kind: HealthProbe,
+        timeout: Duration,
+    ) -> impl Future<Output = HealthProbeResult> + Send;
+
+    /// Samples the processes that must answer the probes. `since` is the start time of a pending
+    /// connection attempt. Waits neither for those processes nor for a disk.
+    fn vitals(&self, since: Option<BootTime>) -> impl Future<Output = ProcessSnapshot> + Send;
+
+    /// Returns the checkpointer's activity, and whether a checkpoint is long overdue.
+    fn checkpointer(&self) -> impl Future<Output = (ProcessActivity, bool)> + Send;
+
+    /// Compares the running server's programs with the installed ones. An error proves nothing.
+    fn check_installation(
+        &self,
+        _standby: bool,
+    ) -> impl Future<Output = Result<Installation>> + Send {
+        async { Ok(Installation::default()) }
+    }
+
+    /// Runs one failover readiness check.
+    fn check_readiness(
+        &self,
+        _check: &ReadinessCheck,
+        _state: &ClusterState,
+    ) -> impl Future<Output = CheckResult> + Send {
+        async { CheckResult::Unknown }
+    }
+
+    /// Lists every setting that the running PostgreSQL supports.
+    fn catalog(&self) -> impl Future<Output = Result<SettingsCatalog>> + Send {
+        async { Err(Error::NotReady("no settings can be asked for".to_owned())) }
+    }
+
+    /// Returns the version of the running server, or else of the installed programs, such as
+    /// "15.6". Empty if unknown.
+    fn version(&self) -> String {
+        String::new()
+    }
+
+    /// Returns the running server's last reported details, for display.
+    fn server(&self) -> ServerDetails {
+        ServerDetails::default()
+    }
+
+    /// Returns the problems that the standby cluster process reports about following its source.
+    fn standby_cluster_problems(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
+        async { Ok(Vec::new()) }
+    }
+
+    /// Returns the status of the cluster's backups, for display.
+    fn backups(&self) -> Option<BackupCoverage> {
+        None
+    }
+}

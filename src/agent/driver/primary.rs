@@ -1,0 +1,82 @@
+//! The primary role: promotion, synchronous replication and shutdown for a switchover.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::sync::Arc;
+
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::ClusterSpec;
+use quorate_types::{Epoch, MemberName};
+
+use super::Result;
+
+/// Work that a clean shutdown is waiting for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingShutdown {
+    /// Description, for display.
+    pub description: String,
+    /// Whether progress was observed.
+    pub is_progressing: bool,
+}
+
+/// Checks whether an action is still requested, according to the agent's latest state.
+pub type StillRequested = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// Operations on a primary, from its promotion to its shutdown.
+pub trait PrimaryRole: Send + Sync + 'static {
+    /// Promotes the running sealed standby to the timeline of `epoch`. `sync` and the hold on
+    /// writes take effect before the promotion. Returns the start LSN of each epoch.
+    fn promote(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<Lineage>> + Send;
+
+    /// Applies `sync` and waits for its barrier. Returns the postmaster's start time, in
+    /// microseconds since 1970.
+    fn confirm_sync(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        writes_open: bool,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<i64>> + Send;
+
+    /// Lifts the hold on writes. If the primary does not run with `sync`, fails with
+    /// [`Error::Unconfirmed`](super::Error::Unconfirmed) and changes nothing.
+    fn open_writes(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Names the members whose walsenders serve another server. A primary terminates those walsenders.
+    fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}
+
+    /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,
+    /// returns what is still pending, or `None` once the server can be stopped. Call it repeatedly
+    /// until then.
+    fn prepare_shutdown(&self) -> impl Future<Output = Result<Option<PendingShutdown>>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Returns whether PostgreSQL is shutting down cleanly and making progress.
+    fn is_stopping(&self) -> bool {
+        false
+    }
+
+    /// Performs a fast shutdown so that `target` receives all WAL. Returns once the postmaster has
+    /// exited. Kills the tree if a standby blocks the shutdown or progress stops. If no session can
+    /// be opened, the final check of the standbys is skipped.
+    ///
+    /// `still_requested` is checked again just before the shutdown. If it is no longer requested, nothing is
+    /// stopped and the error is [`Error::NotReady`](super::Error::NotReady).
+    fn stop_for_switchover(
+        &self,
+        target: &MemberName,
+        still_requested: &StillRequested,
+    ) -> impl Future<Output = Result<()>> + Send;
+}

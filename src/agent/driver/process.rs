@@ -1,0 +1,134 @@
+//! Process control and fencing: the guard, the postmaster and the hook programs.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::observation::Fencing;
+use quorate_host::watch;
+use quorate_types::{BootTime, Epoch, GuardId};
+
+use super::{Result, RunState};
+use crate::hooks::{Hooks, NoHooks};
+
+/// How to start PostgreSQL. It never starts as a primary.
+// The size does not matter: one value is created per start, and none is stored.
+#[allow(clippy::large_enum_variant)]
+#[derive(Debug, Clone, PartialEq)]
+pub enum StartMode {
+    /// As a standby that receives no WAL from any source.
+    Sealed {
+        /// The promised epoch.
+        promise: Epoch,
+    },
+    /// As a standby of a primary.
+    Following(StandbyDuty),
+}
+
+/// State of the process tree, as reported by the guard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProcessTree {
+    /// No process tree exists.
+    None,
+    /// The postmaster runs.
+    Running,
+    /// The postmaster or the guard has exited, but other processes may remain.
+    Exiting {
+        /// Description of the exit, for display.
+        how: String,
+    },
+}
+
+/// Strength of the evidence that all processes of a tree have exited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExitProof {
+    /// Confirmed by the kernel. Sufficient for reporting that an epoch is over.
+    Proven,
+    /// Very likely but unprovable: fencing was best-effort, or the tree ran in a PID namespace that
+    /// is gone. Sufficient only for restarting on this host.
+    Assumed,
+}
+
+/// A process tree that outlived its agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AttachedTree {
+    /// The guard instance that runs the tree.
+    pub guard: GuardId,
+    /// Mechanism that would kill the tree.
+    pub fencing: Fencing,
+    /// Time at which the kernel kills the tree, if a lease was armed.
+    pub kill_at: Option<BootTime>,
+    /// The saved run state, if any.
+    pub run: Option<RunState>,
+}
+
+/// A started process tree.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StartedTree {
+    /// The guard instance that runs the tree.
+    pub guard: GuardId,
+    /// Mechanism that would kill the tree.
+    pub fencing: Fencing,
+}
+
+/// Starts, fences and stops PostgreSQL's process tree, and explains why it exited.
+pub trait ProcessControl: Send + Sync + 'static {
+    /// Reattaches to a process tree that outlived its agent. If only leftovers remain, kills them
+    /// and returns the evidence that they have exited.
+    fn reattach(
+        &self,
+    ) -> impl Future<Output = Result<std::result::Result<AttachedTree, ExitProof>>> + Send;
+
+    /// Starts a guard, and PostgreSQL under it. Returns once the postmaster runs, which may be
+    /// before it accepts connections.
+    fn start(
+        &self,
+        mode: &StartMode,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<StartedTree>> + Send;
+
+    /// Subscribes to the state of the process tree.
+    fn tree(&self) -> watch::Receiver<ProcessTree>;
+
+    /// Extends the kernel's kill deadline for the running tree, if it belongs to `guard`. A lease
+    /// never arms another guard instance. Every renewal calls this, so it waits for nothing but the
+    /// guard.
+    fn arm(&self, guard: &GuardId, kill_at: BootTime) -> impl Future<Output = Result<()>> + Send;
+
+    /// Kills the process tree at once. Does nothing if none is running.
+    fn kill(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Shuts down a running standby cleanly, and kills the tree on timeout. Returns once the
+    /// postmaster has exited. Does nothing if none is running.
+    fn stop(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns once all processes of the tree have exited and its guard is dismissed.
+    fn prove_empty(&self) -> impl Future<Output = Result<ExitProof>> + Send;
+
+    /// Returns the PID of a live server on the data directory, when Quorate runs no process tree
+    /// there.
+    fn foreign_postmaster_pid(&self) -> impl Future<Output = Result<Option<i32>>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Returns the operator's hook programs.
+    fn hooks(&self) -> Arc<dyn Hooks> {
+        Arc::new(NoHooks)
+    }
+
+    /// Checks whether PostgreSQL has logged a disk-full error since its last start.
+    fn logged_disk_full(&self) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Checks whether the data is proven to have caused a failed start. Nothing else justifies
+    /// discarding data: not settings, not files missing elsewhere, and not an unknown cause. Call
+    /// this after all processes have exited.
+    fn is_data_corrupt(&self) -> impl Future<Output = Result<bool>> + Send {
+        std::future::ready(Ok(true))
+    }
+
+    /// Returns PostgreSQL's fatal error since its last start, if it logged one, for display.
+    fn last_fatal_error(&self) -> impl Future<Output = Result<Option<String>>> + Send {
+        std::future::ready(Ok(None))
+    }
+}

@@ -1,0 +1,134 @@
+//! The standby role: sealing, following a primary, rewind and re-cloning.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::state::ClusterSpec;
+use quorate_types::{Epoch, Lsn, SystemId};
+
+use super::{Error, Result};
+
+/// End of a sealed standby's WAL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SealedWalEnd {
+    /// Epoch of the last WAL record.
+    pub wal_epoch: Epoch,
+    /// End LSN of the WAL.
+    pub lsn: Lsn,
+    /// Start LSN of each epoch.
+    pub lineage: Lineage,
+    /// The evidence, if complete records that cannot be replayed follow `lsn`.
+    pub unreadable: Option<String>,
+}
+
+/// Outcome of a rewind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RewindOutcome {
+    /// The data directory is on the primary's lineage.
+    Done,
+    /// Nothing was changed, so the rewind can be retried.
+    Untouched { reason: String },
+    /// The member must be re-cloned instead.
+    Impossible { reason: String },
+}
+
+/// Receives a clone's progress in bytes: done, and the total if known.
+pub type ProgressCallback = Arc<dyn Fn(u64, u64) + Send + Sync>;
+
+/// Disk space needed and available for a clone of the primary.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CopySpace {
+    /// Size of the clone, plus the space that must stay free.
+    pub needed_bytes: u64,
+    /// Available bytes.
+    pub free_bytes: u64,
+    /// Location of the clone.
+    pub path: String,
+    /// Replaced data directories that were removed to free space, within their retention limits.
+    pub removed: Vec<String>,
+}
+
+/// Operations on a standby, including those that let a member rejoin as one.
+pub trait StandbyRole: Send + Sync + 'static {
+    /// Seals the running standby: it receives no more WAL, and its end LSN is final.
+    fn seal(
+        &self,
+        promise: Epoch,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<SealedWalEnd>> + Send;
+
+    /// Makes a sealed standby with a known end LSN poll for WAL less often. It can still be
+    /// switched to any role.
+    fn idle_sealed(
+        &self,
+        promise: Epoch,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (promise, spec);
+        async { Ok(()) }
+    }
+
+    /// Checks that `standby` is a valid source of WAL or of a clone for this duty. It must be a
+    /// standby of the cluster that has promised and follows the duty's epoch, is streaming, and
+    /// lags no more than a synchronous standby may. The error gives the reason if not.
+    fn check_standby(
+        &self,
+        duty: &StandbyDuty,
+        standby: &Upstream,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (duty, standby, spec);
+        async { Err(Error::NotReady("no standby can be asked".to_owned())) }
+    }
+
+    /// Makes the running standby follow the duty's upstream, which was checked before, or else the
+    /// primary.
+    fn follow(
+        &self,
+        duty: &StandbyDuty,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Resolves these `host:port` addresses in the background, in case DNS fails later.
+    fn prefetch_addresses(&self, _others: &[String]) {}
+
+    /// Queries the primary for its current epoch and end of WAL.
+    fn primary_lsn(&self, duty: &StandbyDuty) -> impl Future<Output = Result<(Epoch, Lsn)>> + Send;
+
+    /// Checks that a rewind can start: the primary is reachable, is in its epoch, and has completed
+    /// a checkpoint in it. Changes nothing.
+    fn may_rewind(&self, duty: &StandbyDuty) -> impl Future<Output = Result<()>> + Send;
+
+    /// Performs the steps of a rewind that do not change the data. This may take long and can be
+    /// canceled at any time. Returns a reason if only a re-clone can help. An error says nothing
+    /// about the data.
+    fn prepare_rewind(
+        &self,
+        duty: &StandbyDuty,
+    ) -> impl Future<Output = Result<Option<String>>> + Send {
+        let _ = duty;
+        async { Ok(None) }
+    }
+
+    /// Rewinds the stopped data directory to the primary's lineage.
+    fn rewind(
+        &self,
+        duty: &StandbyDuty,
+        spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<RewindOutcome>> + Send;
+
+    /// Sets the old directory aside and clones the duty's first source, which was checked before,
+    /// or else the primary.
+    fn clone_from(
+        &self,
+        duty: &StandbyDuty,
+        spec: &ClusterSpec,
+        progress: ProgressCallback,
+    ) -> impl Future<Output = Result<SystemId>> + Send;
+
+    /// Checks whether a clone of the primary fits next to the existing data. If not, removes
+    /// replaced data directories as far as their retention limits allow. Changes nothing else.
+    fn space_for_copy(&self, duty: &StandbyDuty) -> impl Future<Output = Result<CopySpace>> + Send;
+}

@@ -1,0 +1,124 @@
+//! Storage of a member: its record, its run state, its data directory and its disks.
+
+use std::future::Future;
+
+use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::observation::DataDirState;
+use quorate_types::disk_space::{Disks, SetAsideDir};
+use quorate_types::{Epoch, GuardId, SystemId};
+use serde::{Deserialize, Serialize};
+
+use super::Result;
+
+/// Run state, stored next to the guard so that a restarted agent knows what it reattaches to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunState {
+    /// The guard instance that this state belongs to.
+    pub guard: GuardId,
+    pub role: RunRole,
+    /// Whether the server has responded. From then on, no response means that it hangs.
+    #[serde(default)]
+    pub ready: bool,
+}
+
+/// Role that PostgreSQL was last configured for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunRole {
+    /// A sealed standby.
+    Sealed {
+        /// The promised epoch.
+        promise: Epoch,
+    },
+    /// A standby that follows a primary.
+    Following {
+        epoch: Epoch,
+        /// The primary's `host:port`.
+        address: String,
+    },
+    /// A primary, or a standby that is being promoted.
+    Primary {
+        epoch: Epoch,
+        /// The lineage, once the promotion is recorded as complete.
+        promoted: Option<Lineage>,
+        /// Whether it was opened for writes.
+        writes_open: bool,
+    },
+}
+
+/// Facts from the control file of a stopped data directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ControlInfo {
+    /// Whether it has replayed past the end of its base backup, and so needs nothing more from its
+    /// source.
+    pub self_contained: bool,
+    /// Epoch of its timeline, if it was a primary when it stopped.
+    pub primary_epoch: Option<Epoch>,
+}
+
+/// Result of scanning a member's file systems.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Free and total disk space.
+    pub disks: Disks,
+    /// Path of the data directory.
+    pub data_path: String,
+    /// Path of `pg_wal`. `disks.wal` describes it if it is on another file system.
+    pub wal_path: String,
+    /// Set-aside data directories, oldest first. A size that is not known yet is 0.
+    pub aside: Vec<SetAsideDir>,
+    /// Steps that disable anything that would start a competing server on the data directory.
+    pub autostart_steps: Vec<String>,
+    /// Reason that `autostart_steps` may be incomplete, if any.
+    pub autostart_error: Option<String>,
+    /// Description of a stalled start, if any.
+    pub stuck_start: Option<String>,
+}
+
+/// Reads and writes what a member keeps on disk.
+pub trait DataStorage: Send + Sync + 'static {
+    /// Loads the durable member record, if there is one.
+    fn load_record(&self) -> impl Future<Output = Result<Option<MemberRecord>>> + Send;
+
+    /// Writes the record, and returns once it is on disk.
+    fn save_record(&self, record: &MemberRecord) -> impl Future<Output = Result<()>> + Send;
+
+    /// Writes the run state next to the guard. It need not be synced, because it is useless after a
+    /// reboot.
+    fn save_run(&self, run: &RunState) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns the path of the member record for display, or an empty string if it is not a file.
+    fn record_path(&self) -> String {
+        String::new()
+    }
+
+    /// Inspects the data directory.
+    fn inspect(&self) -> impl Future<Output = Result<DataDirState>> + Send;
+
+    /// Returns the actual or future location of the data directory, and whether it has any content.
+    /// The default assumes that it has, which leaves [`DataStorage::inspect`] as the only evidence.
+    fn data_location(&self) -> impl Future<Output = Result<(VolumeIdentity, bool)>> + Send {
+        async { Ok((VolumeIdentity::default(), true)) }
+    }
+
+    /// Lists the parts of the data that are stored outside the data directory.
+    fn external_dirs(&self) -> impl Future<Output = Result<Vec<ExternalVolume>>> + Send {
+        async { Ok(Vec::new()) }
+    }
+
+    /// Creates a synced data directory with `initdb`, with the internal roles, ready to start
+    /// sealed.
+    fn initialize(&self, spec: &ClusterSpec) -> impl Future<Output = Result<SystemId>> + Send;
+
+    /// Reads the control data of the stopped data directory. Unknown fields have their defaults.
+    fn control_info(&self) -> impl Future<Output = Result<ControlInfo>> + Send {
+        async { Ok(ControlInfo::default()) }
+    }
+
+    /// Scans the member's file systems. Only one scan runs at a time: while one hangs, others fail
+    /// at once.
+    fn scan_disks(&self) -> impl Future<Output = Result<DiskUsage>> + Send;
+}
