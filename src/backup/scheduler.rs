@@ -12,10 +12,10 @@ mod expirer;
 mod intervals;
 mod open_repository;
 mod refresh;
-mod release;
+mod wal_release;
 mod repository_sync;
 mod restorable;
-mod schedule;
+mod survey_schedule;
 mod settings;
 mod survey;
 pub mod turns;
@@ -45,10 +45,10 @@ pub use self::open_repository::{
     rotate_key,
 };
 pub use self::refresh::{SchedulerSignals, archive_target, request_refresh};
-use self::release::ReleaseSchedule;
+use self::wal_release::ReleaseSchedule;
 use self::repository_sync::RepositorySync;
 pub use self::restorable::*;
-use self::schedule::SurveySchedule;
+use self::survey_schedule::SurveySchedule;
 pub use self::settings::{BackupMember, BackupPolicy};
 use self::survey::{BackupFailure, RepositorySurvey, list_records};
 use crate::retention::RetentionRules;
