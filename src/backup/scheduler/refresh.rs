@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use super::OpenRepository;
+use super::{BackupScheduler, OpenRepository};
 use crate::restore::RecoveryTarget;
 use crate::wal::now;
 
@@ -21,7 +21,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(20);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Inputs from the process that runs [`keep`](super::keep).
+/// Inputs from the process that runs [`run_scheduler`](super::run_scheduler).
 #[derive(Debug, Clone)]
 pub struct SchedulerSignals {
     /// The cluster's combined refresh token. `None` while the control plane is unreachable or a member's version has no
@@ -45,7 +45,7 @@ pub async fn request_refresh(status_file: &Path) {
 }
 
 /// Removes a pending request, and returns whether there was one.
-pub(super) async fn take_request(status_file: &Path) -> bool {
+async fn take_request(status_file: &Path) -> bool {
     let file = request_file(status_file);
     match tokio::fs::remove_file(&file).await {
         Ok(()) => true,
@@ -88,5 +88,34 @@ pub async fn archive_target(
             return;
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl BackupScheduler {
+    /// Acts on refresh requests from this node and from other members. Returns whether all members announce their changes.
+    pub(super) async fn receive_refresh(&mut self) -> bool {
+        if take_request(&self.member.status_file).await {
+            self.announce_change();
+        }
+        let token = *self.signals.refresh_token.borrow();
+        if token.is_some() && token != self.cluster_token {
+            self.cluster_token = token;
+            self.refresh();
+        }
+        token.is_some()
+    }
+
+    /// Makes all members refresh, this one included.
+    pub(super) fn announce_change(&mut self) {
+        let token = self.status.coverage.refresh_token.get_or_insert(0);
+        *token = now().0.max(token.wrapping_add(1));
+        self.refresh();
+    }
+
+    fn refresh(&mut self) {
+        self.survey.request();
+        if let Some(archiver) = &mut self.archiver {
+            archiver.request_upload();
+        }
     }
 }

@@ -10,7 +10,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{OpenRepository, TICK};
+use super::OpenRepository;
+use super::intervals::TICK;
 use crate::Error;
 use crate::check::{RetainedObjects, validate};
 
@@ -46,7 +47,7 @@ impl RepositorySync {
     /// Sets whether this member is the primary. Every member copies the objects that it knows to be
     /// missing. The primary also searches for those that other members wrote and may have
     /// forgotten.
-    pub(super) fn is_primary(&self, is_primary: bool) {
+    pub(super) fn set_primary(&self, is_primary: bool) {
         self.is_primary.store(is_primary, Ordering::Relaxed);
     }
 

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::turns::{self, ScheduleInput, WorkerRole};
-use super::{BackupScheduler, OpenRepository, WalStatus, WorkKind, take_base_backup};
+use super::wal_status::WalStatus;
+use super::{BackupScheduler, OpenRepository, WorkKind, take_base_backup};
 use crate::base::manifest::Manifest;
 use crate::base::{BackupList, BackupSummary};
 use crate::restore::{RecoveryTarget, select_backup};

@@ -1,0 +1,75 @@
+//! Background maintenance of the repositories: retention on the primary, and synchronization
+//! between repositories on every member.
+
+use quorate_types::Timeline;
+
+use super::expirer::Expirer;
+use super::repository_sync::RepositorySync;
+use super::{BackupPolicy, BackupScheduler, OpenRepository};
+use crate::retention::RetentionRules;
+
+/// The maintenance tasks of one member. Dropping it stops them.
+pub(super) struct Maintenance {
+    /// Present on the primary, with the timeline that it was started for.
+    expirer: Option<(Timeline, Expirer)>,
+    repository_sync: RepositorySync,
+    repository: OpenRepository,
+}
+
+impl Maintenance {
+    pub(super) fn start(repository: OpenRepository) -> Self {
+        let repository_sync = RepositorySync::start(repository.clone());
+        Self { expirer: None, repository_sync, repository }
+    }
+
+    /// Starts applying retention, unless that already runs for this timeline.
+    pub(super) fn start_retention(
+        &mut self,
+        policy: &BackupPolicy,
+        timeline: Timeline,
+        segment_bytes: u64,
+    ) {
+        if self.expirer.as_ref().is_none_or(|(of, _)| *of != timeline) {
+            let rules = RetentionRules {
+                window_ms: u64::try_from(policy.window.as_millis()).unwrap_or(u64::MAX),
+                counts: policy.retention_counts,
+                current: Some(timeline),
+                segment_bytes: Some(segment_bytes),
+                ..RetentionRules::default()
+            };
+            self.expirer = Some((timeline, Expirer::start(self.repository.clone(), rules)));
+        }
+    }
+
+    pub(super) fn stop_retention(&mut self) {
+        self.expirer = None;
+    }
+}
+
+impl BackupScheduler {
+    /// Passes this member's role to the maintenance tasks, and adds their results to the status.
+    pub(super) fn poll_maintenance(&mut self, maintenance: &mut Maintenance, is_primary: bool) {
+        let Maintenance { expirer, repository_sync, .. } = maintenance;
+        if let Some((_, expirer)) = expirer {
+            expirer.problem().iter().for_each(|problem| self.report_problem(problem));
+            if expirer.take_removed() {
+                self.survey.request();
+            }
+        }
+        repository_sync.set_primary(is_primary);
+        repository_sync.problems().iter().for_each(|problem| self.report_problem(problem));
+        self.status.coverage.incomplete = repository_sync.incomplete();
+    }
+
+    /// Adds the failures and warnings of the repositories to the status.
+    pub(super) fn report_repository_health(&mut self, repository: &OpenRepository) {
+        self.status.coverage.sites_away = 0;
+        for health in repository.repositories.health() {
+            if let Some(reason) = health.failure {
+                self.status.coverage.sites_away += 1;
+                self.report_problem(&format!("{}: {reason}", health.address));
+            }
+        }
+        repository.repositories.warnings().iter().for_each(|warning| self.report_problem(warning));
+    }
+}

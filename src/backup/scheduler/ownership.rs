@@ -1,0 +1,68 @@
+//! The periodic check that the repositories still belong to this control plane. It is how a
+//! cluster learns that it was promoted in another data center.
+
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::{Intervals, RepositoryWatch};
+use crate::Error;
+use crate::wal::TimelineLsn;
+
+/// Runs the checks in the background, one at a time. Dropping it aborts a running check.
+pub(super) struct OwnershipCheck {
+    running: JoinSet<Result<(), Error>>,
+    watch: Arc<RepositoryWatch>,
+    intervals: Intervals,
+    last_started: Instant,
+    /// End of the archived WAL when the last check started.
+    last_archived: Option<TimelineLsn>,
+}
+
+impl OwnershipCheck {
+    /// Opening `watch` counts as the first check. `archived` is the end of the archived WAL.
+    pub(super) fn new(
+        watch: Arc<RepositoryWatch>,
+        intervals: Intervals,
+        archived: Option<TimelineLsn>,
+    ) -> Self {
+        Self {
+            running: JoinSet::new(),
+            watch,
+            intervals,
+            last_started: Instant::now(),
+            last_archived: archived,
+        }
+    }
+
+    /// Returns the error of a check that has completed since the last call.
+    pub(super) fn collect(&mut self) -> Result<(), Error> {
+        match self.running.try_join_next() {
+            Some(Ok(result)) => result,
+            _ => Ok(()),
+        }
+    }
+
+    /// Starts a check if one is due at the tick that began at `tick`.
+    pub(super) fn start_if_due(
+        &mut self,
+        tick: Instant,
+        is_primary: bool,
+        archived: Option<TimelineLsn>,
+    ) {
+        // The check also finds out when a failed repository works again.
+        let repositories = &self.watch.repository().repositories;
+        let has_failed = repositories.health().iter().any(|health| health.failure.is_some());
+        let since = self.last_started.elapsed();
+        let is_needed = archived != self.last_archived || since > self.intervals.idle * 2;
+        if self.running.is_empty()
+            && since >= self.intervals.ownership
+            && (has_failed || is_primary && is_needed)
+        {
+            (self.last_started, self.last_archived) = (tick, archived);
+            let watch = Arc::clone(&self.watch);
+            self.running.spawn(async move { watch.refresh().await });
+        }
+    }
+}

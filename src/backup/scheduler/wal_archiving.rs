@@ -1,0 +1,116 @@
+//! The scheduler's WAL archiving steps: the primary uploads WAL, and a standby fills gaps and
+//! releases the WAL that is archived. The upload itself is in [`crate::wal`].
+
+use quorate_types::{Timeline, WallMillis};
+use tracing::warn;
+
+use super::archiver::{Archiver, FlushPoint};
+use super::{BackupScheduler, OpenRepository};
+use crate::Error;
+use crate::wal::{self, TimelineLsn, WalSource, WalUploader};
+
+impl BackupScheduler {
+    /// On the primary: archives the WAL of `timeline` that was flushed at `at`, if that is due.
+    /// Returns whether some of it was already removed, which leaves a gap.
+    pub(super) async fn archive_wal(
+        &mut self,
+        repository: &OpenRepository,
+        source: &WalSource,
+        timeline: Timeline,
+        flush: FlushPoint,
+        at: WallMillis,
+        may_defer: bool,
+    ) -> Result<bool, Error> {
+        if self.archiver.as_ref().is_none_or(|archiver| archiver.archived().0 != timeline) {
+            self.start_archiver(repository, source, timeline, flush).await?;
+        }
+        Ok(self.tick_archiver(flush, at, may_defer).await)
+    }
+
+    /// Starts archiving a timeline, after what the repositories lack of earlier ones.
+    async fn start_archiver(
+        &mut self,
+        repository: &OpenRepository,
+        source: &WalSource,
+        timeline: Timeline,
+        flush: FlushPoint,
+    ) -> Result<(), Error> {
+        // WAL that a deposed primary still uploads for its epoch is never read, but it must not
+        // start archiving another epoch.
+        repository.repositories.verify_ownership().await?;
+        let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());
+        let uploader =
+            WalUploader::start(repositories, cipher, source.clone(), timeline, flush.lsn).await?;
+        let (local_end, archive_end) =
+            (Some((timeline, flush.lsn)), (timeline, uploader.archived_lsn()));
+        wal::backfill_wal(
+            (&repository.repositories, &repository.cipher),
+            source,
+            local_end,
+            self.status.log_until,
+            archive_end,
+        )
+        .await?;
+        let has_gap = !uploader.gaps().is_empty();
+        self.archiver =
+            Some(Archiver::new(uploader, source.clone(), timeline, self.policy.intervals, flush));
+        if has_gap {
+            self.status.coverage.from = None;
+            self.announce_change();
+        }
+        self.survey.request();
+        Ok(())
+    }
+
+    async fn tick_archiver(&mut self, flush: FlushPoint, at: WallMillis, may_defer: bool) -> bool {
+        let Some(archiver) = &mut self.archiver else { return false };
+        let gaps = archiver.gap_count();
+        let (has_all_commits, error) = archiver.tick(flush, may_defer).await;
+        let (archived, has_new_gap) = (archiver.archived(), archiver.gap_count() > gaps);
+        if has_all_commits {
+            self.status.coverage.until = Some(at);
+        }
+        if let Some(error) = error {
+            self.report_problem(&error.to_string());
+        }
+        self.set_archived(archived);
+        has_new_gap
+    }
+
+    /// Archives the WAL of a primary that has stopped or is stopping.
+    pub(super) async fn drain(&mut self) {
+        let Some(archiver) = &mut self.archiver else { return };
+        let before = archiver.archived();
+        let (result, archived) = (archiver.drain().await, archiver.archived());
+        match result {
+            Ok(true) => {}
+            Ok(false) => self.archiver = None,
+            Err(error) => warn!(%error, "could not archive the last WAL of a stopped primary"),
+        }
+        if archived != before {
+            self.set_archived(archived);
+            self.write_status().await;
+        }
+    }
+
+    /// On a standby: releases the WAL that the repositories have, after uploading what they lack before its end.
+    pub(super) async fn release_wal(
+        &mut self,
+        repository: &OpenRepository,
+        source: &WalSource,
+        local_end: Option<TimelineLsn>,
+    ) -> Result<(), Error> {
+        let Some(archive_end) = wal::archived_end(&repository.repositories).await? else {
+            return Ok(());
+        };
+        let to = (&repository.repositories, &repository.cipher);
+        if wal::backfill_wal(to, source, local_end, self.status.log_until, archive_end).await? {
+            self.set_archived(archive_end);
+        }
+        Ok(())
+    }
+
+    fn set_archived(&mut self, archived: TimelineLsn) {
+        (self.status.log_wanted, self.status.log_until) = (Some(archived.1), Some(archived));
+    }
+}

@@ -1,0 +1,66 @@
+//! Queries the local server for its role, WAL position and tablespaces.
+
+use std::collections::BTreeSet;
+
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_types::{Timeline, WallMillis};
+
+use super::{BackupScheduler, SchedulerError};
+use crate::wal::{TimelineLsn, now};
+
+/// The local server's role and WAL position at one tick.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WalStatus {
+    /// Time of the query.
+    pub(super) at: WallMillis,
+    /// A primary's timeline and flush LSN; `None` for a standby.
+    pub(super) primary_lsn: Option<TimelineLsn>,
+    /// A streaming standby's timeline, and the LSN up to which its WAL files are complete.
+    pub(super) standby_lsn: Option<TimelineLsn>,
+    /// The next transaction ID, read after the LSNs.
+    pub(super) next_xid: u32,
+}
+
+impl BackupScheduler {
+    pub(super) async fn query_wal_status(
+        &mut self,
+        session: &mut SqlSession,
+    ) -> Result<WalStatus, SchedulerError> {
+        // The first segment of a timeline is received from its beginning, long after that was replayed.
+        // age() counts from the next transaction ID without assigning it; 3 is the first normal one.
+        let query = "SELECT r AS standby, \
+                   CASE WHEN NOT r THEN substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END AS timeline, \
+                   CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, age('3'::xid) AS xid_age, \
+                   w.received_tli AS streams, least(pg_last_wal_replay_lsn(), w.flushed_lsn) AS whole, \
+                   (SELECT string_agg(oid::text, ' ') FROM pg_tablespace WHERE oid >= 16384) AS tablespaces \
+                   FROM pg_is_in_recovery() r LEFT JOIN pg_stat_wal_receiver w ON w.status = 'streaming'";
+        let at = now();
+        let row = session.row(query).await?;
+        let next_xid = row.parse::<i32>("xid_age")?.cast_unsigned().wrapping_add(3);
+        let standby_lsn = match row.optional("streams")? {
+            Some(_) => Some((Timeline(row.parse("streams")?), row.lsn("whole")?)),
+            None => None,
+        };
+        let oids = row.optional("tablespaces")?.unwrap_or_default().split(' ');
+        let oids: BTreeSet<u32> = oids.filter_map(|oid| oid.parse().ok()).collect();
+        let has_more = self.tablespaces.as_ref().is_some_and(|known| !oids.is_subset(known));
+        self.tablespaces = Some(oids);
+        if row.flag("standby")? {
+            return Ok(WalStatus { at, primary_lsn: None, standby_lsn, next_xid });
+        }
+        if has_more {
+            self.has_new_tablespace = true;
+            self.survey.request();
+        }
+        let timeline = u32::from_str_radix(row.text("timeline")?, 16);
+        let timeline =
+            timeline.map_err(|_| connection::Error::InvalidColumn("timeline".to_owned()))?;
+        Ok(WalStatus {
+            at,
+            primary_lsn: Some((Timeline(timeline), row.lsn("flushed")?)),
+            standby_lsn,
+            next_xid,
+        })
+    }
+}
