@@ -11,6 +11,7 @@ mod chunk;
 mod coverage;
 mod download;
 mod idle;
+mod layout;
 mod record;
 #[cfg(test)]
 mod simulation;

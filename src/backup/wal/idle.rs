@@ -9,7 +9,8 @@ use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
 use super::chunk::align_down;
-use super::record::{RM_XLOG, RecordReader, WalRecord, field};
+use super::layout::{RM_XACT, RM_XLOG, field};
+use super::record::{RecordReader, WalRecord};
 
 /// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old with nothing missing.
 pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
@@ -17,7 +18,6 @@ pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum amount of idle WAL whose upload is deferred. Probes write about 30 kB in ten minutes.
 const IDLE_BYTES_MAX: u64 = 1 << 20;
 
-const RM_XACT: u8 = 1;
 const RM_STANDBY: u8 = 8;
 const RM_LOGICAL_MESSAGE: u8 = 21;
 const XLOG_CHECKPOINT_ONLINE: u8 = 0x10;

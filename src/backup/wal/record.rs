@@ -1,7 +1,6 @@
-//! Reads WAL records from `pg_wal`, as laid out in PostgreSQL's `xlog_internal.h` and `xlogrecord.h`.
+//! Reads WAL records from `pg_wal`.
 //!
-//! The page and record headers are the same in all supported versions. Reading stops at anything unexpected, so callers
-//! see only complete records with a correct CRC.
+//! Reading stops at anything unexpected, so callers see only complete records with a correct CRC.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -11,22 +10,19 @@ use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
 use super::chunk::align_down;
+use super::layout::{
+    self, CRC_OFFSET, LONG_PAGE_HEADER_BYTES, PageHeader, RECORD_HEADER_BYTES, RM_XLOG,
+    RecordHeader, SHORT_PAGE_HEADER_BYTES, XLP_FIRST_IS_CONTRECORD,
+};
 
-/// `XLOG_BLCKSZ`.
-const PAGE_BYTES: u64 = 8192;
-const SHORT_PAGE_HEADER_BYTES: u64 = 24;
-const LONG_PAGE_HEADER_BYTES: u64 = 40;
-const XLP_FIRST_IS_CONTRECORD: u16 = 0x0001;
-const RECORD_HEADER_BYTES: usize = 24;
-/// Offset of `xl_crc`. The CRC covers the body, then the header up to here.
-const CRC_OFFSET: usize = 20;
-const ALIGNMENT: u64 = 8;
+// Positions in the WAL are 64-bit.
+const PAGE_BYTES: u64 = layout::PAGE_BYTES as u64;
+const ALIGNMENT: u64 = layout::RECORD_ALIGNMENT as u64;
 /// Bytes of a record's body that are kept: enough to recognize a probe.
 const BODY_PREFIX_BYTES: usize = 64;
 /// Maximum amount of WAL that [`durable_end`] reads in one call.
 const TAIL_BYTES_MAX: u64 = 256 << 20;
 
-pub(super) const RM_XLOG: u8 = 0;
 const XLOG_SWITCH: u8 = 0x40;
 
 /// One WAL record.
@@ -58,15 +54,10 @@ pub(super) struct RecordReader<'a> {
     previous: Option<u64>,
 }
 
-/// The `N` bytes at `offset`.
-pub(super) fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
-    bytes.get(offset..)?.first_chunk().copied()
-}
-
 impl<'a> RecordReader<'a> {
     /// Starts at the first record that begins on the page of `lsn` or later.
     pub(super) fn at_page_of(source: &'a WalSource, timeline: Timeline, lsn: Lsn) -> Option<Self> {
-        let (page, start) = (vec![0; PAGE_BYTES as usize], align_down(lsn, PAGE_BYTES).0);
+        let (page, start) = (vec![0; layout::PAGE_BYTES], align_down(lsn, PAGE_BYTES).0);
         let mut reader =
             Self { source, timeline, file: None, page, position: start, previous: None };
         match reader.load_page()? {
@@ -94,14 +85,17 @@ impl<'a> RecordReader<'a> {
         }
         let offset = self.position % segment_bytes;
         self.file.as_ref()?.1.read_exact_at(&mut self.page, offset).ok()?;
+        let header = PageHeader(&self.page);
         // A recycled segment still has the pages of an earlier one.
-        if u64::from_ne_bytes(field(&self.page, 8)?) != self.position {
+        if header.address()? != self.position {
             return None;
         }
-        self.position += if offset == 0 { LONG_PAGE_HEADER_BYTES } else { SHORT_PAGE_HEADER_BYTES };
-        match u16::from_ne_bytes(field(&self.page, 2)?) & XLP_FIRST_IS_CONTRECORD {
+        let header_bytes =
+            if offset == 0 { LONG_PAGE_HEADER_BYTES } else { SHORT_PAGE_HEADER_BYTES };
+        self.position += header_bytes as u64;
+        match header.flags()? & XLP_FIRST_IS_CONTRECORD {
             0 => Some(0),
-            _ => usize::try_from(u32::from_ne_bytes(field(&self.page, 16)?)).ok(),
+            _ => usize::try_from(header.continued_bytes()?).ok(),
         }
     }
 
@@ -134,10 +128,11 @@ impl<'a> RecordReader<'a> {
         if self.position.is_multiple_of(PAGE_BYTES) && self.load_page()? != 0 {
             return None;
         }
-        let (start, mut header) = (self.position, Vec::with_capacity(RECORD_HEADER_BYTES));
-        self.consume(RECORD_HEADER_BYTES, None, |part| header.extend_from_slice(part))?;
-        let length = usize::try_from(u32::from_ne_bytes(field(&header, 0)?)).ok()?;
-        let previous = u64::from_ne_bytes(field(&header, 8)?);
+        let (start, mut bytes) = (self.position, Vec::with_capacity(RECORD_HEADER_BYTES));
+        self.consume(RECORD_HEADER_BYTES, None, |part| bytes.extend_from_slice(part))?;
+        let header = RecordHeader(&bytes);
+        let length = usize::try_from(header.total_bytes()?).ok()?;
+        let previous = header.previous()?;
         if self.previous.is_some_and(|expected| expected != previous) {
             return None;
         }
@@ -146,13 +141,16 @@ impl<'a> RecordReader<'a> {
             crc = crc32c::crc32c_append(crc, part);
             body_prefix.extend(part.iter().take(BODY_PREFIX_BYTES - body_prefix.len()));
         })?;
-        let expected = u32::from_ne_bytes(field(&header, CRC_OFFSET)?);
-        if crc32c::crc32c_append(crc, &header[..CRC_OFFSET]) != expected {
+        let expected = header.crc()?;
+        if crc32c::crc32c_append(crc, &bytes[..CRC_OFFSET]) != expected {
             return None;
         }
-        let xid = u32::from_ne_bytes(field(&header, 4)?);
-        let record =
-            WalRecord { xid, resource_manager: header[17], info: header[16] & 0xF0, body_prefix };
+        let record = WalRecord {
+            xid: header.xid()?,
+            resource_manager: header.resource_manager()?,
+            info: header.info()?,
+            body_prefix,
+        };
         let boundary = if record.is_switch() { self.source.segment_bytes } else { ALIGNMENT };
         (self.position, self.previous) = (self.position.next_multiple_of(boundary), Some(start));
         Some(record)

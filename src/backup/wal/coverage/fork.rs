@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_postgres::wal::timeline_history::{HistoryEntry, TimelineHistory};
 use quorate_types::{Lsn, Timeline, WallMillis};
 
-use super::record::{EventDecoder, PAGE_BYTES, WalEvent};
+use super::record::{EventDecoder, WalEvent};
 use crate::restore::WallMicros;
 use crate::wal::chunk::{
     SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder, next_boundary,
 };
 use crate::wal::download::read_chunk;
+use crate::wal::layout::PAGE_BYTES;
 use crate::wal::{history, list_chunks, timelines};
 use crate::{Cipher, Error, Repositories};
 

@@ -1,23 +1,18 @@
 //! Decodes the few WAL records that say when something happened: commits and timeline switches.
 //!
-//! The layout is that of PostgreSQL's `access/xlogrecord.h` and `access/xlog_internal.h`. Objects are
-//! authenticated before they get here, so record checksums are not verified again.
+//! Objects are authenticated before they get here, so record checksums are not verified again.
 
 use quorate_types::{Lsn, Timeline};
 
 use crate::restore::WallMicros;
+use crate::wal::layout::{
+    LONG_PAGE_HEADER_BYTES, PageHeader, RECORD_ALIGNMENT, RECORD_HEADER_BYTES, RM_XACT, RM_XLOG,
+    RecordHeader, SHORT_PAGE_HEADER_BYTES, XLP_FIRST_IS_CONTRECORD, XLP_LONG_HEADER, field,
+};
 
-pub(super) const PAGE_BYTES: usize = 8192;
-const SHORT_PAGE_HEADER: usize = 24;
-const LONG_PAGE_HEADER: usize = 40;
-const XLP_FIRST_IS_CONTRECORD: u16 = 1;
-const XLP_LONG_HEADER: u16 = 2;
-const RECORD_HEADER: usize = 24;
 /// Enough for a record's headers and the fields that are decoded.
 const PREFIX_BYTES: usize = 64;
 
-const RM_XLOG_ID: u8 = 0;
-const RM_XACT_ID: u8 = 1;
 const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
 const XLOG_END_OF_RECOVERY: u8 = 0x90;
 const XLOG_XACT_OPMASK: u8 = 0x70;
@@ -57,33 +52,32 @@ pub(super) struct EventDecoder {
     previous_end: Lsn,
 }
 
-fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..)?.first_chunk().copied()
-}
-
 impl EventDecoder {
     /// The events that end on this page, each with the end of the record before it. Only the last
     /// page of the WAL may be incomplete.
     pub(super) fn decode_page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, WalEvent)> {
         let mut events = Vec::new();
-        let (Some(flags), Some(continued)) = (field(page, 2), field(page, 16)) else {
+        let header = PageHeader(page);
+        let (Some(flags), Some(continued)) = (header.flags(), header.continued_bytes()) else {
             return events;
         };
-        let flags = u16::from_ne_bytes(flags);
-        let mut at =
-            if flags & XLP_LONG_HEADER == 0 { SHORT_PAGE_HEADER } else { LONG_PAGE_HEADER };
+        let mut at = if flags & XLP_LONG_HEADER == 0 {
+            SHORT_PAGE_HEADER_BYTES
+        } else {
+            LONG_PAGE_HEADER_BYTES
+        };
         if flags & XLP_FIRST_IS_CONTRECORD == 0 {
             (self.partial, self.previous_end) = (None, lsn);
         } else if self.partial.is_none() {
-            at = (at + u32::from_ne_bytes(continued) as usize).next_multiple_of(8);
+            at = (at + continued as usize).next_multiple_of(RECORD_ALIGNMENT);
             self.previous_end = Lsn(lsn.0 + at as u64);
         }
         while at < page.len() {
-            let length = field(page, at).map_or(0, u32::from_ne_bytes) as usize;
+            let length = RecordHeader(&page[at..]).total_bytes().unwrap_or(0) as usize;
             let mut record = match self.partial.take() {
                 Some(record) => record,
                 // Zeros follow a segment switch.
-                None if length < RECORD_HEADER => break,
+                None if length < RECORD_HEADER_BYTES => break,
                 None => PartialRecord { remaining: length, prefix: Vec::new() },
             };
             let bytes = &page[at..page.len().min(at + record.remaining)];
@@ -93,7 +87,7 @@ impl EventDecoder {
                 self.partial = Some(record);
                 break;
             }
-            at = (at + bytes.len()).next_multiple_of(8);
+            at = (at + bytes.len()).next_multiple_of(RECORD_ALIGNMENT);
             events.extend(decode_event(&record.prefix).map(|event| (self.previous_end, event)));
             self.previous_end = Lsn(lsn.0 + at as u64);
         }
@@ -102,8 +96,9 @@ impl EventDecoder {
 }
 
 fn decode_event(record: &[u8]) -> Option<WalEvent> {
-    let (info, manager) = (*record.get(16)? & 0xF0, *record.get(17)?);
-    let mut at = RECORD_HEADER;
+    let header = RecordHeader(record);
+    let (info, manager) = (header.info()?, header.resource_manager()?);
+    let mut at = RECORD_HEADER_BYTES;
     let data = loop {
         match *record.get(at)? {
             XLR_BLOCK_ID_DATA_SHORT => break record.get(at + 2..)?,
@@ -120,11 +115,11 @@ fn decode_event(record: &[u8]) -> Option<WalEvent> {
     };
     let timeline = |at| field(data, at).map(u32::from_ne_bytes).map(Timeline);
     match (manager, info) {
-        (RM_XACT_ID, _) => match info & XLOG_XACT_OPMASK {
+        (RM_XACT, _) => match info & XLOG_XACT_OPMASK {
             XLOG_XACT_COMMIT | XLOG_XACT_COMMIT_PREPARED => time().map(WalEvent::Commit),
             _ => None,
         },
-        (RM_XLOG_ID, XLOG_END_OF_RECOVERY | XLOG_CHECKPOINT_SHUTDOWN) => {
+        (RM_XLOG, XLOG_END_OF_RECOVERY | XLOG_CHECKPOINT_SHUTDOWN) => {
             let (to, from) = (timeline(8)?, timeline(12)?);
             let at = time().filter(|_| info == XLOG_END_OF_RECOVERY);
             (from != to).then_some(WalEvent::Switch { from, to, at })
@@ -138,9 +133,9 @@ pub(crate) fn segment_bytes(from: Lsn, wal: &[u8]) -> Option<u64> {
     const SEGMENT_BYTES_MIN: u64 = 1 << 20;
     let first = from.0.next_multiple_of(SEGMENT_BYTES_MIN);
     (first..from.0 + wal.len() as u64).step_by(SEGMENT_BYTES_MIN as usize).find_map(|lsn| {
-        let page = wal.get(usize::try_from(lsn - from.0).ok()?..)?;
-        let is_long = u16::from_ne_bytes(field(page, 2)?) & XLP_LONG_HEADER != 0;
-        let bytes = u64::from(u32::from_ne_bytes(field(page, 32)?));
+        let header = PageHeader(wal.get(usize::try_from(lsn - from.0).ok()?..)?);
+        let is_long = header.flags()? & XLP_LONG_HEADER != 0;
+        let bytes = u64::from(header.segment_bytes()?);
         (is_long && quorate_postgres::wal::is_segment_size(bytes)).then_some(bytes)
     })
 }
@@ -150,19 +145,20 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::wal::layout::PAGE_BYTES;
 
     /// Lays out commit records with this much data, from the start of a page.
     fn commits(lengths: &[usize]) -> Vec<u8> {
         let mut wal = Vec::new();
         for (time, length) in (0_i64..).zip(lengths) {
-            let mut record = vec![0; RECORD_HEADER + 5 + 8 + length];
+            let mut record = vec![0; RECORD_HEADER_BYTES + 5 + 8 + length];
             let total = record.len();
             record[..4].copy_from_slice(&(total as u32).to_ne_bytes());
-            (record[17], record[24]) = (RM_XACT_ID, XLR_BLOCK_ID_DATA_LONG);
+            (record[17], record[24]) = (RM_XACT, XLR_BLOCK_ID_DATA_LONG);
             record[29..37].copy_from_slice(&time.to_ne_bytes());
             for (done, byte) in record.into_iter().enumerate() {
                 if wal.len() % PAGE_BYTES == 0 {
-                    let mut header = [0; SHORT_PAGE_HEADER];
+                    let mut header = [0; SHORT_PAGE_HEADER_BYTES];
                     header[2..4].copy_from_slice(&u16::from(done > 0).to_ne_bytes());
                     header[16..20].copy_from_slice(&((total - done) as u32).to_ne_bytes());
                     wal.extend(header);
