@@ -23,10 +23,11 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_postgres::process::os_user::OsUser;
+use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, WallMillis, calendar};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -168,15 +169,14 @@ pub async fn take_backup(
     merge_outputs(&mut entries, outputs);
     let kind = EntryKind::File { bytes, parts: vec![Some(slot)], seen: None };
     entries.push(ManifestEntry { path: control, mode: 0o600, kind });
-    let packs = std::mem::take(&mut *run.packs.lock().unwrap_or_else(PoisonError::into_inner));
+    let packs = std::mem::take(&mut *run.packs.lock_unpoisoned());
     let packs = referenced_packs(&mut entries, packs);
     let stored = pack::list(repositories).await?;
     let gone = packs.iter().find(|pack| stored.get(&pack.id) != Some(&pack.bytes));
     if let Some(gone) = gone {
         return Err(Error::Removed { pack: pack::name(&gone.id) });
     }
-    let checksum_failures =
-        std::mem::take(&mut *run.checksum_failures.lock().unwrap_or_else(PoisonError::into_inner));
+    let checksum_failures = std::mem::take(&mut *run.checksum_failures.lock_unpoisoned());
     // Free the deduplication index before the new manifest is serialized.
     let id = run.id.clone();
     drop((run, stored));

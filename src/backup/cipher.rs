@@ -5,14 +5,16 @@ use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Cursor;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
+use quorate_types::hex;
+use quorate_types::lock::{MutexExt, RwLockExt};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::Error;
-use crate::keys::material::{Key, generation, hex};
+use crate::keys::material::{Key, generation};
 
 /// The zstd level: the fastest that still compresses well.
 const ZSTD_LEVEL: i32 = 1;
@@ -61,7 +63,8 @@ impl KeyEntry {
 
 impl std::fmt::Debug for Cipher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let numbers: Vec<_> = self.entries().iter().map(|entry| hex(&entry.number)).collect();
+        let numbers: Vec<_> =
+            self.entries().iter().map(|entry| hex::encode(entry.number)).collect();
         write!(f, "Seal({})", numbers.join(", "))
     }
 }
@@ -100,7 +103,7 @@ impl Cipher {
 
     /// Adds a key. The highest generation encrypts, and within a generation the lowest number.
     pub(crate) fn add(&self, key: &Key) {
-        let mut keys = self.0.keys.write().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.0.keys.write_unpoisoned();
         if keys.iter().all(|entry| entry.key != *key) {
             let deriver = hmac::Key::new(hmac::HMAC_SHA256, key);
             let (number, generation) = (Self::key_id(key), generation(key));
@@ -111,16 +114,16 @@ impl Cipher {
 
     /// Uses these keys only to decrypt from now on.
     pub(crate) fn demote(&self, is_demoted: impl Fn(&Key) -> bool) {
-        let mut keys = self.0.keys.write().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.0.keys.write_unpoisoned();
         self.decrypt_only().extend(keys.extract_if(.., |entry| is_demoted(&entry.key)));
     }
 
     fn decrypt_only(&self) -> MutexGuard<'_, Vec<KeyEntry>> {
-        self.0.decrypt_only.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.decrypt_only.lock_unpoisoned()
     }
 
     fn entries(&self) -> RwLockReadGuard<'_, Vec<KeyEntry>> {
-        self.0.keys.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.keys.read_unpoisoned()
     }
 
     /// All keys, newest first.
@@ -129,7 +132,7 @@ impl Cipher {
     }
 
     fn unknown(&self) -> MutexGuard<'_, BTreeMap<[u8; KEY_ID_BYTES], bool>> {
-        self.0.unknown.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.unknown.lock_unpoisoned()
     }
 
     /// Numbers of keys that were needed to decrypt an object and have not been searched for yet.
@@ -210,7 +213,7 @@ impl Cipher {
         let (number, rest) = ciphertext.split_first_chunk::<KEY_ID_BYTES>().ok_or_else(short)?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(short)?;
         let Some(entry) = self.entry(*number) else {
-            let number = hex(number);
+            let number = hex::encode(number);
             return Err(damaged(&format!("another key wrote it ({number}), or it has changed")));
         };
         let key = entry.object_key(nonce, name);

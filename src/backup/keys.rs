@@ -10,12 +10,14 @@ pub(crate) mod signature;
 pub(crate) mod wrapping;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use quorate_types::hex;
+use quorate_types::lock::MutexExt;
 use serde::{Deserialize, Serialize};
 
-use self::material::{Key, generation, hex, key_id};
+use self::material::{Key, generation, key_id};
 use self::wrapping::{
     KeyObject, parse, printed_name, record_name, secret_fingerprint, wrapping_name,
 };
@@ -174,7 +176,7 @@ impl Keys {
     }
 
     fn state(&self) -> MutexGuard<'_, KeyState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     /// Encrypts and decrypts with these keys, including those that are added later.
@@ -328,7 +330,7 @@ impl Keys {
     /// Notes keys that objects needed. Numbers that no repository lists come from damaged objects.
     pub(crate) fn record_needed(&self, numbers: &[[u8; 4]]) {
         let mut state = self.state();
-        for key in numbers.iter().map(|number| hex(number)) {
+        for key in numbers.iter().map(hex::encode) {
             if state.listed.iter().filter_map(|name| parse(name)).any(|(of, _)| of == key) {
                 state.needed.insert(key);
             }

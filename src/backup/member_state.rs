@@ -13,11 +13,12 @@ use std::path::PathBuf;
 
 use quorate_domain::state::backup::BackupStatus;
 use quorate_host::atomic_file;
+use quorate_types::hex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::files;
-use crate::keys::material::{hex, unhex};
+use crate::keys::material::decode_hex_32;
 use crate::keys::wrapping::secret_fingerprint;
 use crate::keys::{Keys, SecretPolicy};
 use crate::scheduler::{BackupMember, Secrets};
@@ -146,12 +147,12 @@ impl MemberState {
 
     /// The remembered keys.
     pub(crate) fn keys(&self) -> Keys {
-        let keys: Vec<_> = self.keys.iter().filter_map(|key| unhex(key)).collect();
+        let keys: Vec<_> = self.keys.iter().filter_map(|key| decode_hex_32(key)).collect();
         Keys::new(&keys, self.unsigned.clone())
     }
 
     pub(crate) fn remember_keys(&mut self, keys: &Keys) {
-        self.keys = keys.cipher().keys().iter().map(|key| hex(key)).collect();
+        self.keys = keys.cipher().keys().iter().map(hex::encode).collect();
         self.unsigned = keys.unsigned();
     }
 

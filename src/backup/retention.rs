@@ -1,5 +1,5 @@
-//! Retention: decides which backups and WAL are still needed. The decision performs no I/O; `tidy`
-//! removes the rest.
+//! Retention: decides which backups and WAL are still needed. The decision performs no I/O;
+//! `expire` removes the rest.
 //!
 //! It depends on time and lineage, never on the order of names: an older timeline may lead to a
 //! point that the newest does not. Everything is kept that is needed to restore any point of the

@@ -1,9 +1,10 @@
 //! Deduplication index: the parts stored by the last backup and by any interrupted backup after it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures_util::{StreamExt as _, stream};
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use super::file_index::FileIndex;
@@ -189,15 +190,19 @@ impl PackCache {
         cipher: &Cipher,
         pack: &Pack,
     ) -> Result<Arc<PackContents>, Error> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let cached = lock().iter().find(|(id, _)| *id == pack.id).map(|(_, c)| Arc::clone(c));
+        let cached = self
+            .0
+            .lock_unpoisoned()
+            .iter()
+            .find(|(id, _)| *id == pack.id)
+            .map(|(_, c)| Arc::clone(c));
         if let Some(cached) = cached {
             return Ok(cached);
         }
         let read =
             pack::contents(repositories, cipher, &pack.id, pack.bytes, pack.contents).await?;
         let read = Arc::new(read);
-        let mut cache = lock();
+        let mut cache = self.0.lock_unpoisoned();
         if cache.len() >= PACK_CACHE_SIZE {
             cache.remove(0);
         }

@@ -1,8 +1,10 @@
 //! Rate limiting and progress counters of backups.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use quorate_types::lock::MutexExt;
 
 /// Progress counters that observers poll.
 #[derive(Debug, Default)]
@@ -43,7 +45,7 @@ impl RateLimiter {
         let Some(limit) = self.bytes_per_second else { return };
         let now = Instant::now();
         let wait = {
-            let mut free_from = self.free_from.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_from = self.free_from.lock_unpoisoned();
             let begin = (*free_from).max(now);
             *free_from = begin + Duration::from_secs_f64(bytes as f64 / limit.max(1) as f64);
             begin - now

@@ -3,10 +3,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_postgres::process::os_user::{OsUser, lower_thread_priority};
 use quorate_types::Lsn;
+use quorate_types::lock::MutexExt;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -66,10 +67,6 @@ pub struct BackupRun {
     pub runtime: Handle,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The pack that a thread is filling, and the previous one while it uploads.
 struct PackUploader<'a> {
     run: &'a BackupRun,
@@ -85,7 +82,7 @@ impl<'a> PackUploader<'a> {
     }
 
     fn new_pack(run: &'a BackupRun) -> (pack::PackWriter<'a>, u32) {
-        let mut packs = lock(&run.packs);
+        let mut packs = run.packs.lock_unpoisoned();
         let id = format!("{}-{:06}", run.id, packs.all.len());
         let number = packs.index_of(&id);
         (pack::PackWriter::new(&run.cipher, id), number)
@@ -107,7 +104,7 @@ impl<'a> PackUploader<'a> {
         let written = std::mem::replace(&mut self.pack, next).finish();
         self.number = number;
         let (length, contents) = (written.bytes.len() as u64, Some(written.contents));
-        lock(&self.run.packs).record(&written.packs, length, contents);
+        self.run.packs.lock_unpoisoned().record(&written.packs, length, contents);
         let (repositories, name) = (self.run.repositories.clone(), pack::name(&written.packs[0]));
         let create = async move { repositories.create(&name, written.bytes).await };
         self.uploads.push_back(self.run.runtime.spawn(create));
@@ -164,7 +161,7 @@ impl BackupRun {
     /// Loads the block list of a stored part and the packs that it refers to. Returns `None` if it
     /// cannot be read.
     fn load_block_list(&self, slot: PackSlot) -> Option<(PackSlot, Vec<String>, FilePart)> {
-        let pack = lock(&self.packs).all[slot.0 as usize].clone();
+        let pack = self.packs.lock_unpoisoned().all[slot.0 as usize].clone();
         let contents =
             self.runtime.block_on(self.pack_cache.get(&self.repositories, &self.cipher, &pack));
         let part =
@@ -191,10 +188,10 @@ impl BackupRun {
         let (Some(pages), Some(relation)) = (self.segment_pages, relation) else {
             return Ok(Some(content));
         };
-        let retry = lock(&self.checksum_failures).len() < CHECKSUM_FAILURES_MAX;
+        let retry = self.checksum_failures.lock_unpoisoned().len() < CHECKSUM_FAILURES_MAX;
         let check = PageCheck { first: relation.segment.wrapping_mul(pages), retry };
         for failure in read::verify_pages(&file, offset, content, check) {
-            let mut failures = lock(&self.checksum_failures);
+            let mut failures = self.checksum_failures.lock_unpoisoned();
             if failures.len() < CHECKSUM_FAILURES_MAX {
                 failures.push((
                     format!("page {} of {}", failure.page, path.path().display()),

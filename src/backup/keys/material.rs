@@ -10,8 +10,7 @@
 //!   28..32  check value of the bytes before it
 //! ```
 
-use std::fmt::Write as _;
-
+use quorate_types::hex;
 use ring::hmac;
 
 use crate::{Cipher, Error};
@@ -29,23 +28,14 @@ pub(super) fn derive_key(key: &[u8], label: impl AsRef<[u8]>) -> [u8; 32] {
     hmac::sign(&key, label.as_ref()).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-/// The inverse of [`hex`], for 32 bytes.
-pub(crate) fn unhex(text: &str) -> Option<[u8; 32]> {
-    let byte = |at: usize| u8::from_str_radix(text.get(at * 2..at * 2 + 2)?, 16).ok();
-    let bytes: Option<Vec<_>> = (0..32).map(byte).collect();
-    bytes.filter(|_| text.len() == 64)?.try_into().ok()
+/// Decodes a key or a MAC from 64 hexadecimal digits.
+pub(crate) fn decode_hex_32(text: &str) -> Option<[u8; 32]> {
+    hex::decode(text)?.try_into().ok()
 }
 
 /// The number that identifies a key in names and messages.
 pub(crate) fn key_id(key: &Key) -> String {
-    hex(&Cipher::key_id(key))
+    hex::encode(Cipher::key_id(key))
 }
 
 fn check_value(key: &Key) -> [u8; 4] {

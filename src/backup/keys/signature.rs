@@ -3,10 +3,11 @@
 //! A signature has one MAC for each key that the writer knew, and any of them suffices. A cluster that lacks the newest key
 //! must still be able to learn that another data center was promoted.
 
+use quorate_types::hex;
 use ring::{digest, hmac};
 
 use super::Keys;
-use super::material::{hex, key_id, unhex};
+use super::material::{decode_hex_32, key_id};
 
 fn message(name: &str, content: &[u8]) -> Vec<u8> {
     [b"quorate backup control\0", name.as_bytes(), b"\0", content].concat()
@@ -14,7 +15,7 @@ fn message(name: &str, content: &[u8]) -> Vec<u8> {
 
 /// Identifies an unsigned control object in the record of a key.
 pub(crate) fn unsigned_digest(name: &str, content: &[u8]) -> String {
-    hex(&digest::digest(&digest::SHA256, &message(name, content)).as_ref()[..16])
+    hex::encode(&digest::digest(&digest::SHA256, &message(name, content)).as_ref()[..16])
 }
 
 impl Keys {
@@ -23,7 +24,7 @@ impl Keys {
         let message = message(name, content);
         let macs = self.cipher.keys().into_iter().map(|key| {
             let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), &message);
-            format!("{}:{}", key_id(&key), hex(mac.as_ref()))
+            format!("{}:{}", key_id(&key), hex::encode(mac))
         });
         macs.collect::<Vec<_>>().join(" ")
     }
@@ -34,7 +35,7 @@ impl Keys {
         let mut macs = signature.split(' ').filter_map(|mac| mac.split_once(':'));
         macs.any(|(signer, mac)| {
             let key = keys.iter().find(|key| key_id(key) == signer);
-            key.zip(unhex(mac)).is_some_and(|(key, mac)| {
+            key.zip(decode_hex_32(mac)).is_some_and(|(key, mac)| {
                 hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), &message, &mac).is_ok()
             })
         })

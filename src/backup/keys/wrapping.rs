@@ -1,8 +1,9 @@
 //! Key wrapping, and the names of the objects under `key/`.
 
+use quorate_types::hex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-use super::material::{Key, derive_key, generation, hex, key_id};
+use super::material::{Key, derive_key, generation, key_id};
 
 /// The last part of the name of the marker that a key was printed.
 const PRINTED: &str = "people";
@@ -49,7 +50,7 @@ pub(super) fn printed_name(key: &Key) -> String {
 
 /// Identifies a secret in object names without revealing it.
 pub(crate) fn secret_fingerprint(secret: &[u8]) -> String {
-    hex(&derive_key(secret, "quorate backup mark")[..8])
+    hex::encode(&derive_key(secret, "quorate backup mark")[..8])
 }
 
 /// The key-encryption key of a secret.

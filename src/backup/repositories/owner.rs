@@ -11,9 +11,10 @@ mod admission;
 mod key_sync;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use quorate_types::lock::MutexExt;
 use serde::{Deserialize, Serialize};
 
 use self::admission::Admissions;
@@ -148,7 +149,7 @@ impl OwnershipClaim {
     }
 
     fn admissions(&self) -> MutexGuard<'_, Admissions> {
-        self.admissions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.admissions.lock_unpoisoned()
     }
 
     fn full_name(&self, name: &str) -> String {

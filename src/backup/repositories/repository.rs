@@ -10,14 +10,16 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use object_store::path::Path as Name;
+use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, PutMode};
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
+use quorate_types::backoff::exponential;
+use quorate_types::lock::MutexExt;
 use tokio::time::{Instant, timeout};
 
 use super::ObjectInfo;
@@ -90,10 +92,6 @@ pub(crate) struct Repository {
     checksums: AtomicBool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Repository {
     pub fn new(config: RepositoryConfig, target: RepositoryAddress) -> Self {
         Self {
@@ -123,12 +121,12 @@ impl Repository {
 
     /// Checks whether the repository is avoided after repeated failures.
     pub fn is_backing_off(&self) -> bool {
-        lock(&self.health).backoff_until.is_some_and(|until| Instant::now() < until)
+        self.health.lock_unpoisoned().backoff_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// True from a timed-out or abandoned request until the repository responds again.
     pub fn is_unresponsive(&self) -> bool {
-        lock(&self.health).unresponsive
+        self.health.lock_unpoisoned().unresponsive
     }
 
     /// A counter that increases as long as the repository responds.
@@ -138,18 +136,18 @@ impl Repository {
 
     /// Records that a caller has continued without this repository's response.
     pub fn mark_unresponsive(&self) {
-        lock(&self.health).unresponsive = true;
+        self.health.lock_unpoisoned().unresponsive = true;
     }
 
     /// The current failure, if any.
     pub fn failure(&self) -> Option<String> {
-        let reason = lock(&self.health).last_error.clone();
+        let reason = self.health.lock_unpoisoned().last_error.clone();
         reason.or_else(|| self.read_back_failure())
     }
 
     /// Records that an object is missing or damaged here.
     pub fn mark_missing(&self, name: &str, damaged: bool) {
-        let mut missing = lock(&self.missing);
+        let mut missing = self.missing.lock_unpoisoned();
         if missing.names.len() < MISSING_MAX || missing.names.contains_key(name) {
             *missing.names.entry(name.to_owned()).or_default() |= damaged;
         } else {
@@ -159,33 +157,38 @@ impl Repository {
 
     /// Records that the repository has the object now, or no longer needs it.
     pub fn clear_missing(&self, name: &str) {
-        lock(&self.missing).names.remove(name);
+        self.missing.lock_unpoisoned().names.remove(name);
     }
 
     /// Checks whether the repository is known to lack this object.
     pub fn is_missing(&self, name: &str) -> bool {
-        lock(&self.missing).names.contains_key(name)
+        self.missing.lock_unpoisoned().names.contains_key(name)
     }
 
     /// Records that the repository may lack more objects than are tracked.
     pub fn mark_may_differ(&self) {
-        lock(&self.missing).may_be_more = true;
+        self.missing.lock_unpoisoned().may_be_more = true;
     }
 
     /// The objects that the repository lacks, with true for those that exist but are damaged.
     pub fn missing(&self) -> Vec<(String, bool)> {
-        lock(&self.missing).names.iter().map(|(name, damaged)| (name.clone(), *damaged)).collect()
+        self.missing
+            .lock_unpoisoned()
+            .names
+            .iter()
+            .map(|(name, damaged)| (name.clone(), *damaged))
+            .collect()
     }
 
     /// The number of objects known to be missing, and whether there may be more.
     pub fn missing_count(&self) -> (usize, bool) {
-        let missing = lock(&self.missing);
+        let missing = self.missing.lock_unpoisoned();
         (missing.names.len(), missing.may_be_more)
     }
 
     /// Records the start of a comparison, which finds the missing objects that were not tracked.
     pub fn start_comparison(&self) {
-        lock(&self.missing).may_be_more = false;
+        self.missing.lock_unpoisoned().may_be_more = false;
     }
 
     /// Returns the store client, and opens it on first use.
@@ -197,14 +200,14 @@ impl Repository {
                 .await
                 .map_err(timeout_error)??;
         }
-        if let Some(store) = lock(&self.store).clone() {
+        if let Some(store) = self.store.lock_unpoisoned().clone() {
             return Ok(store);
         }
         let store = StoreClient::open(&self.config, &self.target, self.requests.clone()).await;
         let store = Arc::new(
             store.map_err(|error| StoreError::new(FailureKind::Permanent, error.to_string()))?,
         );
-        *lock(&self.store) = Some(store.clone());
+        *self.store.lock_unpoisoned() = Some(store.clone());
         Ok(store)
     }
 
@@ -217,7 +220,7 @@ impl Repository {
             StoreError::new(FailureKind::Permanent, reason)
         })?;
         let now = Some((found.dev(), found.ino()));
-        let before = *lock(&self.root);
+        let before = *self.root.lock_unpoisoned();
         if before.is_some() && before != now {
             let mut entries = tokio::fs::read_dir(path).await;
             let first = match &mut entries {
@@ -230,7 +233,7 @@ impl Repository {
                 return Err(StoreError::new(FailureKind::Permanent, reason));
             }
         }
-        *lock(&self.root) = now;
+        *self.root.lock_unpoisoned() = now;
         Ok(())
     }
 
@@ -271,7 +274,7 @@ impl Repository {
             match &response {
                 Err(store_error) if store_error.kind == FailureKind::Permanent && reload => {
                     reload = false;
-                    *lock(&self.store) = None;
+                    *self.store.lock_unpoisoned() = None;
                 }
                 _ => return response,
             }
@@ -280,7 +283,7 @@ impl Repository {
 
     /// Updates the repository's health with the outcome of a request.
     fn record_outcome(&self, store_error: Option<&StoreError>) {
-        let mut health = lock(&self.health);
+        let mut health = self.health.lock_unpoisoned();
         let weight = match store_error.map(|store_error| store_error.kind) {
             None
             | Some(
@@ -308,7 +311,7 @@ impl Repository {
         }
         health.failures = health.failures.saturating_add(weight);
         if let Some(more) = health.failures.checked_sub(FAILURES_MAX) {
-            let backoff = Duration::from_secs(1 << more.min(6)).min(FAILURE_BACKOFF_MAX);
+            let backoff = exponential(Duration::from_secs(1), FAILURE_BACKOFF_MAX, more);
             health.backoff_until = Some(Instant::now() + backoff);
         }
     }
@@ -407,7 +410,7 @@ impl Repository {
             async move {
                 let found = with_timeout(
                     RESPONSE_TIMEOUT,
-                    store.objects.get_opts(&Name::from(name), options),
+                    store.objects.get_opts(&ObjectPath::from(name), options),
                 )
                 .await??;
                 let length = found.range.end - found.range.start;
@@ -438,10 +441,10 @@ impl Repository {
     ) -> Result<T, StoreError> {
         let list = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::List, 1);
-            let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
+            let prefix = Some(ObjectPath::from(prefix)).filter(|prefix| !prefix.is_root());
             let mut found = match after {
                 "" => store.objects.list(prefix.as_ref()),
-                after => store.objects.list_with_offset(prefix.as_ref(), &Name::from(after)),
+                after => store.objects.list_with_offset(prefix.as_ref(), &ObjectPath::from(after)),
             };
             let mut all = T::default();
             while let Some(object) =
@@ -463,7 +466,7 @@ impl Repository {
     pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
         let list = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::List, 1);
-            let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
+            let prefix = Some(ObjectPath::from(prefix)).filter(|prefix| !prefix.is_root());
             let found = store.objects.list_with_delimiter(prefix.as_ref()).await?.common_prefixes;
             Ok(found.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
         };

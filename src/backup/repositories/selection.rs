@@ -1,8 +1,9 @@
 //! Selects single repositories, and tracks outages and damage per repository.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 
 use super::repository::Repository;
@@ -23,7 +24,7 @@ struct Observations {
 
 impl SharedObservations {
     fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

@@ -20,7 +20,7 @@ use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
-use object_store::path::Path as Name;
+use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{
     Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
@@ -271,7 +271,7 @@ impl StoreClient {
         mode: PutMode,
         checksum: bool,
     ) -> object_store::Result<()> {
-        let name = Name::from(name);
+        let name = ObjectPath::from(name);
         self.count(RequestKind::Put, 1);
         if let Some((files, root)) = &self.directory {
             let (root, path) = (root.clone(), files.path_to_filesystem(&name)?);
@@ -287,7 +287,7 @@ impl StoreClient {
     /// Deletes objects, and returns how many of them the store did not report as missing.
     pub async fn delete(&self, names: &[String]) -> object_store::Result<usize> {
         self.count(RequestKind::Delete, names.len());
-        let names = names.iter().map(|name| Name::from(name.as_str()));
+        let names = names.iter().map(|name| ObjectPath::from(name.as_str()));
         if let Some((files, _)) = &self.directory {
             let paths = names.map(|name| files.path_to_filesystem(&name));
             let paths = paths.collect::<Result<Vec<_>, _>>()?;
@@ -311,7 +311,7 @@ impl StoreClient {
         let Some((files, root)) = &self.directory else { return Ok(0) };
         let folder = match prefix {
             "" => root.clone(),
-            prefix => files.path_to_filesystem(&Name::from(prefix))?,
+            prefix => files.path_to_filesystem(&ObjectPath::from(prefix))?,
         };
         blocking(move || Ok(directory::sweep(&folder, SystemTime::now()))).await
     }

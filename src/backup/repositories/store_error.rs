@@ -3,8 +3,6 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
-use object_store::Error as Said;
-
 use super::store::http::ResponseError;
 use super::store::temporary_credentials::CredentialsError;
 
@@ -72,12 +70,12 @@ pub(super) fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str
 }
 
 /// Classifies an error of a store or of the `object_store` library.
-pub(super) fn classify_error(source: &Said) -> StoreError {
+pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
     match source {
-        Said::NotImplemented { .. } | Said::NotSupported { .. } => {
+        object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. } => {
             return StoreError::new(FailureKind::Unsupported, source.to_string());
         }
-        Said::InvalidPath { .. } => {
+        object_store::Error::InvalidPath { .. } => {
             return StoreError::new(FailureKind::Permanent, source.to_string());
         }
         _ => {}
@@ -90,7 +88,7 @@ pub(super) fn classify_error(source: &Said) -> StoreError {
     if let Some(error) = root.downcast_ref::<ResponseError>() {
         return StoreError::new(FailureKind::Permanent, error.to_string());
     }
-    if let Said::Generic { store: "directory", .. } = source
+    if let object_store::Error::Generic { store: "directory", .. } = source
         && let Some(error) = root.downcast_ref::<io::Error>()
         && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
     {
@@ -104,15 +102,19 @@ pub(super) fn classify_error(source: &Said) -> StoreError {
     // Only HTTP has a status. Directories fail with an OS error.
     if !text.contains("Server returned ") {
         return match source {
-            Said::NotFound { .. } => StoreError::new(FailureKind::Missing, "it is not there"),
-            Said::AlreadyExists { .. } => StoreError::new(FailureKind::Exists, "it is there"),
+            object_store::Error::NotFound { .. } => {
+                StoreError::new(FailureKind::Missing, "it is not there")
+            }
+            object_store::Error::AlreadyExists { .. } => {
+                StoreError::new(FailureKind::Exists, "it is there")
+            }
             _ => classify_transport_error(source),
         };
     }
     let store_error = classify_response(&text);
     match source {
         // Google and S3-compatible stores report this by the status alone.
-        Said::AlreadyExists { .. } | Said::Precondition { .. }
+        object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }
             if store_error.kind == FailureKind::Transient =>
         {
             StoreError { kind: FailureKind::Exists, ..store_error }
@@ -122,7 +124,7 @@ pub(super) fn classify_error(source: &Said) -> StoreError {
 }
 
 /// Classifies an error without a response by its root cause.
-fn classify_transport_error(source: &Said) -> StoreError {
+fn classify_transport_error(source: &object_store::Error) -> StoreError {
     let deepest = root_cause(source).to_string();
     if causes(source).any(|error| error.to_string().starts_with("tunnel error")) {
         if deepest.contains("authorization required") {

@@ -1,9 +1,10 @@
 //! Opens the repositories of one cluster: ownership, identity and encryption keys.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use super::{BackupMember, QUERY_TIMEOUT};
@@ -196,7 +197,7 @@ impl RepositoryWatch {
     }
 
     fn state(&self) -> MutexGuard<'_, WatchState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     /// Notices a change of the secret, a directory that was swapped, and a repository that is back. Costs no request to a

@@ -6,10 +6,11 @@ use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_postgres::wal::Segment;
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
+use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -71,11 +72,11 @@ pub struct DamageStop(Arc<Mutex<Option<WalDamage>>>);
 impl DamageStop {
     /// The damage at which the WAL that the recovery received ends.
     pub fn get(&self) -> Option<WalDamage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock_unpoisoned().clone()
     }
 
     fn set(&self, damage: WalDamage) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(damage);
+        *self.0.lock_unpoisoned() = Some(damage);
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! The accessors return `None` if the bytes end before the field does.
 
-/// `XLOG_BLCKSZ`.
+/// `XLOG_BLCKSZ`, a compile-time option of PostgreSQL that no package changes.
 pub(super) const PAGE_BYTES: usize = 8192;
 pub(super) const SHORT_PAGE_HEADER_BYTES: usize = 24;
 /// Size of the header of a segment's first page.

@@ -20,11 +20,10 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
+use super::layout::{PAGE_BYTES, PageHeader};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
-/// WAL page size. It is a compile-time option of PostgreSQL that no package changes.
-const PAGE_BYTES: usize = 8192;
 /// Number of chunks in a slice at which the small ones are merged. A quiet cluster uploads one per
 /// second, for days.
 const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
@@ -432,9 +431,8 @@ fn has_expected_pages(part: &[u8], from: Lsn) -> bool {
     let skip = usize::try_from((page - from.0 % page) % page).unwrap_or_default();
     let mut at = from.0 + skip as u64;
     part.get(skip..).unwrap_or_default().chunks(PAGE_BYTES).all(|page_bytes| {
-        let address = page_bytes.get(8..16).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
         let is_valid =
-            address.is_none_or(|bytes| matches!(u64::from_ne_bytes(bytes), a if a == 0 || a == at));
+            PageHeader(page_bytes).address().is_none_or(|address| address == 0 || address == at);
         at += page;
         is_valid
     })

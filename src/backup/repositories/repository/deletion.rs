@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_types::lock::MutexExt;
 use tokio::time::{Instant, timeout};
 
-use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, lock};
+use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT};
 use crate::repositories::store::StoreClient;
 use crate::repositories::store_error::{StoreError, StoreRefusal};
 use crate::{Error, Repositories};
@@ -29,7 +30,7 @@ pub(super) struct DeletionState {
 impl Repository {
     /// False if the repository is append-only, or refused the last deletion.
     pub fn can_delete(&self) -> bool {
-        !self.config.append_only && lock(&self.deletion).refused.is_none()
+        !self.config.append_only && self.deletion.lock_unpoisoned().refused.is_none()
     }
 
     /// Deletes objects. It is not an error if one is missing, or if the repository keeps them: see [`Repository::can_delete`].
@@ -38,10 +39,10 @@ impl Repository {
             return Ok(());
         }
         let was_refused = {
-            let mut state = lock(&self.deletion);
+            let mut state = self.deletion.lock_unpoisoned();
             if state.reloaded.is_some_and(|at| at.elapsed() > RELOAD_INTERVAL) {
                 state.reloaded = Some(Instant::now());
-                *lock(&self.store) = None;
+                *self.store.lock_unpoisoned() = None;
             }
             state.refused.is_some()
         };
@@ -51,7 +52,7 @@ impl Repository {
         for batch in batches {
             let delete = |store: Arc<StoreClient>| async move { store.delete(batch).await };
             let result = self.request(RESPONSE_TIMEOUT * 6, !was_refused, delete).await;
-            let mut state = lock(&self.deletion);
+            let mut state = self.deletion.lock_unpoisoned();
             match result {
                 Ok(deleted) => {
                     if deleted > 0 {
@@ -108,7 +109,7 @@ impl Repositories {
     /// One warning for each repository that refuses deletions and is not configured as append-only.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |repository: &Repository| {
-            let code = lock(&repository.deletion).refused.clone()?;
+            let code = repository.deletion.lock_unpoisoned().refused.clone()?;
             Some(format!(
                 "{}: deleting objects is not permitted ({code}). Backups continue, but nothing expires there: \
                  allow deletion, or set `append_only = true`",

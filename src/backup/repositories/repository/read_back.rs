@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use object_store::path::Path as Name;
+use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, GetResultPayload};
+use quorate_types::lock::MutexExt;
 
 use super::requests::RequestKind;
-use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, lock, transfer_timeout, with_timeout};
+use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, transfer_timeout, with_timeout};
 use crate::repositories::store::{StoreClient, blocking};
 use crate::repositories::store_error::{FailureKind, StoreError};
 
@@ -36,12 +37,12 @@ pub(super) enum ReadBack {
 impl Repository {
     /// Checks an object that has just been written, unless an earlier one has passed.
     pub(super) async fn read_back(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
-        if matches!(*lock(&self.read_back), ReadBack::Passed) {
+        if matches!(*self.read_back.lock_unpoisoned(), ReadBack::Passed) {
             return Ok(());
         }
         let store_error = match self.find_fault(name, content).await {
             Ok(None) => {
-                let mut state = lock(&self.read_back);
+                let mut state = self.read_back.lock_unpoisoned();
                 match *state {
                     _ if content.len() >= RANGE_OBJECT_MIN => *state = ReadBack::Passed,
                     // This object is too small to show that the fault is gone.
@@ -59,7 +60,7 @@ impl Repository {
             Err(store_error) => return Err(store_error),
         };
         let reason = format!("a write could not be read back: {}", store_error.message);
-        let mut state = lock(&self.read_back);
+        let mut state = self.read_back.lock_unpoisoned();
         if !matches!(*state, ReadBack::Passed) {
             *state = ReadBack::Failed { object: name.to_owned(), reason: reason.clone() };
         }
@@ -68,7 +69,7 @@ impl Repository {
 
     /// The reason why the last check failed.
     pub(super) fn read_back_failure(&self) -> Option<String> {
-        match &*lock(&self.read_back) {
+        match &*self.read_back.lock_unpoisoned() {
             ReadBack::Failed { reason, .. } => Some(reason.clone()),
             _ => None,
         }
@@ -76,7 +77,7 @@ impl Repository {
 
     /// The failure of the last check, if that was a check of this object.
     pub(super) fn read_back_failure_of(&self, name: &str) -> Option<StoreError> {
-        match &*lock(&self.read_back) {
+        match &*self.read_back.lock_unpoisoned() {
             ReadBack::Failed { object, reason } if object == name => {
                 Some(StoreError::new(FailureKind::Transient, reason))
             }
@@ -119,7 +120,7 @@ impl Repository {
     async fn has_content(&self, name: &str, content: &Bytes) -> Result<bool, StoreError> {
         let compare = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::Get, 1);
-            let found = store.objects.get_opts(&Name::from(name), GetOptions::new()).await?;
+            let found = store.objects.get_opts(&ObjectPath::from(name), GetOptions::new()).await?;
             let mut rest = content.clone();
             match found.payload {
                 GetResultPayload::File(file, _) => blocking(move || file_equals(file, &rest)).await,
@@ -139,9 +140,9 @@ impl Repository {
 
     /// Lists from just before `name`, which takes one request however many objects there are.
     async fn listed_size(&self, name: &str) -> Result<Option<u64>, StoreError> {
-        let folder = &name.rsplit_once('/').map(|(folder, _)| Name::from(folder));
+        let folder = &name.rsplit_once('/').map(|(folder, _)| ObjectPath::from(folder));
         let last = name.char_indices().next_back().map_or(0, |(at, _)| at);
-        let (before, name) = (&Name::from(&name[..last]), &Name::from(name));
+        let (before, name) = (&ObjectPath::from(&name[..last]), &ObjectPath::from(name));
         let list = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::List, 1);
             let mut objects = match before.is_root() || Some(before) == folder.as_ref() {

@@ -4,7 +4,7 @@
 //! silently give a pod the role of its node.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
@@ -12,6 +12,7 @@ use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use quorate_config::repository::is_container_endpoint;
 use quorate_types::calendar::days_since_1970;
+use quorate_types::lock::MutexExt;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
 use reqwest::{Client, RequestBuilder, Url};
 
@@ -154,7 +155,7 @@ impl TemporaryCredentials {
     }
 
     async fn current(&self) -> Result<Arc<AwsCredential>, CredentialsError> {
-        let cache = || self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.cached.lock_unpoisoned();
         let now = SystemTime::now();
         let valid = match cache().as_mut().filter(|cached| now < cached.expires) {
             Some(cached) if now < cached.refresh_at => return Ok(cached.credential.clone()),
