@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use quorate_pgwire::error_response;
 use quorate_pgwire::frames::{self, HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend, target, transaction_status};
 use quorate_pgwire::sql::split_cstring;
 
 use crate::auth::scram::{ScramClient, ScramServer, ScramVerifier};
@@ -58,7 +58,7 @@ pub fn fuzz_startup(bytes: &[u8]) {
         }
     }
     let _ = (
-        error_response::error_field(bytes, b'C'),
+        error_response::error_field(bytes, field::CODE),
         server_role::parse_data_row(bytes),
         read_consistency::parse_lsn(&text),
     );
@@ -70,7 +70,7 @@ pub fn fuzz_sql(text: &[u8]) {
     let analyze = |text: &[u8]| {
         (
             StatementEffect::from_text(text),
-            is_rollback(b'Q', text),
+            is_rollback(frontend::QUERY, text),
             read_classifier::classify_text(text),
         )
     };
@@ -85,7 +85,7 @@ pub fn fuzz_sql(text: &[u8]) {
     }
     let mut tracker = SessionTracker::default();
     for _ in 0..3 {
-        tracker.sent(b'Q', text, true);
+        tracker.sent(frontend::QUERY, text, true);
     }
     assert!(tracker.names.iter().count() <= crate::sql::setting_names::NAMES_MAX);
     let text = String::from_utf8_lossy(text);
@@ -101,10 +101,10 @@ fn model_server() -> impl FnMut(&[u8]) -> Vec<u8> {
     move |request| {
         let (tag, body) = (request[0], &request[HEADER_BYTES..]);
         let (first, rest) = split_cstring(body);
-        let statement = first.strip_prefix(b"S");
+        let statement = first.strip_prefix(&[target::STATEMENT]);
         if tag == frontend::SYNC {
             is_skipping = false;
-            return message(backend::READY_FOR_QUERY, b"I");
+            return message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]);
         }
         if is_skipping {
             return Vec::new();
@@ -148,7 +148,10 @@ fn model_server() -> impl FnMut(&[u8]) -> Vec<u8> {
         let mut replies =
             replies.unwrap_or_else(|| message(backend::ERROR_RESPONSE, b"SERROR\0C26000\0\0"));
         replies.extend(
-            is_query.then(|| message(backend::READY_FOR_QUERY, b"I")).into_iter().flatten(),
+            is_query
+                .then(|| message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]))
+                .into_iter()
+                .flatten(),
         );
         replies
     }

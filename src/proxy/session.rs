@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::{backend, transaction_status};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -436,7 +437,13 @@ async fn complete_startup(
     let who = (startup.user.as_str(), &*startup.parameter("application_name"));
     let pid = key.as_ref().map(|key| key.pid);
     let open = connected.register((&port.cluster.name, port.name), who, secret_bytes, pid)?;
-    let greeting = [okay, greeting, open.key.encode(), message(b'Z', b"I")].concat();
+    let greeting = [
+        okay,
+        greeting,
+        open.key.encode(),
+        message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]),
+    ]
+    .concat();
     client.send(&greeting).await.map_err(|_| LoginFailure::ClientClosed)?;
     Ok(Established { server, registration: open, backend: target, cancel_key: key, keys })
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{authentication, backend, field, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
@@ -26,15 +26,6 @@ use crate::stream::PeerTrust;
 
 pub(crate) use crate::auth::login_log::log_refusal;
 pub(crate) use crate::backend::server_role::{ServerRole, parse_data_row};
-
-/// Authentication request codes (PostgreSQL manual, section 55.7, AuthenticationSASL and
-/// following).
-const AUTH_OK: u32 = 0;
-const AUTH_CLEARTEXT: u32 = 3;
-const AUTH_MD5: u32 = 5;
-const AUTH_SASL: u32 = 10;
-const AUTH_SASL_CONTINUE: u32 = 11;
-const AUTH_SASL_FINAL: u32 = 12;
 
 /// Reads the OID of the session's role, under any settings that the client may have chosen and without privileges.
 const ROLE_OID_QUERY: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
@@ -60,7 +51,8 @@ impl fmt::Display for LoginFailure {
             Self::ClientClosed => f.write_str("the other side has gone"),
             Self::TryNextServer(reason) => f.write_str(reason),
             Self::ServerError(error) => {
-                let text = error.get(HEADER_BYTES..).and_then(|body| error_field(body, b'M'));
+                let text =
+                    error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::MESSAGE));
                 f.write_str(text.unwrap_or("it refuses"))
             }
             Self::Refused(refusal) => refusal.fmt(f),
@@ -93,7 +85,7 @@ pub(crate) struct AuthenticatedBackend {
 /// Returns the code of an authentication request.
 fn auth_request_code(tag: u8, message: &[u8]) -> Option<u32> {
     let code = message.get(HEADER_BYTES..)?.first_chunk::<4>()?;
-    (tag == b'R').then(|| u32::from_be_bytes(*code))
+    (tag == backend::AUTHENTICATION).then(|| u32::from_be_bytes(*code))
 }
 
 /// Checks whether an AuthenticationSASL message offers the mechanism `wanted`.
@@ -110,15 +102,16 @@ fn scram_offer(is_bound: bool) -> Vec<u8> {
     };
     let names = names.into_iter().flat_map(|name| [name.as_bytes(), b"\0"]);
     message(
-        b'R',
-        &[&AUTH_SASL.to_be_bytes()[..], &names.collect::<Vec<_>>().concat(), b"\0"].concat(),
+        backend::AUTHENTICATION,
+        &[&authentication::SASL.to_be_bytes()[..], &names.collect::<Vec<_>>().concat(), b"\0"]
+            .concat(),
     )
 }
 
 /// Checks whether an error means that the server is starting or shutting down, rather than
 /// rejecting this client.
 fn is_transient(error: &[u8]) -> bool {
-    matches!(error_field(error, b'C'), Some("57P01" | "57P02" | "57P03"))
+    matches!(error_field(error, field::CODE), Some("57P01" | "57P02" | "57P03"))
 }
 
 /// The keys that a client has proved, and the final SASL message to send once the server accepts
@@ -177,7 +170,7 @@ async fn asks_for_password(server: &mut MessageStream) -> Result<bool, LoginFail
         read.extend_from_slice(&received);
         if tag != backend::NEGOTIATE_PROTOCOL_VERSION {
             server.unread.splice(..0, read);
-            return Ok(auth_request_code(tag, &received) != Some(AUTH_OK));
+            return Ok(auth_request_code(tag, &received) != Some(authentication::OK));
         }
     }
 }
@@ -208,10 +201,12 @@ impl ClientLogin<'_> {
             }
         };
         let challenge = match code {
-            AUTH_OK => AuthChallenge::None,
-            AUTH_CLEARTEXT => AuthChallenge::Cleartext,
-            AUTH_MD5 => AuthChallenge::Md5,
-            AUTH_SASL if offers_mechanism(&first, scram::MECHANISM) => AuthChallenge::Scram,
+            authentication::OK => AuthChallenge::None,
+            authentication::CLEARTEXT_PASSWORD => AuthChallenge::Cleartext,
+            authentication::MD5_PASSWORD => AuthChallenge::Md5,
+            authentication::SASL if offers_mechanism(&first, scram::MECHANISM) => {
+                AuthChallenge::Scram
+            }
             _ => AuthChallenge::Other,
         };
         let authenticator = self.start.admission.authenticator(challenge, &server).await?;
@@ -317,7 +312,8 @@ impl ClientLogin<'_> {
         server_first: &ServerFirst,
     ) -> Result<ScramKeys, LoginFailure> {
         self.negotiate().await?;
-        let request = message(backend::AUTHENTICATION, &AUTH_CLEARTEXT.to_be_bytes());
+        let request =
+            message(backend::AUTHENTICATION, &authentication::CLEARTEXT_PASSWORD.to_be_bytes());
         self.client.send(&request).await.map_err(|_| LoginFailure::ClientClosed)?;
         let (answer, server_first) = (read_auth_response(self.client).await?, server_first.clone());
         // Key derivation takes milliseconds and would block other sessions.
@@ -362,13 +358,15 @@ impl ClientLogin<'_> {
             };
             let (tag, received) = received.map_err(lost_during_login(false))?;
             match auth_request_code(tag, &received) {
-                Some(AUTH_OK) => return finish_startup(server, self.start, received, None).await,
-                Some(code) => awaits_answer = code != AUTH_SASL_FINAL,
+                Some(authentication::OK) => {
+                    return finish_startup(server, self.start, received, None).await;
+                }
+                Some(code) => awaits_answer = code != authentication::SASL_FINAL,
                 None if tag == backend::ERROR_RESPONSE => {
                     // The proxy refuses wrong passwords of existing roles itself. The two errors must look alike.
                     let is_masked = challenge == AuthChallenge::Scram
                         && self.verifiers.is_some()
-                        && error_field(&received[HEADER_BYTES..], b'C') == Some("28P01");
+                        && error_field(&received[HEADER_BYTES..], field::CODE) == Some("28P01");
                     return Err(match is_masked {
                         true => ErrorResponse::invalid_password(&self.start.user).into(),
                         false => LoginFailure::ServerError(received),
@@ -412,13 +410,19 @@ async fn serve_scram(
     let channel_binding = channel_binding.filter(|_| mechanism == scram::MECHANISM_PLUS);
     let (scram_server, request) =
         ScramServer::start(verifier, &first, channel_binding.as_deref()).map_err(malformed)?;
-    let request = [&AUTH_SASL_CONTINUE.to_be_bytes()[..], request.as_bytes()].concat();
-    client.send(&message(b'R', &request)).await.map_err(|_| LoginFailure::ClientClosed)?;
+    let request = [&authentication::SASL_CONTINUE.to_be_bytes()[..], request.as_bytes()].concat();
+    client
+        .send(&message(backend::AUTHENTICATION, &request))
+        .await
+        .map_err(|_| LoginFailure::ClientClosed)?;
     let proof = read_auth_response(client).await?;
     let Ok((last, keys)) = scram_server.verify_proof(&String::from_utf8_lossy(&proof)) else {
         return Err(ErrorResponse::invalid_password(&start.user).into());
     };
-    let last = message(b'R', &[&AUTH_SASL_FINAL.to_be_bytes()[..], last.as_bytes()].concat());
+    let last = message(
+        backend::AUTHENTICATION,
+        &[&authentication::SASL_FINAL.to_be_bytes()[..], last.as_bytes()].concat(),
+    );
     Ok((last, keys))
 }
 
@@ -520,9 +524,9 @@ where
 {
     let (scram_client, server_first) = match read_auth_request(server).await? {
         // The server trusts this user.
-        (AUTH_OK, auth_ok) if server.stream.is_trusted() => return Ok(auth_ok),
-        (AUTH_OK, _) => return Err(untrusted_server()),
-        (AUTH_SASL, offered) if offers_mechanism(&offered, scram::MECHANISM) => {
+        (authentication::OK, auth_ok) if server.stream.is_trusted() => return Ok(auth_ok),
+        (authentication::OK, _) => return Err(untrusted_server()),
+        (authentication::SASL, offered) if offers_mechanism(&offered, scram::MECHANISM) => {
             begin_sasl(server, &offered).await?
         }
         _ => return Err(unsupported_auth()),
@@ -555,7 +559,7 @@ where
         let (tag, received) = server.read_message().await.map_err(server_lost)?;
         match auth_request_code(tag, &received) {
             Some(code) => return Ok((code, received)),
-            None if tag == b'E' => return Err(classify_server_error(received)),
+            None if tag == backend::ERROR_RESPONSE => return Err(classify_server_error(received)),
             None => {}
         }
     }
@@ -566,7 +570,7 @@ where
     S: AsyncRead + AsyncWrite + PeerTrust + Unpin,
 {
     match read_auth_request(server).await? {
-        (AUTH_OK, auth_ok) => Ok(auth_ok),
+        (authentication::OK, auth_ok) => Ok(auth_ok),
         _ => Err(unsupported_auth()),
     }
 }
@@ -590,8 +594,8 @@ where
         ScramClient::start(channel_binding).map_err(|_| unsupported_auth())?;
     let length = (first.len() as u32).to_be_bytes();
     let first = [name.as_bytes(), b"\0", &length, first.as_bytes()].concat();
-    server.send(&message(b'p', &first)).await.map_err(server_lost)?;
-    let (AUTH_SASL_CONTINUE, server_first) = read_auth_request(server).await? else {
+    server.send(&message(frontend::PASSWORD, &first)).await.map_err(server_lost)?;
+    let (authentication::SASL_CONTINUE, server_first) = read_auth_request(server).await? else {
         return Err(unsupported_auth());
     };
     let server_first = scram_client
@@ -611,9 +615,9 @@ where
     S: AsyncRead + AsyncWrite + PeerTrust + Unpin,
 {
     let (server_signature, proof) = scram_client.prove(keys, server_first);
-    server.send(&message(b'p', proof.as_bytes())).await.map_err(server_lost)?;
+    server.send(&message(frontend::PASSWORD, proof.as_bytes())).await.map_err(server_lost)?;
     match read_auth_request(server).await? {
-        (AUTH_SASL_FINAL, last)
+        (authentication::SASL_FINAL, last)
             if server_signature.matches(&String::from_utf8_lossy(&last[HEADER_BYTES + 4..])) =>
         {
             Ok(())
@@ -651,10 +655,12 @@ async fn finish_startup(
     loop {
         let (tag, message) = server.read_message().await.map_err(&lost)?;
         match tag {
-            b'Z' => break,
-            b'E' if keys.is_some() => return Err(classify_server_error(message)),
-            b'E' => return Err(LoginFailure::ServerError(message)),
-            b'K' => key = CancelKey::parse(&message[HEADER_BYTES..]),
+            backend::READY_FOR_QUERY => break,
+            backend::ERROR_RESPONSE if keys.is_some() => {
+                return Err(classify_server_error(message));
+            }
+            backend::ERROR_RESPONSE => return Err(LoginFailure::ServerError(message)),
+            backend::BACKEND_KEY_DATA => key = CancelKey::parse(&message[HEADER_BYTES..]),
             _ => {
                 reported.observe(tag, &message[HEADER_BYTES..]);
                 startup_messages.extend(message);

@@ -4,6 +4,7 @@ use std::fmt::{self, Write as _};
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
+use quorate_pgwire::protocol::field;
 use tracing::warn;
 
 use crate::auth::login::LoginFailure;
@@ -28,7 +29,7 @@ pub(crate) fn log_refusal(
         LoginFailure::TryNextServer(_) => "57P03",
         LoginFailure::Refused(refusal) => refusal.code,
         LoginFailure::ServerError(error) => {
-            error.get(HEADER_BYTES..).and_then(|e| error_field(e, b'C')).unwrap_or("XX000")
+            error.get(HEADER_BYTES..).and_then(|e| error_field(e, field::CODE)).unwrap_or("XX000")
         }
     };
     let reason = match failure {

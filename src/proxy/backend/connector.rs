@@ -10,7 +10,7 @@ use std::{fmt, io};
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, field, ssl_response};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -182,7 +182,7 @@ async fn send_startup(
         Err(_) => return Err(LoginFailure::TryNextServer("it does not answer".to_owned())),
     };
     let is_rejected = tag == backend::ERROR_RESPONSE
-        && error_field(&response[HEADER_BYTES..], b'C') == Some("28000");
+        && error_field(&response[HEADER_BYTES..], field::CODE) == Some("28000");
     server.unread.splice(..0, [negotiation, response].concat());
     Ok((server, is_rejected))
 }
@@ -205,8 +205,8 @@ async fn request_tls(server: &mut MessageStream) -> io::Result<bool> {
     server.send(&startup::ssl_request()).await?;
     // Read exactly one byte: any plaintext after it could have been injected.
     match server.stream.read_u8().await? {
-        b'S' => Ok(true),
-        b'N' => Ok(false),
+        ssl_response::ACCEPTED => Ok(true),
+        ssl_response::REFUSED => Ok(false),
         _ => Err(io::Error::other("it does not say whether it encrypts")),
     }
 }

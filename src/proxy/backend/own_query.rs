@@ -5,7 +5,7 @@
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend, target};
 
 use crate::auth::login::parse_data_row;
 use crate::session::commit_guard::Barrier;
@@ -73,7 +73,9 @@ impl OwnQuery {
             let Some(whole) = self.unread.get(at..at + length) else { break };
             let body = &whole[HEADER_BYTES..];
             match tag {
-                backend::ERROR_RESPONSE if error_field(body, b'V') == Some("FATAL") => {
+                backend::ERROR_RESPONSE
+                    if error_field(body, field::SEVERITY_NONLOCALIZED) == Some("FATAL") =>
+                {
                     self.unread.drain(..at);
                     return Ok(QueryProgress::Fatal);
                 }
@@ -100,7 +102,8 @@ impl OwnQuery {
     fn complete(&mut self) -> QueryProgress {
         match &self.purpose {
             QueryPurpose::State(name) if self.has_failed => {
-                let close = message(frontend::CLOSE, &[b"S", &name[..], b"\0"].concat());
+                let close =
+                    message(frontend::CLOSE, &[&[target::STATEMENT], &name[..], b"\0"].concat());
                 (self.purpose, self.awaited) = (QueryPurpose::Cleanup, 1);
                 QueryProgress::Send([close, message(frontend::SYNC, b"")].concat())
             }

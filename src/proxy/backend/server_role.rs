@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quorate_pgwire::frames::{HEADER_BYTES, message};
+use quorate_pgwire::protocol::{backend, frontend};
 use tokio::time::sleep;
 
 use crate::auth::login::LoginFailure;
@@ -45,8 +46,10 @@ impl RoleParameters {
     pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         let mut words = body.split(|b| *b == 0);
         match (tag, words.next(), words.next()) {
-            (b'S', Some(b"in_hot_standby"), Some(value)) => self.in_recovery = Some(value == b"on"),
-            (b'S', Some(b"default_transaction_read_only"), Some(value)) => {
+            (backend::PARAMETER_STATUS, Some(b"in_hot_standby"), Some(value)) => {
+                self.in_recovery = Some(value == b"on")
+            }
+            (backend::PARAMETER_STATUS, Some(b"default_transaction_read_only"), Some(value)) => {
                 self.read_only = Some(value == b"on");
             }
             _ => {}
@@ -88,16 +91,16 @@ async fn query_role(
     for_client: &mut Vec<u8>,
     on_io_error: impl Fn(std::io::Error) -> LoginFailure,
 ) -> Result<ServerRole, LoginFailure> {
-    let query = message(b'Q', &[ROLE_QUERY.as_bytes(), &[0]].concat());
+    let query = message(frontend::QUERY, &[ROLE_QUERY.as_bytes(), &[0]].concat());
     server.send(&query).await.map_err(&on_io_error)?;
     let mut role = ServerRole::Unknown;
     loop {
         let (tag, response) = server.read_message().await.map_err(&on_io_error)?;
         match tag {
-            b'Z' => return Ok(role),
-            b'E' => return Err(LoginFailure::ServerError(response)),
-            b'S' | b'N' => for_client.extend(response),
-            b'D' => role = role_from_row(&parse_data_row(&response[HEADER_BYTES..])),
+            backend::READY_FOR_QUERY => return Ok(role),
+            backend::ERROR_RESPONSE => return Err(LoginFailure::ServerError(response)),
+            backend::PARAMETER_STATUS | backend::NOTICE_RESPONSE => for_client.extend(response),
+            backend::DATA_ROW => role = role_from_row(&parse_data_row(&response[HEADER_BYTES..])),
             _ => {}
         }
     }
@@ -142,7 +145,8 @@ mod tests {
         let role = |pairs: &[(&str, &str)], client| {
             let mut parameters = RoleParameters::default();
             for (name, value) in pairs {
-                parameters.observe(b'S', format!("{name}\0{value}\0").as_bytes());
+                parameters
+                    .observe(backend::PARAMETER_STATUS, format!("{name}\0{value}\0").as_bytes());
             }
             parameters.role(client)
         };

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use quorate_pgwire::error_response::ErrorResponse;
+use quorate_pgwire::protocol::ssl_response;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -198,7 +199,7 @@ async fn open_passthrough(
         if may_encrypt { tls_passthrough::open(client, port, !direct).await? } else { None };
     if !direct {
         client
-            .send(if tunnel.is_some() { b"S" } else { b"N" })
+            .send(&[if tunnel.is_some() { ssl_response::ACCEPTED } else { ssl_response::REFUSED }])
             .await
             .map_err(|_| LoginFailure::ClientClosed)?;
     }
@@ -298,7 +299,8 @@ async fn read_startup_packets(
         }
         let certificate = config.certificate.borrow().clone();
         let certificate = certificate.filter(|_| is_tls);
-        let answer = if certificate.is_some() { b"S" } else { b"N" };
+        let answer =
+            if certificate.is_some() { ssl_response::ACCEPTED } else { ssl_response::REFUSED };
         // Plaintext injected by a third party must not be treated as coming from the client.
         let is_passthrough = is_tls && is_tls_passthrough(port);
         if (certificate.is_some() || is_passthrough) && !client.unread.is_empty() {
@@ -309,7 +311,7 @@ async fn read_startup_packets(
         if is_passthrough {
             return Ok(HandshakeStep::PassTls(false));
         }
-        if client.send(answer).await.is_err() {
+        if client.send(&[answer]).await.is_err() {
             return Ok(HandshakeStep::Close);
         }
         if let Some(certificate) = certificate {

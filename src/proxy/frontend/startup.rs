@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use quorate_pgwire::error_response::ErrorResponse;
-use quorate_pgwire::protocol::NAME_BYTES_MAX;
+use quorate_pgwire::protocol::{NAME_BYTES_MAX, backend};
 
 use crate::auth::hba::Admission;
 
@@ -59,7 +59,10 @@ impl CancelKey {
 
     /// Encodes the key as a BackendKeyData message.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        quorate_pgwire::frames::message(b'K', &[&self.pid.to_be_bytes()[..], &self.secret].concat())
+        quorate_pgwire::frames::message(
+            backend::BACKEND_KEY_DATA,
+            &[&self.pid.to_be_bytes()[..], &self.secret].concat(),
+        )
     }
 
     /// Encodes a CancelRequest for this session.

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::first_batch_end;
+use quorate_pgwire::protocol::transaction_status;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::client::{NextInput, PooledClient, ResumeTransaction, idle_timeout_error};
-use super::exchange::{Exchange, IDLE};
+use super::exchange::Exchange;
 use super::reset::{self, PreviousClient};
 use super::routing::Route;
 use super::server::PooledServer;
@@ -327,7 +328,8 @@ impl<'a> Attachment<'a> {
     fn may_commit(&self) -> bool {
         self.exchange.is_running()
             && self.exchange.has_executed
-            && (self.exchange.status == IDLE || self.client.session.trace.may_commit)
+            && (self.exchange.status == transaction_status::IDLE
+                || self.client.session.trace.may_commit)
     }
 
     /// Arms the timer to fire no later than `deadline`.
@@ -400,7 +402,7 @@ impl<'a> Attachment<'a> {
         // transaction.
         let is_answered = self.phase == ClientPhase::Busy
             && self.exchange.is_settled()
-            && self.exchange.status == IDLE
+            && self.exchange.status == transaction_status::IDLE
             && !self.client.guard.is_holding();
         if self.is_epoch_over() && is_answered {
             self.is_inspection_due = true;

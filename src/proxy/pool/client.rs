@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, first_batch_end, message};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, frontend, transaction_status};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
@@ -267,7 +267,7 @@ impl PooledClient {
         let Some(end) = first_batch_end(&self.wire.unread) else { return false };
         self.wire.unread.drain(..end);
         self.to_client.bytes.extend(error.encode_error());
-        self.to_client.bytes.extend(message(backend::READY_FOR_QUERY, b"I"));
+        self.to_client.bytes.extend(message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
         true
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::HEADER_BYTES;
+use quorate_pgwire::protocol::field;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
@@ -29,7 +30,7 @@ const POOLS_MAX: usize = 8;
 
 /// Whether a login was refused for `max_connections` or a `CONNECTION LIMIT`.
 pub(super) fn is_too_many_connections<T>(result: &Result<T, LoginFailure>) -> bool {
-    matches!(result, Err(LoginFailure::ServerError(error)) if error.get(HEADER_BYTES..).and_then(|body| error_field(body, b'C')) == Some("53300"))
+    matches!(result, Err(LoginFailure::ServerError(error)) if error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE)) == Some("53300"))
 }
 
 /// Closes a free connection to the pool's member, and returns whether there was one.

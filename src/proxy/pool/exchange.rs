@@ -10,15 +10,12 @@ mod requests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use quorate_pgwire::protocol::transaction_status;
+
 use super::statements::{LoadedStatement, StatementSource};
 
 pub(super) use replies::Interruption;
 pub(super) use requests::{SendStop, TEXT_MAX, is_complete};
-
-/// Transaction status in ReadyForQuery.
-pub(super) const IDLE: u8 = b'I';
-pub(super) const IN_TRANSACTION: u8 = b'T';
-pub(super) const FAILED: u8 = b'E';
 
 type Name = Box<[u8]>;
 
@@ -138,7 +135,7 @@ impl Default for Exchange {
     fn default() -> Self {
         Self {
             pending: VecDeque::new(),
-            status: IDLE,
+            status: transaction_status::IDLE,
             in_batch: false,
             is_skipping: false,
             is_flushed: true,

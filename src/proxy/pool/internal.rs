@@ -5,11 +5,10 @@
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend as reply, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend, target, transaction_status};
 
 use crate::auth::login::{LoginFailure, parse_data_row, server_lost};
 use crate::message_stream::MessageStream;
-use crate::pool::exchange::IDLE;
 use crate::pool::session_state::BackendState;
 use crate::session::relay::Row;
 
@@ -119,12 +118,12 @@ impl InternalBatch {
 
     /// Closes a statement, which need not exist.
     pub(super) fn close(&mut self, name: &[u8]) {
-        self.push(frontend::CLOSE, &[b"S", name, b"\0"]);
+        self.push(frontend::CLOSE, &[&[target::STATEMENT], name, b"\0"]);
     }
 
     /// Asks for the types of a statement.
     pub(super) fn describe(&mut self, name: &[u8]) {
-        self.push(frontend::DESCRIBE, &[b"S", name, b"\0"]);
+        self.push(frontend::DESCRIBE, &[&[target::STATEMENT], name, b"\0"]);
     }
 
     fn push(&mut self, tag: u8, parts: &[&[u8]]) {
@@ -184,7 +183,7 @@ pub(super) async fn run(
     // ROLLBACK itself can run into the client's statement_timeout.
     for _ in 0..3 {
         backend.internal.invalidate();
-        if status == IDLE {
+        if status == transaction_status::IDLE {
             return Err(Error::Statement(error));
         }
         let mut rollback = InternalBatch::default();
@@ -208,14 +207,23 @@ async fn round_trip(
         let (tag, whole) = wire.read_message_limited(REPLY_MAX).await.map_err(lost)?;
         let body = &whole[HEADER_BYTES..];
         match tag {
-            reply::READY_FOR_QUERY => {
-                return Ok((results, error, body.first().copied().unwrap_or(IDLE)));
+            backend::READY_FOR_QUERY => {
+                return Ok((
+                    results,
+                    error,
+                    body.first().copied().unwrap_or(transaction_status::IDLE),
+                ));
             }
-            reply::ERROR_RESPONSE if matches!(error_field(body, b'V'), Some("FATAL" | "PANIC")) => {
+            backend::ERROR_RESPONSE
+                if matches!(
+                    error_field(body, field::SEVERITY_NONLOCALIZED),
+                    Some("FATAL" | "PANIC")
+                ) =>
+            {
                 return Err(Error::Connection(LoginFailure::ServerError(whole)));
             }
-            reply::ERROR_RESPONSE => error = Some(whole),
-            reply::DATA_ROW => {
+            backend::ERROR_RESPONSE => error = Some(whole),
+            backend::DATA_ROW => {
                 rows.push(
                     parse_data_row(body)
                         .into_iter()
@@ -223,15 +231,15 @@ async fn round_trip(
                         .collect(),
                 );
             }
-            reply::COMMAND_COMPLETE => results.commands.push(std::mem::take(&mut rows)),
-            reply::PARAMETER_DESCRIPTION | reply::ROW_DESCRIPTION | reply::NO_DATA => {
+            backend::COMMAND_COMPLETE => results.commands.push(std::mem::take(&mut rows)),
+            backend::PARAMETER_DESCRIPTION | backend::ROW_DESCRIPTION | backend::NO_DATA => {
                 results.descriptions.push(body.to_vec());
             }
-            reply::NOTICE_RESPONSE => {
-                results.notices.extend(error_field(body, b'M').map(str::to_owned))
+            backend::NOTICE_RESPONSE => {
+                results.notices.extend(error_field(body, field::MESSAGE).map(str::to_owned))
             }
-            reply::NOTIFICATION_RESPONSE => for_client.extend(whole),
-            reply::PARAMETER_STATUS => {
+            backend::NOTIFICATION_RESPONSE => for_client.extend(whole),
+            backend::PARAMETER_STATUS => {
                 backend.parameters.update(body);
                 backend.parameters_changed = true;
             }

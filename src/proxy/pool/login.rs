@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, transaction_status};
 use quorate_pgwire::sql::NAME_MAX;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -185,7 +185,7 @@ async fn finish_login(
     keys.track(&open.control);
     parameters.encode_changes(&ReportedParameters::default(), &mut messages);
     messages.extend(open.key.encode());
-    messages.extend(message(backend::READY_FOR_QUERY, b"I"));
+    messages.extend(message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
     wire.send(&messages).await.map_err(|_| LoginFailure::ClientClosed)?;
     let session = SessionState::new(parameters, application, isolation);
     Ok(AdmittedClient { class, keys, open, membership, session })

@@ -224,6 +224,7 @@ pub(super) async fn check(
 #[cfg(test)]
 mod tests {
     use quorate_pgwire::frames::message;
+    use quorate_pgwire::protocol::target;
 
     use super::*;
 
@@ -243,7 +244,10 @@ mod tests {
         assert_eq!(classified(&[read, bind, sync], false), Some(true));
         assert_eq!(classified(&[begin, bind, read, bind, commit, bind, sync], false), Some(true));
         assert_eq!(classified(&[commit, bind, sync], true), Some(false));
-        assert_eq!(classified(&[(frontend::CLOSE, b"Sa\0"), sync], false), Some(false));
+        assert_eq!(
+            classified(&[(frontend::CLOSE, &[target::STATEMENT, b'a', 0]), sync], false),
+            Some(false)
+        );
         for primary in [
             &[read, bind][..],
             &[bind, sync],

@@ -7,7 +7,7 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use quorate_pgwire::frames::{self, HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend as reply, frontend};
+use quorate_pgwire::protocol::{backend, frontend};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -232,8 +232,8 @@ impl PooledServer {
         while !self.wire.unread.is_empty() {
             let (tag, length) = frames::parse_header(&self.wire.unread).ok()??;
             match (tag, self.wire.unread.get(HEADER_BYTES..length)?) {
-                (reply::PARAMETER_STATUS, body) => self.backend.parameters.update(body),
-                (reply::NOTICE_RESPONSE, _) => {}
+                (backend::PARAMETER_STATUS, body) => self.backend.parameters.update(body),
+                (backend::NOTICE_RESPONSE, _) => {}
                 _ => return None,
             }
             self.wire.unread.drain(..length);

@@ -98,7 +98,10 @@ mod tests {
     #[test]
     fn newer_protocol_gets_negotiate_protocol_version() {
         let newer = startup(3, &[("user", "app"), ("_pq_.more", "1")]);
-        assert_eq!(newer.negotiation, message(b'v', b"\0\x03\0\x02\0\0\0\x01_pq_.more\0"));
+        assert_eq!(
+            newer.negotiation,
+            message(backend::NEGOTIATE_PROTOCOL_VERSION, b"\0\x03\0\x02\0\0\0\x01_pq_.more\0")
+        );
         assert_eq!(newer.start, startup(0, &[("user", "app")]).start);
     }
 }

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::frontend;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
@@ -208,7 +209,7 @@ async fn poll_server(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>, ad
 async fn query_lsn(server: &mut MessageStream) -> Option<(u64, Option<u64>)> {
     // A standby refuses every query at the user's default level, if that is SERIALIZABLE.
     let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {LSN_QUERY}; COMMIT\0");
-    let question = message(b'Q', sql.as_bytes());
+    let question = message(frontend::QUERY, sql.as_bytes());
     let rows = relay::run_internal_query(server, &question, 1, &mut Vec::new()).await.ok()??;
     let column =
         |at: usize| parse_lsn(std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok()?);

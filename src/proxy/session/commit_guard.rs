@@ -43,7 +43,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, field, transaction_status};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
@@ -88,7 +88,7 @@ pub(crate) fn needs_body(tag: u8) -> bool {
 
 /// Whether a NoticeResponse says that a commit stopped waiting for standbys.
 fn is_interrupted_wait(notice: &[u8]) -> bool {
-    error_field(notice, b'R') == Some(SYNC_REP_ROUTINE)
+    error_field(notice, field::ROUTINE) == Some(SYNC_REP_ROUTINE)
 }
 
 /// One client's view of the reply gate.
@@ -149,7 +149,7 @@ impl CommitGuard {
     #[inline]
     pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         match tag {
-            backend::READY_FOR_QUERY => self.in_transaction = body != b"I",
+            backend::READY_FOR_QUERY => self.in_transaction = body != [transaction_status::IDLE],
             backend::NOTICE_RESPONSE if is_interrupted_wait(body) => self.wait_interrupted(),
             _ => {}
         }
@@ -174,7 +174,8 @@ impl CommitGuard {
         let is = |commands: &[&str]| commands.iter().any(|c| body.starts_with(c.as_bytes()));
         match tag {
             backend::ERROR_RESPONSE
-                if !cancel.may_be_absorbed && error_field(body, b'C') == Some(QUERY_CANCELED) =>
+                if !cancel.may_be_absorbed
+                    && error_field(body, field::CODE) == Some(QUERY_CANCELED) =>
             {
                 self.dismiss_cancel();
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::HEADER_BYTES;
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, field};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
@@ -59,7 +59,7 @@ pub(crate) async fn migrate_session(
     }
     let sqlstate = server_error
         .get(HEADER_BYTES..)
-        .and_then(|body| error_field(body, b'C'))
+        .and_then(|body| error_field(body, field::CODE))
         .unwrap_or_default()
         .to_owned();
     let may_be_shutdown = matches!(sqlstate.as_str(), "" | "57P01" | "57P02");
@@ -143,7 +143,7 @@ pub(crate) async fn accepts_logins(
     };
     match server.read_message().await {
         Ok((backend::ERROR_RESPONSE, error)) => {
-            error_field(&error[HEADER_BYTES..], b'C') != Some("57P03")
+            error_field(&error[HEADER_BYTES..], field::CODE) != Some("57P03")
         }
         first => first.is_ok(),
     }

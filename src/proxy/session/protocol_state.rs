@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use quorate_pgwire::error_response::error_field;
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend, transaction_status};
 
 /// A message from the client that affects the number of ReadyForQuery messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Default for ProtocolState {
             has_data: false,
             copy: CopyIn::None,
             has_terminated: false,
-            status: b'I',
+            status: transaction_status::IDLE,
         }
     }
 }
@@ -68,7 +68,7 @@ impl Default for ProtocolState {
 impl ProtocolState {
     /// Whether no transaction is open and no request is outstanding.
     pub(crate) fn is_idle(&self) -> bool {
-        self.status == b'I' && !self.is_busy()
+        self.status == transaction_status::IDLE && !self.is_busy()
     }
 
     /// Whether a request may be outstanding.
@@ -93,12 +93,12 @@ impl ProtocolState {
 
     /// Whether a transaction block was open at the last ReadyForQuery.
     pub(crate) fn in_transaction(&self) -> bool {
-        self.status != b'I'
+        self.status != transaction_status::IDLE
     }
 
     /// The state after a transaction was lost, until the client rolls it back.
     pub(crate) fn in_failed_transaction() -> Self {
-        Self { status: b'E', ..Self::default() }
+        Self { status: transaction_status::FAILED, ..Self::default() }
     }
 
     /// Records a message from the client.
@@ -152,7 +152,7 @@ impl ProtocolState {
         if self.copy == CopyIn::Running {
             self.copy_completed();
         }
-        self.status = body.first().copied().unwrap_or(b'I');
+        self.status = body.first().copied().unwrap_or(transaction_status::IDLE);
         while self.outstanding.pop_front() == Some(SentMessage::CopyEnd) {}
         self.awaited = self.awaited.saturating_sub(1);
         if !self.is_busy() {
@@ -190,7 +190,7 @@ impl ProtocolState {
 
     fn copy_failed(&mut self, error: &[u8]) {
         // The outermost context names the COPY once it reads rows. By then it has ignored a Sync before the first row.
-        let context = error_field(error, b'W').and_then(|context| context.lines().last());
+        let context = error_field(error, field::WHERE).and_then(|context| context.lines().last());
         let has_read = context.is_some_and(|context| context.starts_with("COPY "));
         if has_read && self.outstanding.front() == Some(&SentMessage::Batch { has_data: false }) {
             self.forget(0..1);
@@ -292,9 +292,10 @@ mod tests {
     fn long_pipelines_are_counted() {
         let mut state = ProtocolState::default();
         (0..1000).for_each(|_| state.sent(frontend::SYNC));
-        (0..999).for_each(|_| state.received(backend::READY_FOR_QUERY, b"I"));
+        (0..999)
+            .for_each(|_| state.received(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
         assert!(!state.is_idle());
-        state.received(backend::READY_FOR_QUERY, b"I");
+        state.received(backend::READY_FOR_QUERY, &[transaction_status::IDLE]);
         assert!(state.is_idle());
     }
 }

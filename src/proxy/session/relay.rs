@@ -13,7 +13,7 @@ use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{
     self, FrameScanner, HEADER_BYTES, INSPECT_BYTES_MAX, ScanAction, message,
 };
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, field, frontend, transaction_status};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
@@ -313,8 +313,17 @@ impl Relay {
                         trace.iter_mut().for_each(|trace| trace.sent(tag, body, is_whole));
                         ScanAction::Pass
                     };
-                    let needs_body =
-                        |tag| can_migrate && matches!(tag, b'Q' | b'P' | b'B' | b'E' | b'C');
+                    let needs_body = |tag| {
+                        can_migrate
+                            && matches!(
+                                tag,
+                                frontend::QUERY
+                                    | frontend::PARSE
+                                    | frontend::BIND
+                                    | frontend::EXECUTE
+                                    | frontend::CLOSE
+                            )
+                    };
                     match up.forward(cx, (client, server), buffer, needs_body, inspect) {
                         Poll::Ready(Err(StopReason::SenderClosed)) => {
                             return Poll::Ready(RelayEvent::ClientClosed);
@@ -372,8 +381,10 @@ impl Relay {
         let (mut is_fatal, can_migrate) = (false, trace.is_some());
         let inspect = |tag, body: &[u8], _| {
             // An error that answers no request can only end the session.
-            let ends_session =
-                || (can_migrate && !talk.is_busy()) || error_field(body, b'V') == Some("FATAL");
+            let ends_session = || {
+                (can_migrate && !talk.is_busy())
+                    || error_field(body, field::SEVERITY_NONLOCALIZED) == Some("FATAL")
+            };
             if tag == backend::ERROR_RESPONSE && ends_session() {
                 is_fatal = true;
                 return ScanAction::Stop;
@@ -525,7 +536,9 @@ impl Relay {
     /// slice.
     pub(crate) fn fatal_error(&self) -> &[u8] {
         match frames::parse_header(&self.to_client.pending) {
-            Ok(Some((b'E', length))) => self.to_client.pending.get(..length).unwrap_or_default(),
+            Ok(Some((backend::ERROR_RESPONSE, length))) => {
+                self.to_client.pending.get(..length).unwrap_or_default()
+            }
             _ => &[],
         }
     }
@@ -577,8 +590,8 @@ impl Relay {
     /// Rejects one query or batch that the client canceled, or sent after its transaction was lost.
     pub(crate) async fn reject_request(&mut self) -> std::io::Result<()> {
         let (error, status) = match std::mem::take(&mut self.is_canceled) {
-            true => (ErrorResponse::query_canceled(), b"I"),
-            false => (ErrorResponse::transaction_lost(), b"E"),
+            true => (ErrorResponse::query_canceled(), transaction_status::IDLE),
+            false => (ErrorResponse::transaction_lost(), transaction_status::FAILED),
         };
         let mut client = MessageStream {
             stream: &mut self.client,
@@ -588,11 +601,11 @@ impl Relay {
             let mut error_sent = false;
             loop {
                 let (tag, _) = client.read_message_limited(MAX_RESPONSE_BYTES).await?;
-                if tag != b'S' && !std::mem::replace(&mut error_sent, true) {
+                if tag != frontend::SYNC && !std::mem::replace(&mut error_sent, true) {
                     client.send(&error.encode_error()).await?;
                 }
-                if matches!(tag, b'Q' | b'F' | b'S') {
-                    client.send(&message(b'Z', status)).await?;
+                if matches!(tag, frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC) {
+                    client.send(&message(backend::READY_FOR_QUERY, &[status])).await?;
                     return std::io::Result::Ok(error_sent);
                 }
             }
@@ -619,8 +632,11 @@ impl Relay {
             let _ = READ_BUFFER.with_borrow_mut(|buffer| up.read_ahead(client, cx, buffer));
             if let Some(end) = frames::first_batch_end(&up.pending) {
                 up.pending.drain(..end);
-                let answer =
-                    [ErrorResponse::query_canceled().encode_error(), message(b'Z', b"I")].concat();
+                let answer = [
+                    ErrorResponse::query_canceled().encode_error(),
+                    message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]),
+                ]
+                .concat();
                 // A disconnect is detected by the next read.
                 let _ = down.backlog.send(&answer, client, cx);
                 *is_cancelled = false;
@@ -738,14 +754,18 @@ pub(crate) enum MigrationLoss {
 
 /// Returns the response to a query in a lost transaction.
 pub(crate) fn transaction_lost_response() -> Vec<u8> {
-    [ErrorResponse::transaction_lost().encode_error(), message(b'Z', b"E")].concat()
+    [
+        ErrorResponse::transaction_lost().encode_error(),
+        message(backend::READY_FOR_QUERY, &[transaction_status::FAILED]),
+    ]
+    .concat()
 }
 
 /// Puts a server into a failed transaction, so that it rejects everything until the client rolls
 /// back the transaction that was lost on another server.
 pub(crate) async fn enter_failed_transaction(server: &mut MessageStream) -> std::io::Result<()> {
     let fail = ["BEGIN\0", "ROLLBACK TO SAVEPOINT transaction_lost\0"];
-    let fail = fail.map(|sql| message(b'Q', sql.as_bytes())).concat();
+    let fail = fail.map(|sql| message(frontend::QUERY, sql.as_bytes())).concat();
     run_internal_query(server, &fail, 2, &mut Vec::new()).await.map(drop)
 }
 
@@ -766,14 +786,15 @@ where
     while ready < ready_count {
         let (tag, response) = server.read_message_limited(MAX_RESPONSE_BYTES).await?;
         match tag {
-            b'Z' => ready += 1,
-            b'E' => has_error = true,
-            b'D' => {
+            backend::READY_FOR_QUERY => ready += 1,
+            backend::ERROR_RESPONSE => has_error = true,
+            backend::DATA_ROW => {
                 let columns = parse_data_row(&response[HEADER_BYTES..]);
                 rows.push(columns.into_iter().map(|column| column.map(<[u8]>::to_vec)).collect());
             }
-            // ParameterStatus, NoticeResponse and NotificationResponse.
-            b'S' | b'N' | b'A' => for_client.extend(response),
+            backend::PARAMETER_STATUS
+            | backend::NOTICE_RESPONSE
+            | backend::NOTIFICATION_RESPONSE => for_client.extend(response),
             _ => {}
         }
     }

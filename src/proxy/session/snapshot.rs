@@ -5,6 +5,7 @@
 //! client's unnamed statement survives.
 
 use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::{frontend, target};
 
 use crate::sql::prepared;
 use crate::sql::setting_names::SettingNames;
@@ -59,14 +60,15 @@ pub(crate) fn query_messages(names: &SettingNames) -> Vec<u8> {
     let bind =
         [STATEMENT_NAME.as_bytes(), b"\0", STATEMENT_NAME.as_bytes(), b"\0\0\0\0\0\0\0"].concat();
     let execute = [STATEMENT_NAME.as_bytes(), b"\0\0\0\0\0"].concat();
-    let close = |kind: &[u8]| message(b'C', &[kind, STATEMENT_NAME.as_bytes(), b"\0"].concat());
+    let close =
+        |kind: u8| message(frontend::CLOSE, &[&[kind], STATEMENT_NAME.as_bytes(), b"\0"].concat());
     [
-        message(b'P', &parse),
-        message(b'B', &bind),
-        message(b'E', &execute),
-        close(b"P"),
-        close(b"S"),
-        message(b'S', b""),
+        message(frontend::PARSE, &parse),
+        message(frontend::BIND, &bind),
+        message(frontend::EXECUTE, &execute),
+        close(target::PORTAL),
+        close(target::STATEMENT),
+        message(frontend::SYNC, b""),
     ]
     .concat()
 }
@@ -146,7 +148,7 @@ impl SessionSnapshot {
     pub(crate) fn restore_messages(&self) -> (Vec<u8>, usize) {
         let (mut out, mut ready_count) = (Vec::new(), 0);
         let mut run = |sql: &str| {
-            out.extend(message(b'Q', &[sql.as_bytes(), b"\0"].concat()));
+            out.extend(message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat()));
             ready_count += 1;
         };
         let set = |name: &str, value: &str| {
@@ -167,10 +169,10 @@ impl SessionSnapshot {
             let count = (types.len() as u16).to_be_bytes();
             let types: Vec<u8> = types.iter().flat_map(|t| t.to_be_bytes()).collect();
             let parse = [name.as_bytes(), b"\0", sql.as_bytes(), b"\0", &count, &types].concat();
-            out.extend(message(b'P', &parse));
+            out.extend(message(frontend::PARSE, &parse));
         }
         if !self.statements.is_empty() {
-            out.extend(message(b'S', b""));
+            out.extend(message(frontend::SYNC, b""));
             ready_count += 1;
         }
         (out, ready_count)

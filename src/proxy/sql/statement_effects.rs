@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_pgwire::protocol::frontend;
-use quorate_pgwire::sql::{split_cstring as name, whitespace_len};
+use quorate_pgwire::protocol::{frontend, target};
+use quorate_pgwire::sql::{Lexer, split_cstring, whitespace_len};
 
 use crate::sql::setting_names::SettingNames;
 
@@ -329,15 +329,16 @@ impl SessionTracker {
         match tag {
             frontend::QUERY => self.query(body, StatementEffect::from_prefix(body, is_whole)),
             frontend::PARSE => {
-                let (statement, rest) = name(body);
-                let text = name(rest).0;
+                let (statement, rest) = split_cstring(body);
+                let text = split_cstring(rest).0;
                 self.parse(statement, text, StatementEffect::from_prefix(text, is_whole));
             }
             frontend::BIND => self.bind(body),
             frontend::EXECUTE => self.execute(body),
             frontend::FUNCTION_CALL => (self.is_dirty, self.may_commit) = (true, true),
             frontend::CLOSE if !self.ignores_statements => {
-                self.is_dirty |= body.starts_with(b"S") && body != b"S\0";
+                self.is_dirty |=
+                    body.starts_with(&[target::STATEMENT]) && body != [target::STATEMENT, 0];
             }
             _ => {}
         }
@@ -372,8 +373,8 @@ impl SessionTracker {
     }
 
     fn bind(&mut self, body: &[u8]) {
-        let (portal, rest) = name(body);
-        let effect = match name(rest).0 {
+        let (portal, rest) = split_cstring(body);
+        let effect = match split_cstring(rest).0 {
             b"" => self.unnamed,
             statement => self.named.get(statement).copied().unwrap_or_default(),
         };
@@ -397,7 +398,7 @@ impl SessionTracker {
 
     /// Records an Execute message.
     fn execute(&mut self, body: &[u8]) {
-        let portal = self.portals.iter().position(|(portal, _)| **portal == *name(body).0);
+        let portal = self.portals.iter().position(|(portal, _)| **portal == *split_cstring(body).0);
         let effect = portal.map(|i| self.portals.swap_remove(i).1);
         self.run(effect.unwrap_or_default());
     }
@@ -445,11 +446,12 @@ impl SessionTracker {
 /// Checks whether a Query or Parse message starts with `ROLLBACK` or `ABORT`.
 pub(crate) fn is_rollback(tag: u8, body: &[u8]) -> bool {
     let text = match tag {
-        b'Q' => body,
-        b'P' => &body[body.iter().position(|b| *b == 0).unwrap_or_default()..],
+        frontend::QUERY => body,
+        frontend::PARSE => split_cstring(body).1,
         _ => return false,
     };
-    words(text).next().is_some_and(|w| w.is("rollback") || w.is("abort"))
+    let first = Lexer::new(text, false).find(|token| !token.is(";"));
+    first.is_some_and(|token| token.is_any(&["rollback", "abort"]))
 }
 
 /// Checks whether a query string may change session state.
@@ -457,11 +459,12 @@ pub(crate) fn changes_session(text: &[u8]) -> bool {
     StatementEffect::from_text(text).changes_session
 }
 
-/// A word of a query string. Quotes are ignored, so quoted text can only cause false positives.
-pub(crate) struct SqlWord<'a> {
-    pub(crate) text: &'a [u8],
+/// A word of a query string. Unlike the tokens of [`Lexer`], words include the content of strings,
+/// which may be code, as in a `DO` block. Quoted text can only cause false positives.
+struct SqlWord<'a> {
+    text: &'a [u8],
     /// Whether it starts a statement.
-    pub(crate) is_first: bool,
+    is_first: bool,
     /// Whether a parenthesis follows.
     is_called: bool,
     /// Whether only whitespace and identifier quotes separate it from the previous word.
@@ -469,11 +472,11 @@ pub(crate) struct SqlWord<'a> {
 }
 
 impl SqlWord<'_> {
-    pub(crate) fn is(&self, word: &str) -> bool {
+    fn is(&self, word: &str) -> bool {
         self.text.eq_ignore_ascii_case(word.as_bytes())
     }
 
-    pub(crate) fn has_prefix(&self, word: &str) -> bool {
+    fn has_prefix(&self, word: &str) -> bool {
         self.text.get(..word.len()).is_some_and(|text| text.eq_ignore_ascii_case(word.as_bytes()))
     }
 
@@ -483,19 +486,19 @@ impl SqlWord<'_> {
     }
 
     /// Strips a `pg_catalog` qualifier.
-    pub(crate) fn unqualified(&self) -> Self {
+    fn unqualified(&self) -> Self {
         let schema = "pg_catalog.";
         let skipped = if self.has_prefix(schema) { schema.len() } else { 0 };
         Self { text: &self.text[skipped..], ..*self }
     }
 
-    pub(crate) fn is_in(&self, sorted: &[&str]) -> bool {
+    fn is_in(&self, sorted: &[&str]) -> bool {
         let lower = self.unqualified().text.iter().map(u8::to_ascii_lowercase);
         sorted.binary_search_by(|known| known.bytes().cmp(lower.clone())).is_ok()
     }
 }
 
-pub(crate) fn words(text: &[u8]) -> impl Iterator<Item = SqlWord<'_>> {
+fn words(text: &[u8]) -> impl Iterator<Item = SqlWord<'_>> {
     let is_word_byte =
         |b: &u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'$') || *b >= 0x80;
     // Frameworks often prefix a statement with a comment that names the caller.
@@ -616,19 +619,19 @@ mod tests {
     #[test]
     fn names_of_settings_are_remembered() {
         let mut tracker = SessionTracker::default();
-        tracker.sent(b'Q', b"SET App.Tenant = '1.5'; SELECT 1\0", true);
+        tracker.sent(frontend::QUERY, b"SET App.Tenant = '1.5'; SELECT 1\0", true);
         assert!(tracker.is_dirty && tracker.names.iter().eq(["app.tenant"]));
         // A name passed as a parameter of a named statement.
         tracker = SessionTracker::default();
-        tracker.sent(b'P', b"s1\0SELECT set_config($1, $2, false)\0\0\0", true);
+        tracker.sent(frontend::PARSE, b"s1\0SELECT set_config($1, $2, false)\0\0\0", true);
         tracker.is_dirty = false;
-        tracker.sent(b'B', b"\0s1\0\0\0\0\x02\0\0\0\x08app.user\0\0\0\x01a\0\0", true);
+        tracker.sent(frontend::BIND, b"\0s1\0\0\0\0\x02\0\0\0\x08app.user\0\0\0\x01a\0\0", true);
         assert!(tracker.is_dirty && tracker.names.iter().eq(["app.user"]), "{tracker:?}");
         // Column names are not settings.
         tracker.names = SettingNames::default();
-        tracker.sent(b'Q', b"SELECT own(u.id) FROM u\0", true);
+        tracker.sent(frontend::QUERY, b"SELECT own(u.id) FROM u\0", true);
         assert!(tracker.is_dirty && tracker.names.iter().count() == 0, "{tracker:?}");
-        tracker.sent(b'Q', b"LOAD 'auto_explain'\0", true);
+        tracker.sent(frontend::QUERY, b"LOAD 'auto_explain'\0", true);
         assert!(tracker.pin_reason.is_some());
     }
 
@@ -636,7 +639,7 @@ mod tests {
     fn lastval_of_an_earlier_transaction_is_noticed() {
         let asks = |queries: &[&str]| {
             let mut tracker = SessionTracker::default();
-            queries.iter().for_each(|text| tracker.sent(b'Q', text.as_bytes(), true));
+            queries.iter().for_each(|text| tracker.sent(frontend::QUERY, text.as_bytes(), true));
             tracker.read_earlier_sequence
         };
         assert!(asks(&["SELECT lastval()"]) && asks(&["INSERT INTO child VALUES (currval('s'))"]));
@@ -651,41 +654,58 @@ mod tests {
             messages.iter().for_each(|(tag, body)| tracker.sent(*tag, body, true));
             tracker.may_commit
         };
-        assert!(commits(&[(b'Q', b"commit\0")]) && commits(&[(b'Q', b"SELECT 1; END\0")]));
-        assert!(!commits(&[(b'Q', b"INSERT INTO t VALUES (1)\0")]));
-        let (prepare, other) = ((b'P', &b"s\0COMMIT\0\0\0"[..]), (b'P', &b"s\0SELECT 1\0\0\0"[..]));
-        let (bind, run) = ((b'B', &b"\0s\0\0\0\0\0\0\0"[..]), (b'E', &b"\0\0\0\0\0"[..]));
+        assert!(
+            commits(&[(frontend::QUERY, b"commit\0")])
+                && commits(&[(frontend::QUERY, b"SELECT 1; END\0")])
+        );
+        assert!(!commits(&[(frontend::QUERY, b"INSERT INTO t VALUES (1)\0")]));
+        let (prepare, other) = (
+            (frontend::PARSE, &b"s\0COMMIT\0\0\0"[..]),
+            (frontend::PARSE, &b"s\0SELECT 1\0\0\0"[..]),
+        );
+        let (bind, run) =
+            ((frontend::BIND, &b"\0s\0\0\0\0\0\0\0"[..]), (frontend::EXECUTE, &b"\0\0\0\0\0"[..]));
         assert!(!commits(&[prepare]) && commits(&[prepare, bind, run]));
         assert!(!commits(&[other, bind, run]) && commits(&[prepare, other, bind, run]));
         // A statement after a rollback runs in its own transaction.
-        let (rollback, insert) =
-            ((b'Q', &b"ROLLBACK\0"[..]), (b'Q', &b"INSERT INTO t SELECT\0"[..]));
+        let (rollback, insert) = (
+            (frontend::QUERY, &b"ROLLBACK\0"[..]),
+            (frontend::QUERY, &b"INSERT INTO t SELECT\0"[..]),
+        );
         assert!(!commits(&[insert, rollback]) && commits(&[rollback, insert]));
-        assert!(is_rollback(b'Q', b"ROLLBACK\0") && is_rollback(b'P', b"s\0rollback\0\0\0"));
-        assert!(!is_rollback(b'Q', b"COMMIT\0") && !is_rollback(b'B', b"\0rollback\0"));
+        assert!(
+            is_rollback(frontend::QUERY, b"ROLLBACK\0")
+                && is_rollback(frontend::PARSE, b"s\0rollback\0\0\0")
+        );
+        assert!(is_rollback(frontend::PARSE, b"s\0/* why */ ROLLBACK\0\0\0"));
+        assert!(!is_rollback(frontend::PARSE, b"s\0/* rollback */ COMMIT\0\0\0"));
+        assert!(
+            !is_rollback(frontend::QUERY, b"COMMIT\0")
+                && !is_rollback(frontend::BIND, b"\0rollback\0")
+        );
     }
 
     #[test]
     fn named_parse_changes_session_state() {
         let mut tracker = SessionTracker::default();
-        tracker.sent(b'P', b"\0SELECT 1\0\0\0", true);
-        tracker.sent(b'B', b"\0\0\0\0\0\0\0\0", true);
+        tracker.sent(frontend::PARSE, b"\0SELECT 1\0\0\0", true);
+        tracker.sent(frontend::BIND, b"\0\0\0\0\0\0\0\0", true);
         assert!(!tracker.is_dirty);
-        tracker.sent(b'P', b"s1\0SELECT 1\0\0\0", true);
+        tracker.sent(frontend::PARSE, b"s1\0SELECT 1\0\0\0", true);
         assert!(tracker.is_dirty);
         tracker.is_dirty = false;
-        tracker.sent(b'B', b"\0s1\0\0\0\0\0\0\0", true);
+        tracker.sent(frontend::BIND, b"\0s1\0\0\0\0\0\0\0", true);
         assert!(!tracker.is_dirty);
     }
 
     #[test]
     fn only_stateful_statements_mark_the_session_dirty() {
         let mut tracker = SessionTracker::default();
-        tracker.sent(b'P', b"s1\0SELECT own()\0\0\0", true);
-        tracker.sent(b'P', b"s2\0SELECT 1\0\0\0", true);
+        tracker.sent(frontend::PARSE, b"s1\0SELECT own()\0\0\0", true);
+        tracker.sent(frontend::PARSE, b"s2\0SELECT 1\0\0\0", true);
         let touches = |tracker: &mut SessionTracker, bind: &[u8]| {
             tracker.is_dirty = false;
-            tracker.sent(b'B', bind, true);
+            tracker.sent(frontend::BIND, bind, true);
             tracker.is_dirty
         };
         assert!(touches(&mut tracker, b"\0s1\0") && !touches(&mut tracker, b"\0s2\0"));

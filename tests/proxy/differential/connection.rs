@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::Buf as _;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{authentication, backend, frontend, transaction_status};
 
 use crate::reply::Reply;
 use crate::request::{Request, c_string, frame};
@@ -15,10 +15,6 @@ use crate::timeout;
 
 const PROTOCOL_3_0: u32 = 3 << 16;
 const CANCEL_REQUEST_CODE: u32 = 80_877_102;
-const AUTHENTICATION_OK: u32 = 0;
-const AUTHENTICATION_SASL: u32 = 10;
-const AUTHENTICATION_SASL_CONTINUE: u32 = 11;
-const AUTHENTICATION_SASL_FINAL: u32 = 12;
 
 /// Each extended-query message that succeeds is answered by exactly one of these.
 const COMPLETIONS: [u8; 8] = [
@@ -83,17 +79,17 @@ impl Connection {
             }
             let mut body = &body[..];
             match body.get_u32() {
-                AUTHENTICATION_OK => return Ok(()),
-                AUTHENTICATION_SASL => {
+                authentication::OK => return Ok(()),
+                authentication::SASL => {
                     let length = (scram.message().len() as u32).to_be_bytes();
                     let first = [&c_string(SCRAM_SHA_256), &length[..], scram.message()].concat();
                     self.send(&frame(frontend::PASSWORD, &first));
                 }
-                AUTHENTICATION_SASL_CONTINUE => {
+                authentication::SASL_CONTINUE => {
                     scram.update(body).expect("a SCRAM challenge");
                     self.send(&frame(frontend::PASSWORD, scram.message()));
                 }
-                AUTHENTICATION_SASL_FINAL => scram.finish(body).expect("the server's signature"),
+                authentication::SASL_FINAL => scram.finish(body).expect("the server's signature"),
                 method => panic!("unexpected authentication method {method}"),
             }
         }
@@ -146,7 +142,9 @@ impl Connection {
                 Wait::ReadyOrCopyIn(_) if reply.is(backend::COPY_IN_RESPONSE) => 1,
                 _ => usize::from(reply.is_ready()),
             };
-            if missing == 0 && matches!(reply, Reply::Ready { status: 'I', .. }) {
+            if missing == 0
+                && matches!(reply, Reply::Ready { status: transaction_status::IDLE, .. })
+            {
                 replies.append(&mut self.notifications);
             }
             replies.push(reply);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Buf as _;
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, field};
 
 /// OIDs from here on are assigned when an object is created.
 const FIRST_NORMAL_OID: u32 = 16384;
@@ -13,7 +13,7 @@ const FIRST_NORMAL_OID: u32 = 16384;
 pub enum Reply {
     /// ReadyForQuery, with the result of all ParameterStatus messages so far.
     Ready {
-        status: char,
+        status: u8,
         parameters: BTreeMap<String, String>,
     },
     Parameter {
@@ -55,15 +55,23 @@ fn without_backend_number(text: &str) -> String {
     parts.fold(first, |all, part| all + "pg_temp" + part.trim_start_matches(char::is_numeric))
 }
 
+const FIELD_FILE: u8 = b'F';
+const FIELD_LINE: u8 = b'L';
+
 /// The SQLSTATE and the other fields of an error or notice, except its place in the source code.
 fn diagnostics(mut body: &[u8]) -> (String, String) {
     let mut fields = BTreeMap::new();
     while let field @ 1.. = body.get_u8() {
         fields.insert(char::from(field), take_string(&mut body));
     }
-    let code = fields.remove(&'C').unwrap_or_default();
+    let code = fields.remove(&char::from(field::CODE)).unwrap_or_default();
+    for ignored in [FIELD_FILE, FIELD_LINE, field::ROUTINE, field::SEVERITY_NONLOCALIZED] {
+        fields.remove(&char::from(ignored));
+    }
     // The detail of a serialization failure can name a transaction ID.
-    fields.retain(|field, _| !"FLRV".contains(*field) && (code != "40001" || *field != 'D'));
+    if code == "40001" {
+        fields.remove(&char::from(field::DETAIL));
+    }
     (code, without_backend_number(&format!("{fields:?}")))
 }
 
@@ -73,10 +81,7 @@ impl Reply {
         let body = &mut body;
         let text = match kind {
             backend::READY_FOR_QUERY => {
-                return Reply::Ready {
-                    status: body.get_u8().into(),
-                    parameters: parameters.clone(),
-                };
+                return Reply::Ready { status: body.get_u8(), parameters: parameters.clone() };
             }
             backend::PARAMETER_STATUS => {
                 let (name, value) = (take_string(body), take_string(body));
@@ -132,7 +137,7 @@ impl Reply {
 impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reply::Ready { status, .. } => write!(f, "Z {status}"),
+            Reply::Ready { status, .. } => write!(f, "Z {}", char::from(*status)),
             Reply::Parameter { name, value } => write!(f, "S {name}={value}"),
             Reply::Error { code, text } => write!(f, "E {code} {text}"),
             Reply::Row(values) => {

@@ -1,6 +1,6 @@
 //! The frontend messages that programs consist of.
 
-use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::protocol::{frontend, target};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Object {
@@ -62,8 +62,8 @@ fn arguments(argument: Option<&str>) -> Vec<u8> {
 impl Object {
     fn encode(self) -> Vec<u8> {
         match self {
-            Object::Statement(name) => [b"S", &c_string(name)[..]].concat(),
-            Object::Portal(name) => [b"P", &c_string(name)[..]].concat(),
+            Object::Statement(name) => [&[target::STATEMENT], &c_string(name)[..]].concat(),
+            Object::Portal(name) => [&[target::PORTAL], &c_string(name)[..]].concat(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_pgwire::protocol::backend;
+use quorate_pgwire::protocol::{backend, transaction_status};
 
 use crate::reply::Reply;
 use crate::request::Request;
@@ -78,9 +78,11 @@ impl Session {
             match reply {
                 Reply::Ready { status, .. } => {
                     self.phase = Phase::Ready;
-                    (self.in_transaction, self.transaction_failed) =
-                        (*status != 'I', *status == 'E');
-                    self.took_number &= *status == 'T';
+                    (self.in_transaction, self.transaction_failed) = (
+                        *status != transaction_status::IDLE,
+                        *status == transaction_status::FAILED,
+                    );
+                    self.took_number &= *status == transaction_status::IN_TRANSACTION;
                 }
                 Reply::Error { .. } => self.phase = Phase::FailedBatch,
                 Reply::Parameter { name, .. }

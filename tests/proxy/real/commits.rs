@@ -1,5 +1,6 @@
 //! Tests of commits that wait for synchronous standbys, and of sessions that lose their backend.
 
+use quorate_pgwire::protocol::{backend, frontend};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -360,7 +361,7 @@ async fn client_receives_its_backend_pid() {
         let tag = stream.read_u8().await.expect("a message");
         let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
         stream.read_exact(&mut body).await.expect("a body");
-        if tag == b'K' {
+        if tag == backend::BACKEND_KEY_DATA {
             break u32::from_be_bytes(*body.first_chunk().expect("a process ID"));
         }
     };
@@ -387,14 +388,14 @@ async fn a_state_query_that_hangs_does_not_end_the_session() {
 }
 
 /// Sends messages, and returns the types of the replies up to the first with type `last`.
-async fn exchange(stream: &mut TcpStream, messages: &[(u8, &str)], last: char) -> String {
+async fn exchange(stream: &mut TcpStream, messages: &[(u8, &str)], last: u8) -> String {
     let encode = |(tag, body): &(u8, &str)| {
         [&[*tag][..], &(body.len() as u32 + 4).to_be_bytes(), body.as_bytes()].concat()
     };
     let messages: Vec<u8> = messages.iter().flat_map(encode).collect();
     stream.write_all(&messages).await.expect("a connection");
     let mut tags = String::new();
-    while !tags.ends_with(last) {
+    while !tags.ends_with(char::from(last)) {
         tags.push(timeout(TEST_TIMEOUT, stream.read_u8()).await.expect(&tags).expect(&tags).into());
         let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
         stream.read_exact(&mut body).await.expect("a body");
@@ -418,22 +419,29 @@ async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
         // The name makes the proxy query the session's state as soon as it believes it idle.
         let parse = format!("load\0COPY {table} FROM STDIN\0\0\0");
         let copy = [
-            (b'P', parse.as_str()),
-            (b'B', "\0load\0\0\0\0\0\0\0"),
-            (b'E', "\0\0\0\0\0"),
-            (b'S', ""),
-            (b'd', "no number\n"),
-            (b'c', ""),
-            (b'S', ""),
+            (frontend::PARSE, parse.as_str()),
+            (frontend::BIND, "\0load\0\0\0\0\0\0\0"),
+            (frontend::EXECUTE, "\0\0\0\0\0"),
+            (frontend::SYNC, ""),
+            (frontend::COPY_DATA, "no number\n"),
+            (frontend::COPY_DONE, ""),
+            (frontend::SYNC, ""),
         ];
-        let mut received = exchange(&mut stream, &copy, 'Z').await;
-        received += &exchange(&mut stream, &[(b'Q', "SELECT 1\0"), (b'H', "")], 'C').await;
-        received += &exchange(&mut stream, &[], 'Z').await;
+        let mut received = exchange(&mut stream, &copy, backend::READY_FOR_QUERY).await;
+        received += &exchange(
+            &mut stream,
+            &[(frontend::QUERY, "SELECT 1\0"), (frontend::FLUSH, "")],
+            backend::COMMAND_COMPLETE,
+        )
+        .await;
+        received += &exchange(&mut stream, &[], backend::READY_FOR_QUERY).await;
         assert_eq!(received, format!("{replies}TDCZ"));
         proxy.drain(routes_with_primary(epoch, &stalled.primary.endpoint())).await;
         proxy.set_routes(routes_with_primary(epoch + 1, &stalled.primary.endpoint()));
-        let after_move = exchange(&mut stream, &[(b'Q', "SELECT 1\0")], 'Z').await;
-        assert_eq!(after_move.trim_start_matches('S'), "TDCZ");
+        let after_move =
+            exchange(&mut stream, &[(frontend::QUERY, "SELECT 1\0")], backend::READY_FOR_QUERY)
+                .await;
+        assert_eq!(after_move.trim_start_matches(char::from(backend::PARAMETER_STATUS)), "TDCZ");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests with connection floods, slow and half-closed clients, proxy handover, and badly timed
 //! cancel requests.
 
+use quorate_pgwire::protocol::frontend;
 use tokio::net::TcpSocket;
 
 use super::*;
@@ -52,7 +53,7 @@ async fn client_that_does_not_read_blocks_only_its_backend() {
         .expect("room");
     not_reading.read_u8().await.expect("it is in");
     let sql = b"SELECT repeat('x', 100000) FROM generate_series(1, 100000)\0";
-    let query = [&b"Q"[..], &(sql.len() as u32 + 4).to_be_bytes(), sql].concat();
+    let query = [&[frontend::QUERY][..], &(sql.len() as u32 + 4).to_be_bytes(), sql].concat();
     not_reading.write_all(&query).await.expect("room");
     let wait_query = "SELECT count(*) || coalesce(min(wait_event), '') FROM pg_stat_activity \
                  WHERE application_name = 'deaf'";

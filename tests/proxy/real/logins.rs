@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
+use quorate_pgwire::protocol::{authentication, backend, field, frontend, ssl_response};
 use quorate_proxy::{ClusterRoutes, Encryption, Network, Settings};
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -89,11 +90,11 @@ impl ObservedLogin {
 }
 
 fn error(body: &[u8]) -> Error {
-    let field = |wanted: &[u8]| {
-        let found = body.split(|b| *b == 0).find_map(|field| field.strip_prefix(wanted));
+    let field = |wanted: u8| {
+        let found = body.split(|b| *b == 0).find_map(|field| field.strip_prefix(&[wanted]));
         String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
     };
-    (field(b"C"), field(b"M"))
+    (field(field::CODE), field(field::MESSAGE))
 }
 
 async fn connect_from(host: u8, to: SocketAddr) -> TcpStream {
@@ -109,7 +110,7 @@ impl Login<'_> {
         let mut stream: Box<dyn Duplex> = match self.tls {
             Some(certificate) => {
                 tcp.write_all(SSL_REQUEST).await.expect("a write");
-                assert_eq!(tcp.read_u8().await.expect("an answer"), b'S');
+                assert_eq!(tcp.read_u8().await.expect("an answer"), ssl_response::ACCEPTED);
                 Box::new(certificate.handshake(tcp, &[]).await.expect("TLS"))
             }
             None => Box::new(tcp),
@@ -133,20 +134,22 @@ impl Login<'_> {
         let mut scram = ScramSha256::new(self.password, ChannelBinding::unsupported());
         loop {
             match outcome.receive().await {
-                (b'v', body) => {
+                (backend::NEGOTIATE_PROTOCOL_VERSION, body) => {
                     assert!(outcome.request.is_empty(), "the negotiation comes first");
                     outcome.negotiations.push(body);
                 }
-                (b'R', body) => self.answer(&mut outcome, &mut scram, &body).await,
-                (b'K', body) => outcome.cancel_key = body,
-                (b'E', body) => {
+                (backend::AUTHENTICATION, body) => {
+                    self.answer(&mut outcome, &mut scram, &body).await
+                }
+                (backend::BACKEND_KEY_DATA, body) => outcome.cancel_key = body,
+                (backend::ERROR_RESPONSE, body) => {
                     let fields = body.split(|b| *b == 0);
                     outcome.error_fields =
                         fields.filter_map(|field| field.first().copied()).collect();
                     outcome.result = Err(error(&body));
                     return outcome;
                 }
-                (b'Z', _) => return outcome,
+                (backend::READY_FOR_QUERY, _) => return outcome,
                 _ => {}
             }
         }
@@ -157,29 +160,31 @@ impl Login<'_> {
             outcome.request = request.to_vec();
         }
         let data = &request[4..];
-        let answer = match request[3] {
-            0 => return,
-            3 => [self.password, b"\0"].concat(),
-            5 => {
+        let answer = match u32::from(request[3]) {
+            authentication::OK => return,
+            authentication::CLEARTEXT_PASSWORD => [self.password, b"\0"].concat(),
+            authentication::MD5_PASSWORD => {
                 let salt = data.try_into().expect("a salt");
                 (md5_hash(self.user.as_bytes(), self.password, salt) + "\0").into_bytes()
             }
-            10 => {
+            authentication::SASL => {
                 let is_bound = String::from_utf8_lossy(data).contains("PLUS");
                 assert!(!is_bound || self.tls.is_some(), "channel binding offered without TLS");
                 let length = (scram.message().len() as u32).to_be_bytes();
                 [b"SCRAM-SHA-256\0", &length[..], scram.message()].concat()
             }
-            11 => {
+            authentication::SASL_CONTINUE => {
                 let text = String::from_utf8_lossy(data);
                 outcome.salt = text.split_once(',').expect("a salt").1.to_owned();
                 scram.update(data).expect("a server-first-message");
                 scram.message().to_vec()
             }
-            12 => return scram.finish(data).expect("the server's signature"),
+            authentication::SASL_FINAL => {
+                return scram.finish(data).expect("the server's signature");
+            }
             other => panic!("authentication request {other}"),
         };
-        outcome.send(b'p', &answer).await;
+        outcome.send(frontend::PASSWORD, &answer).await;
     }
 
     async fn result(&self, to: SocketAddr) -> Result<(), Error> {
@@ -520,18 +525,24 @@ async fn passed_through_tls_is_checked_by_address() {
         stream.write_all(SSL_REQUEST).await.expect("a write");
         stream.read_u8().await.expect("an answer")
     };
-    assert_eq!([answer(2).await, answer(3).await, answer(4).await], *b"SNE");
+    assert_eq!(
+        [answer(2).await, answer(3).await, answer(4).await],
+        [ssl_response::ACCEPTED, ssl_response::REFUSED, backend::ERROR_RESPONSE]
+    );
     let encrypted = Login { host: 2, tls: Some(&fixture.certificate), ..LOGIN };
     assert_eq!(encrypted.result(node.proxy.rw).await, Ok(()));
     assert_eq!(Login { host: 3, ..LOGIN }.result(node.proxy.rw).await, Ok(()));
     // Inside the tunnel the client could name the role that the server trusts the proxy for.
     fixture.set_rules(&format!("host all postgres 127.0.0.1/32 trust\n{rules}")).await;
-    assert_eq!([answer(1).await, answer(2).await], *b"SE");
+    assert_eq!(
+        [answer(1).await, answer(2).await],
+        [ssl_response::ACCEPTED, backend::ERROR_RESPONSE]
+    );
     // Quorate's own rule for replication does not open the tunnel to every address.
     fixture.set_rules(&format!("host replication replicator all scram-sha-256\n{rules}")).await;
     node.proxy.set_routes(fixture.cluster(Some(rules)));
-    until("the address is refused", async || answer(4).await == b'E').await;
-    assert_eq!(answer(2).await, b'S');
+    until("the address is refused", async || answer(4).await == backend::ERROR_RESPONSE).await;
+    assert_eq!(answer(2).await, ssl_response::ACCEPTED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -561,12 +572,12 @@ async fn protocol_negotiation_and_cancel_keys_are_those_of_postgresql() {
 async fn cancel_sleep(admin: &Client, port: SocketAddr, outcome: &mut ObservedLogin) {
     const SLEEPING: &str =
         "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    outcome.send(b'Q', b"SELECT pg_sleep(60)\0").await;
+    outcome.send(frontend::QUERY, b"SELECT pg_sleep(60)\0").await;
     until("the query runs", async || query_value(admin, SLEEPING).await == "1").await;
     let length = (8 + outcome.cancel_key.len() as u32).to_be_bytes();
     send_raw(port, &[&length[..], b"\x04\xd2\x16\x2e", &outcome.cancel_key].concat()).await;
     loop {
-        if let (b'E', body) = outcome.receive().await {
+        if let (backend::ERROR_RESPONSE, body) = outcome.receive().await {
             return assert_eq!(error(&body).0, "57014");
         }
     }
@@ -624,7 +635,10 @@ async fn a_password_need_not_be_utf8() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn terminate_instead_of_a_startup_message_closes_silently() {
-    assert_eq!(send_raw(TestProxy::start(|_| {}).rw, b"X\0\0\0\x04").await, b"");
+    assert_eq!(
+        send_raw(TestProxy::start(|_| {}).rw, &[frontend::TERMINATE, 0, 0, 0, 4]).await,
+        b""
+    );
 }
 
 /// The messages of all warnings in this process.

@@ -24,6 +24,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::protocol::{field, ssl_response};
 use quorate_proxy::{
     CaBundle, Certificate, ClusterRoutes, ClusterSettings, Consistency, Encryption, PoolSettings,
     PrimaryReads, Proxy, Routes, ServerEncryption, ServerEndpoint, Settings, StandbyRoute,
@@ -518,7 +519,7 @@ async fn send_raw(port: SocketAddr, bytes: &[u8]) -> Vec<u8> {
 
 fn response_sqlstate(answer: &[u8]) -> String {
     let mut fields = answer.get(5..).unwrap_or_default().split(|b| *b == 0);
-    let found = fields.find_map(|f| f.strip_prefix(b"C"));
+    let found = fields.find_map(|f| f.strip_prefix(&[field::CODE]));
     String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
 }
 
@@ -549,7 +550,10 @@ async fn invalid_startup_gets_postgresql_errors() {
     let encrypted =
         [&b"\0\0\0\x08\x04\xd2\x16\x2f"[..], &startup_packet(b"user\0app\0\0")].concat();
     let answer = send_raw(proxy.rw, &encrypted).await;
-    assert_eq!((answer[0], response_sqlstate(&answer[1..]).as_str()), (b'N', "57P03"));
+    assert_eq!(
+        (answer[0], response_sqlstate(&answer[1..]).as_str()),
+        (ssl_response::REFUSED, "57P03")
+    );
 }
 
 /// Connects as each of these users, and returns the SQLSTATE of the first response.

@@ -1,40 +1,48 @@
 //! Tests that a pooled client may disconnect in any protocol state.
 
+use quorate_pgwire::protocol::frontend;
+
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 use crate::sessions::{BIND, EXECUTE, RawClient, SYNC};
 
-const UPDATE: (u8, &[u8]) = (b'Q', b"BEGIN; UPDATE t SET n = 1\0");
-const FLUSH: (u8, &[u8]) = (b'H', b"");
+const UPDATE: (u8, &[u8]) = (frontend::QUERY, b"BEGIN; UPDATE t SET n = 1\0");
+const FLUSH: (u8, &[u8]) = (frontend::FLUSH, b"");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_leaves_holds_no_lock_and_no_connection() {
     let pooled = PoolFixture::start("CREATE TABLE t AS SELECT 0 AS n", |_| {}).await;
-    let parse = (b'P', &b"\0UPDATE t SET n = 1\0\0\0"[..]);
-    let copy = (b'P', &b"\0COPY t FROM STDIN\0\0\0"[..]);
-    let sleep = (b'Q', &b"UPDATE t SET n = 1; SELECT pg_sleep(600)\0"[..]);
-    let rows = (b'Q', &b"BEGIN; UPDATE t SET n = 1; SELECT generate_series(1, 1000000000)\0"[..]);
+    let parse = (frontend::PARSE, &b"\0UPDATE t SET n = 1\0\0\0"[..]);
+    let copy = (frontend::PARSE, &b"\0COPY t FROM STDIN\0\0\0"[..]);
+    let sleep = (frontend::QUERY, &b"UPDATE t SET n = 1; SELECT pg_sleep(600)\0"[..]);
+    let rows = (
+        frontend::QUERY,
+        &b"BEGIN; UPDATE t SET n = 1; SELECT generate_series(1, 1000000000)\0"[..],
+    );
     for (messages, reached) in [
         (&[UPDATE][..], "state = 'idle in transaction'"),
-        (&[UPDATE, (b'Q', b"SELECT 1 / 0\0")], "state LIKE '%aborted%'"),
+        (&[UPDATE, (frontend::QUERY, b"SELECT 1 / 0\0")], "state LIKE '%aborted%'"),
         (&[parse, BIND, EXECUTE], "backend_xid IS NOT NULL"),
         (&[parse, BIND, EXECUTE, FLUSH], "backend_xid IS NOT NULL"),
         (
-            &[(b'Q', b"COPY t FROM STDIN\0"), (b'd', b"1\n")],
+            &[(frontend::QUERY, b"COPY t FROM STDIN\0"), (frontend::COPY_DATA, b"1\n")],
             "state = 'active' AND query LIKE 'COPY%'",
         ),
-        (&[copy, BIND, EXECUTE, SYNC, (b'd', b"1\n")], "state = 'active' AND query LIKE 'COPY%'"),
+        (
+            &[copy, BIND, EXECUTE, SYNC, (frontend::COPY_DATA, b"1\n")],
+            "state = 'active' AND query LIKE 'COPY%'",
+        ),
         (&[sleep], "wait_event = 'PgSleep'"),
         (&[sleep, sleep, sleep], "wait_event = 'PgSleep'"),
         (&[rows], "wait_event = 'ClientWrite'"),
-        (&[(b'P', b"\0SELECT 42\0\0\0"), BIND, EXECUTE, SYNC, FLUSH], "true"),
+        (&[(frontend::PARSE, b"\0SELECT 42\0\0\0"), BIND, EXECUTE, SYNC, FLUSH], "true"),
     ] {
         for sends_terminate in [true, false] {
             let mut client = RawClient::connect(pooled.port).await;
             client.send(messages).await;
             pooled.until_backends(1, reached).await;
             if sends_terminate {
-                client.send(&[(b'X', b"")]).await;
+                client.send(&[(frontend::TERMINATE, b"")]).await;
             }
             drop(client);
             let next = connect_app(pooled.port).await;
@@ -55,7 +63,7 @@ async fn pool_size_holds_when_clients_disconnect_mid_query() {
     let pooled = PoolFixture::start("", |settings| settings.pool_size = 2).await;
     for i in 0..8 {
         let mut client = RawClient::connect(pooled.port).await;
-        client.send(&[(b'Q', format!("SELECT pg_sleep(600), {i}\0").as_bytes())]).await;
+        client.send(&[(frontend::QUERY, format!("SELECT pg_sleep(600), {i}\0").as_bytes())]).await;
         pooled.until_backends(1, &format!("wait_event = 'PgSleep' AND query LIKE '%, {i}'")).await;
         assert!(pooled.backends("true").await <= 2);
     }
@@ -75,12 +83,12 @@ async fn a_failed_copy_leaves_no_reply_for_the_next_client() {
             (RawClient::connect(pooled.port).await, format!("\0COPY {table} FROM STDIN\0\0\0"));
         client
             .send(&[
-                (b'P', copy.as_bytes()),
+                (frontend::PARSE, copy.as_bytes()),
                 BIND,
                 EXECUTE,
                 SYNC,
-                (b'd', b"x\n"),
-                (b'c', b""),
+                (frontend::COPY_DATA, b"x\n"),
+                (frontend::COPY_DONE, b""),
                 SYNC,
             ])
             .await;
@@ -90,7 +98,7 @@ async fn a_failed_copy_leaves_no_reply_for_the_next_client() {
         for n in ["1", "2"] {
             assert_eq!(value_or_sqlstate(&other, &format!("SELECT {n}")).await, n);
         }
-        assert_eq!(client.exchange(&[(b'Q', b"SELECT 1 / 0\0")]).await, "22012");
+        assert_eq!(client.exchange(&[(frontend::QUERY, b"SELECT 1 / 0\0")]).await, "22012");
     }
 }
 

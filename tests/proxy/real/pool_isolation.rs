@@ -1,5 +1,7 @@
 //! Tests that session state stays with its client, however it was created.
 
+use quorate_pgwire::protocol::{frontend, target};
+
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
@@ -200,7 +202,10 @@ async fn prepared_statement_keeps_its_parse_time_meaning() {
     }
     let mut bare = sessions::RawClient::connect(pooled.port).await;
     let run = [sessions::BIND, sessions::EXECUTE, sessions::SYNC];
-    assert_eq!(bare.exchange(&[&[(b'P', &b"\0TABLE r\0\0\0"[..])], &run[..]].concat()).await, "");
+    assert_eq!(
+        bare.exchange(&[&[(frontend::PARSE, &b"\0TABLE r\0\0\0"[..])], &run[..]].concat()).await,
+        ""
+    );
     pooled.client("ALTER TABLE r ADD b int").await;
     assert_eq!(bare.exchange(&run).await, "0A000", "the unnamed statement too");
 
@@ -215,9 +220,12 @@ async fn a_client_cannot_replace_the_statements_of_the_reset() {
     let pooled = PoolFixture::start("", |_| {}).await;
     pooled.interpose().await;
     let mut client = sessions::RawClient::connect(pooled.port).await;
-    assert_eq!(client.exchange(&[(b'Q', b"SET work_mem = '3MB'\0")]).await, "");
-    let (close, parse) =
-        ((b'C', &b"Squorate_proxy_3\0"[..]), (b'P', &b"quorate_proxy_3\0SELECT\0\0\0"[..]));
+    assert_eq!(client.exchange(&[(frontend::QUERY, b"SET work_mem = '3MB'\0")]).await, "");
+    let statement = [&[target::STATEMENT][..], b"quorate_proxy_3\0"].concat();
+    let (close, parse) = (
+        (frontend::CLOSE, &statement[..]),
+        (frontend::PARSE, &b"quorate_proxy_3\0SELECT\0\0\0"[..]),
+    );
     assert_eq!(client.exchange(&[close, parse, sessions::SYNC]).await, "");
     drop(client);
     assert_eq!(value_or_sqlstate(&connect_app(pooled.port).await, "SHOW work_mem").await, "4MB");

@@ -1,5 +1,6 @@
 //! Tests of pool limits and timeouts.
 
+use quorate_pgwire::protocol::frontend;
 use quorate_proxy::PoolOverride;
 
 use super::*;
@@ -126,7 +127,7 @@ async fn idle_clients_are_disconnected() {
         });
         let mut client = sessions::RawClient::connect(port).await;
         assert_eq!(
-            client.exchange(&[(b'Q', format!("{sql}\0").as_bytes())]).await,
+            client.exchange(&[(frontend::QUERY, format!("{sql}\0").as_bytes())]).await,
             "",
             "running is not idle"
         );
@@ -139,8 +140,8 @@ async fn a_pipeline_continues_behind_a_reply_that_the_client_reads_late() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let mut client = sessions::RawClient::connect(pooled.port).await;
     // After a second the session is due for an inspection, and the proxy stops at each batch boundary.
-    assert_eq!(client.exchange(&[(b'Q', b"BEGIN; SELECT pg_sleep(1.1)\0")]).await, "");
-    client.send(&[(b'Q', &b"SELECT repeat('x', 30000)\0"[..]); 1000]).await;
+    assert_eq!(client.exchange(&[(frontend::QUERY, b"BEGIN; SELECT pg_sleep(1.1)\0")]).await, "");
+    client.send(&[(frontend::QUERY, &b"SELECT repeat('x', 30000)\0"[..]); 1000]).await;
     let count = "SELECT max(query_start)::text FROM pg_stat_activity WHERE usename = 'app'";
     let mut latest = String::new();
     until("the socket is full", async || {

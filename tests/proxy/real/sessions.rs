@@ -1,6 +1,7 @@
 //! Tests that session state migrates with its client, is restored exactly once, and does not leak
 //! to other clients.
 
+use quorate_pgwire::protocol::{authentication, backend, frontend, target};
 use tokio::sync::mpsc;
 use tokio_postgres::AsyncMessage;
 
@@ -42,8 +43,8 @@ impl RawClient {
         let mut outcome = String::new();
         while let Some((tag, whole)) = read_message(&mut self.0).await {
             match tag {
-                b'E' => outcome = response_sqlstate(&whole),
-                b'Z' => break,
+                backend::ERROR_RESPONSE => outcome = response_sqlstate(&whole),
+                backend::READY_FOR_QUERY => break,
                 _ => {}
             }
         }
@@ -56,9 +57,9 @@ impl RawClient {
     }
 }
 
-pub(super) const BIND: (u8, &[u8]) = (b'B', b"\0\0\0\0\0\0\0\0");
-pub(super) const EXECUTE: (u8, &[u8]) = (b'E', b"\0\0\0\0\0");
-pub(super) const SYNC: (u8, &[u8]) = (b'S', b"");
+pub(super) const BIND: (u8, &[u8]) = (frontend::BIND, b"\0\0\0\0\0\0\0\0");
+pub(super) const EXECUTE: (u8, &[u8]) = (frontend::EXECUTE, b"\0\0\0\0\0");
+pub(super) const SYNC: (u8, &[u8]) = (frontend::SYNC, b"");
 
 /// Connects a client, and returns a channel of its notices and notifications.
 async fn connect_with_notices(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {
@@ -113,11 +114,17 @@ async fn a_busy_session_outlives_its_primary() {
     let a = Postgres::primary();
     let (proxy, _) = start_pool(&a, |_| {});
     let (mut client, superuser) = (RawClient::connect(proxy.rw).await, a.superuser().await);
-    let set = (b'P', &b"\0SET work_mem = '3MB'\0\0\0"[..]);
+    let set = (frontend::PARSE, &b"\0SET work_mem = '3MB'\0\0\0"[..]);
     assert_eq!(client.exchange(&[set, BIND, EXECUTE, SYNC]).await, "");
     until_backends(&superuser, 1, IDLE_AFTER_STATE_QUERY).await;
-    let read = [(b'P', &b"\0SELECT 1\0\0\0"[..]), BIND, EXECUTE, (b'C', b"P\0"), SYNC];
-    assert_eq!(client.exchange(&[(b'Q', b"BEGIN\0")]).await, "");
+    let read = [
+        (frontend::PARSE, &b"\0SELECT 1\0\0\0"[..]),
+        BIND,
+        EXECUTE,
+        (frontend::CLOSE, &[target::PORTAL, 0]),
+        SYNC,
+    ];
+    assert_eq!(client.exchange(&[(frontend::QUERY, b"BEGIN\0")]).await, "");
     assert_eq!(client.exchange(&read).await, "");
     proxy.set_routes(routes_with_primary(2, &a.endpoint()));
     until("it has moved or ended", async || {
@@ -126,7 +133,7 @@ async fn a_busy_session_outlives_its_primary() {
     })
     .await;
     assert_eq!(client.exchange(&read).await, "40001");
-    assert_eq!(client.exchange(&[(b'Q', b"ROLLBACK\0")]).await, "");
+    assert_eq!(client.exchange(&[(frontend::QUERY, b"ROLLBACK\0")]).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,8 +146,8 @@ async fn possible_commit_is_never_reported_as_lost() {
                   CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED \
                   FOR EACH ROW EXECUTE FUNCTION slow()";
     quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("a commit that takes long");
-    let commit = (b'P', &b"\0COMMIT\0\0\0"[..]);
-    let rollback_and_insert = (b'Q', &b"ROLLBACK; INSERT INTO t VALUES (2)\0"[..]);
+    let commit = (frontend::PARSE, &b"\0COMMIT\0\0\0"[..]);
+    let rollback_and_insert = (frontend::QUERY, &b"ROLLBACK; INSERT INTO t VALUES (2)\0"[..]);
     let mut clients = Vec::new();
     for port in [proxy.rw, pool] {
         for (first, then) in [
@@ -149,7 +156,10 @@ async fn possible_commit_is_never_reported_as_lost() {
             (&[SYNC], &[rollback_and_insert]),
         ] {
             let mut client = RawClient::connect(port).await;
-            assert_eq!(client.exchange(&[(b'Q', b"BEGIN; INSERT INTO t VALUES (1)\0")]).await, "");
+            assert_eq!(
+                client.exchange(&[(frontend::QUERY, b"BEGIN; INSERT INTO t VALUES (1)\0")]).await,
+                ""
+            );
             assert_eq!(client.exchange(first).await, "");
             client.send(then).await;
             clients.push(client);
@@ -250,7 +260,7 @@ async fn large_parameters_are_not_buffered() {
     });
     // A Bind message of 500 MB whose names are not terminated.
     let mut endless = RawClient::connect(pool).await;
-    let prefix = [&b"B\x20\0\0\0"[..], &[b'x'; 9000]].concat();
+    let prefix = [&[frontend::BIND, 0x20, 0, 0, 0][..], &[b'x'; 9000]].concat();
     endless.0.write_all(&prefix).await.expect("room");
     assert_eq!(endless.outcome().await, "08P01");
 
@@ -337,15 +347,18 @@ async fn pooled_clients_may_use_protocol_3_2() {
         loop {
             stream.write_all(&bytes[..std::mem::take(&mut length)]).await.expect("room");
             let (tag, whole) = read_message(&mut stream).await.expect("a greeting");
-            assert_ne!(tag, b'v', "it is declined");
+            assert_ne!(tag, backend::NEGOTIATE_PROTOCOL_VERSION, "it is declined");
             match tag {
-                b'K' => key = whole[5..].to_vec(),
+                backend::BACKEND_KEY_DATA => key = whole[5..].to_vec(),
                 _ => far.write_all(&whole).await.expect("room"),
             }
-            match (tag, whole.get(8)) {
-                (b'Z', _) => return key,
+            match (tag, whole.get(8).copied().map(u32::from)) {
+                (backend::READY_FOR_QUERY, _) => return key,
                 // The two SCRAM challenges.
-                (b'R', Some(10 | 11)) => length = far.read(&mut bytes).await.expect("an answer"),
+                (
+                    backend::AUTHENTICATION,
+                    Some(authentication::SASL | authentication::SASL_CONTINUE),
+                ) => length = far.read(&mut bytes).await.expect("an answer"),
                 _ => {}
             }
         }
@@ -355,7 +368,7 @@ async fn pooled_clients_may_use_protocol_3_2() {
     drop(login.expect("a session"));
     assert_eq!(key.len(), 4 + 32);
     let mut client = RawClient(stream);
-    client.send(&[(b'Q', b"SELECT pg_sleep(600)\0")]).await;
+    client.send(&[(frontend::QUERY, b"SELECT pg_sleep(600)\0")]).await;
     until_backends(&a.superuser().await, 1, "wait_event = 'PgSleep'").await;
     send_raw(port, &[&b"\0\0\0\x2c\x04\xd2\x16\x2e"[..], &key].concat()).await;
     assert_eq!(client.outcome().await, "57014");

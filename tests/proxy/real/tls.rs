@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::protocol::{backend, ssl_response};
 use quorate_proxy::{
     CaBundle, Certificate, ClusterRoutes, Encryption, Network, ServerEncryption, Settings,
 };
@@ -108,7 +109,7 @@ async fn client_tls_works_as_with_postgresql() {
     direct.write_all(&packet).await.expect("room");
     let mut first = [0; 1];
     direct.read_exact(&mut first).await.expect("an answer");
-    assert_eq!(&first, b"R");
+    assert_eq!(first, [backend::AUTHENTICATION]);
     if let Ok(mut without_alpn) = cert.handshake(connect(proxy.rw).await, &[]).await {
         let _ = without_alpn.write_all(&packet).await;
         assert_eq!(read_until_closed(&mut without_alpn).await, b"");
@@ -252,7 +253,7 @@ async fn plaintext_clients_can_be_refused() {
     assert_eq!(send_raw(proxy.rw, cancel).await, b"");
     let mut stream = connect(proxy.rw).await;
     stream.write_all(SSL_REQUEST).await.expect("room");
-    assert_eq!(stream.read_u8().await.expect("an answer"), b'S');
+    assert_eq!(stream.read_u8().await.expect("an answer"), ssl_response::ACCEPTED);
     let mut stream = cert.handshake(stream, &[]).await.expect("TLS");
     stream.write_all(cancel).await.expect("room");
     // The proxy sends `close_notify`. Anything else is an error for the client.
@@ -260,7 +261,7 @@ async fn plaintext_clients_can_be_refused() {
     // The login timeout also limits the TLS handshake.
     let mut stream = connect(proxy.rw).await;
     stream.write_all(SSL_REQUEST).await.expect("room");
-    assert_eq!(read_until_closed(&mut stream).await, b"S");
+    assert_eq!(read_until_closed(&mut stream).await, [ssl_response::ACCEPTED]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
+use quorate_pgwire::protocol::transaction_status;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
@@ -13,7 +14,6 @@ use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::frontend::startup::CancelKey;
 use crate::pool::client::ResumeTransaction;
-use crate::pool::exchange::{FAILED, IDLE, IN_TRANSACTION};
 use crate::pool::inspect::Inspection;
 use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
 use crate::pool::parameters::APPLICATION_NAME;
@@ -102,7 +102,7 @@ impl Attachment<'_> {
             "ROLLBACK",
             &[],
         );
-        self.exchange.status = IDLE;
+        self.exchange.status = transaction_status::IDLE;
         match self.run_internal(batch).await {
             // The transaction was rolled back after the error.
             Err(Error::Statement(_)) => Ok(()),
@@ -278,7 +278,7 @@ impl Attachment<'_> {
     pub(super) async fn offer_barrier(&mut self) -> Result<(), AttachmentEnd> {
         // The client may be waiting for this very barrier. It would lose notifications that arrive during it.
         let is_spare = self.exchange.is_settled()
-            && self.exchange.status == IDLE
+            && self.exchange.status == transaction_status::IDLE
             && self.to_server.is_empty()
             && self.server.wire.unread.is_empty()
             && self.client.session.channels.is_empty();
@@ -303,7 +303,7 @@ impl Attachment<'_> {
         let stays = match self.client.route(port, self.phase == ClientPhase::InTransaction) {
             Route::Primary => !is_standby,
             Route::Anywhere => true,
-            Route::Standby(_) if self.exchange.status == FAILED => true,
+            Route::Standby(_) if self.exchange.status == transaction_status::FAILED => true,
             Route::Standby(unchecked) => {
                 let lagging = self.client.lagging_standbys(port).await;
                 let (routes, here) = (port.cluster.snapshot(), &*self.server.slot.pool.address);
@@ -363,7 +363,7 @@ impl Attachment<'_> {
 
     /// Ends a movable transaction on the server, to be resumed later.
     async fn suspend_transaction(&mut self) -> Result<(), Error> {
-        self.client.resume = Some(if self.exchange.status == FAILED {
+        self.client.resume = Some(if self.exchange.status == transaction_status::FAILED {
             ResumeTransaction::Failed
         } else {
             ResumeTransaction::ReadOnly
@@ -441,8 +441,11 @@ impl Attachment<'_> {
         if let Err(error) = result {
             return Err(self.on_internal_error(error).await);
         }
-        self.exchange.status =
-            if resume == ResumeTransaction::ReadOnly { IN_TRANSACTION } else { FAILED };
+        self.exchange.status = if resume == ResumeTransaction::ReadOnly {
+            transaction_status::IN_TRANSACTION
+        } else {
+            transaction_status::FAILED
+        };
         (self.phase, self.client.resume) = (ClientPhase::InTransaction, None);
         self.is_movable = self.server.epoch.is_none();
         self.client.open.control.status.open(true);

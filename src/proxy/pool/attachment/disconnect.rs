@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use quorate_pgwire::frames::message;
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, frontend, transaction_status};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Attachment;
 use crate::auth::login::LoginFailure;
 use crate::message_stream::send_and_close;
-use crate::pool::exchange::IDLE;
 use crate::pool::server::CLOSE_TIMEOUT;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
@@ -54,7 +53,7 @@ impl Attachment<'_> {
             return false;
         }
         self.server.slot.status.set(SlotUsage::Releasing);
-        if self.exchange.status != IDLE && self.roll_back().await.is_err() {
+        if self.exchange.status != transaction_status::IDLE && self.roll_back().await.is_err() {
             return false;
         }
         if self.uninspected_since.is_some() && self.inspect(true).await.is_err() {

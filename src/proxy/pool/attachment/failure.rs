@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
-use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::protocol::{field, frontend, transaction_status};
 use quorate_pgwire::sql::{Lexer, split_cstring};
 use tokio::time::Instant;
 use tracing::warn;
@@ -13,7 +13,7 @@ use tracing::warn;
 use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::LoginFailure;
 use crate::pool::client::ResumeTransaction;
-use crate::pool::exchange::{FAILED, IDLE, Interruption};
+use crate::pool::exchange::Interruption;
 use crate::pool::internal::{Error, InternalBatch};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
@@ -33,7 +33,7 @@ const CRASH_SHUTDOWN: &str = "57P02";
 pub(super) const QUERY_CANCELED: &str = "57014";
 
 pub(super) fn sqlstate(error: &[u8]) -> &str {
-    error.get(HEADER_BYTES..).and_then(|body| error_field(body, b'C')).unwrap_or_default()
+    error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE)).unwrap_or_default()
 }
 
 impl Attachment<'_> {
@@ -86,8 +86,8 @@ impl Attachment<'_> {
         client.wire.unread = replay;
         client.session.statements.rollback();
         client.session.trace.all_answered(false);
-        if self.is_movable && self.exchange.status != IDLE {
-            client.resume = Some(if self.exchange.status == FAILED {
+        if self.is_movable && self.exchange.status != transaction_status::IDLE {
+            client.resume = Some(if self.exchange.status == transaction_status::FAILED {
                 ResumeTransaction::Failed
             } else {
                 ResumeTransaction::ReadOnly
@@ -205,7 +205,8 @@ impl Attachment<'_> {
             return AttachmentEnd::Discard;
         }
         let is_whole = self.exchange.is_between_messages() && self.to_server.is_empty();
-        let is_idle = self.exchange.is_settled() && self.exchange.status == IDLE;
+        let is_idle =
+            self.exchange.is_settled() && self.exchange.status == transaction_status::IDLE;
         let obstacle = match &self.client.session.mobility {
             Mobility::Pinned(reason) => Some(reason.clone()),
             _ => self
@@ -215,7 +216,9 @@ impl Attachment<'_> {
         if (!is_idle || obstacle.is_some()) && self.is_terminated(&error).await {
             return AttachmentEnd::Session(LoginFailure::ServerError(error));
         }
-        if is_primary && (may_commit || self.exchange.status == IDLE && !is_idle) {
+        if is_primary
+            && (may_commit || self.exchange.status == transaction_status::IDLE && !is_idle)
+        {
             return unknown().into();
         }
         if let Some(reason) = obstacle {
@@ -230,7 +233,7 @@ impl Attachment<'_> {
         match self.exchange.awaited() {
             _ if is_idle => {}
             Some(0) if self.is_movable && is_whole => {
-                client.resume = Some(if self.exchange.status == FAILED {
+                client.resume = Some(if self.exchange.status == transaction_status::FAILED {
                     ResumeTransaction::Failed
                 } else {
                     ResumeTransaction::ReadOnly

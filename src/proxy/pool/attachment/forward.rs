@@ -7,13 +7,13 @@ use std::task::{Context, Poll, ready};
 
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, HEADER_BYTES, first_batch_end};
-use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::protocol::{frontend, transaction_status};
 use tokio::time::Instant;
 
 use super::{Attachment, ClientPhase, RETRY_BYTES_MAX};
 use crate::auth::login::LoginFailure;
 use crate::pool::client::{DISCONNECT_GRACE, NextInput, READ_AHEAD};
-use crate::pool::exchange::{IDLE, Interruption, SendStop};
+use crate::pool::exchange::{Interruption, SendStop};
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
 use crate::session::StandbyRouting;
@@ -131,7 +131,7 @@ impl Attachment<'_> {
 
     /// Completes a batch once all of the client's requests are answered.
     fn finish_batch(&mut self) -> Result<(), ForwardEvent> {
-        if self.exchange.status != IDLE {
+        if self.exchange.status != transaction_status::IDLE {
             self.phase = ClientPhase::InTransaction;
             return Ok(());
         }

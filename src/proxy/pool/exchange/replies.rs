@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{self, HEADER_BYTES, INSPECT_BYTES_MAX, message};
-use quorate_pgwire::protocol::{backend as reply, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend, transaction_status};
 use quorate_pgwire::sql::split_cstring;
 
-use super::{CopyIn, Exchange, IDLE, PendingRequest, Remainder};
+use super::{CopyIn, Exchange, PendingRequest, Remainder};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
@@ -49,36 +49,36 @@ impl Exchange {
         {
             let available = length.min(input.len() - at);
             let needed = match tag {
-                reply::DATA_ROW | frontend::COPY_DATA => HEADER_BYTES,
-                reply::ERROR_RESPONSE | reply::NOTICE_RESPONSE => length.min(INSPECT_BYTES_MAX),
-                reply::FUNCTION_CALL_RESPONSE => HEADER_BYTES,
+                backend::DATA_ROW | frontend::COPY_DATA => HEADER_BYTES,
+                backend::ERROR_RESPONSE | backend::NOTICE_RESPONSE => length.min(INSPECT_BYTES_MAX),
+                backend::FUNCTION_CALL_RESPONSE => HEADER_BYTES,
                 _ => length,
             };
             if available < needed {
                 break;
             }
             let body = &input[at + HEADER_BYTES..at + available];
-            if needs_body(tag) && (self.resetting == 0 || tag == reply::ERROR_RESPONSE) {
+            if needs_body(tag) && (self.resetting == 0 || tag == backend::ERROR_RESPONSE) {
                 observe(tag, body);
             }
             let is_forwarded = match tag {
-                reply::DATA_ROW | frontend::COPY_DATA => self.resetting == 0 && !self.is_loading,
-                reply::PARAMETER_STATUS => {
+                backend::DATA_ROW | frontend::COPY_DATA => self.resetting == 0 && !self.is_loading,
+                backend::PARAMETER_STATUS => {
                     backend.parameters.update(body);
                     backend.parameters_changed = true;
                     false
                 }
-                reply::ERROR_RESPONSE => self.handle_error(body, session, refusals, out)?,
+                backend::ERROR_RESPONSE => self.handle_error(body, session, refusals, out)?,
                 _ if self.resetting > 0 => {
-                    self.resetting -= usize::from(tag == reply::COMMAND_COMPLETE);
+                    self.resetting -= usize::from(tag == backend::COMMAND_COMPLETE);
                     false
                 }
-                reply::NOTICE_RESPONSE => {
+                backend::NOTICE_RESPONSE => {
                     // The client already received this statement's notices when it first prepared
                     // it.
                     !matches!(self.pending.front(), Some(PendingRequest::Load(..)))
                 }
-                reply::NOTIFICATION_RESPONSE => true,
+                backend::NOTIFICATION_RESPONSE => true,
                 _ if self.resync.is_some() => self.resynchronize(tag, body, out),
                 _ => self
                     .match_reply(tag, body, session, backend, out)
@@ -103,7 +103,7 @@ impl Exchange {
         out: &mut Vec<u8>,
     ) -> Option<bool> {
         if matches!(self.pending.front()?, PendingRequest::InternalQuery) {
-            if tag == reply::COMMAND_COMPLETE {
+            if tag == backend::COMMAND_COMPLETE {
                 self.pending.pop_front();
             }
             return Some(false);
@@ -111,14 +111,14 @@ impl Exchange {
         let in_query =
             matches!(self.pending.front()?, PendingRequest::Query | PendingRequest::FunctionCall);
         match tag {
-            reply::COMMAND_COMPLETE => {
+            backend::COMMAND_COMPLETE => {
                 self.copy = None;
                 self.command_complete(split_cstring(body).0, session, backend);
                 if in_query {
                     return Some(true);
                 }
             }
-            reply::COPY_IN_RESPONSE => {
+            backend::COPY_IN_RESPONSE => {
                 // The server reads what was sent behind the COPY as part of it, and ignores only Sync.
                 let behind = self.pending.split_off(1);
                 behind
@@ -129,7 +129,7 @@ impl Exchange {
                 self.in_batch = !in_query;
                 return Some(true);
             }
-            reply::PARAMETER_DESCRIPTION => {
+            backend::PARAMETER_DESCRIPTION => {
                 if let Some(PendingRequest::Record(name)) = self.pending.front() {
                     let description = StatementDescription {
                         parameter_types: body.into(),
@@ -139,24 +139,24 @@ impl Exchange {
                 }
                 return Some(matches!(self.pending.front(), Some(PendingRequest::Describe)));
             }
-            reply::READY_FOR_QUERY => {}
+            backend::READY_FOR_QUERY => {}
             _ if in_query => return Some(true),
-            reply::PARSE_COMPLETE
-            | reply::BIND_COMPLETE
-            | reply::CLOSE_COMPLETE
-            | reply::ROW_DESCRIPTION
-            | reply::NO_DATA
-            | reply::EMPTY_QUERY_RESPONSE
-            | reply::PORTAL_SUSPENDED => {}
+            backend::PARSE_COMPLETE
+            | backend::BIND_COMPLETE
+            | backend::CLOSE_COMPLETE
+            | backend::ROW_DESCRIPTION
+            | backend::NO_DATA
+            | backend::EMPTY_QUERY_RESPONSE
+            | backend::PORTAL_SUSPENDED => {}
             // CopyOutResponse and CopyDone, in the course of an Execute.
             _ => {
                 return matches!(self.pending.front(), Some(PendingRequest::Execute))
                     .then_some(true);
             }
         }
-        let is_description = matches!(tag, reply::ROW_DESCRIPTION | reply::NO_DATA);
+        let is_description = matches!(tag, backend::ROW_DESCRIPTION | backend::NO_DATA);
         let is_for_client = match (self.pending.pop_front()?, tag) {
-            (PendingRequest::Parse(name, source), reply::PARSE_COMPLETE) => {
+            (PendingRequest::Parse(name, source), backend::PARSE_COMPLETE) => {
                 let statement =
                     source.map(|source| Statement::new(source, session.parameters.clone()));
                 if let Some(statement) = statement.as_ref().filter(|_| !name.is_empty()) {
@@ -167,23 +167,25 @@ impl Exchange {
                 session.statements.set(&name, statement);
                 true
             }
-            (PendingRequest::Bind, reply::BIND_COMPLETE) => true,
+            (PendingRequest::Bind, backend::BIND_COMPLETE) => true,
             (PendingRequest::Describe, _) if is_description => true,
             (
                 PendingRequest::Execute,
-                reply::COMMAND_COMPLETE | reply::EMPTY_QUERY_RESPONSE | reply::PORTAL_SUSPENDED,
+                backend::COMMAND_COMPLETE
+                | backend::EMPTY_QUERY_RESPONSE
+                | backend::PORTAL_SUSPENDED,
             ) => true,
-            (PendingRequest::Close(name), reply::CLOSE_COMPLETE) => {
+            (PendingRequest::Close(name), backend::CLOSE_COMPLETE) => {
                 if let Some(name) = name {
                     backend.statements.remove(&name);
                     session.statements.set(&name, None);
                 }
                 true
             }
-            (request, reply::READY_FOR_QUERY) if request.ends_batch() => {
+            (request, backend::READY_FOR_QUERY) if request.ends_batch() => {
                 self.status = *body.first()?;
                 self.observed.touched_and_committed |=
-                    self.status == IDLE && session.trace.is_dirty;
+                    self.status == transaction_status::IDLE && session.trace.is_dirty;
                 if matches!(request, PendingRequest::Query) && session.statements.get(b"").is_some()
                 {
                     session.statements.set(b"", None);
@@ -193,7 +195,7 @@ impl Exchange {
                     self.report_parameters(session, backend, out);
                 }
                 if self.pending.is_empty() && !self.in_batch {
-                    session.trace.all_answered(self.status != IDLE);
+                    session.trace.all_answered(self.status != transaction_status::IDLE);
                 }
                 is_for_client
             }
@@ -202,7 +204,7 @@ impl Exchange {
                 description.columns = result_columns(body);
                 false
             }
-            (PendingRequest::Load(name, loaded), reply::PARSE_COMPLETE) => {
+            (PendingRequest::Load(name, loaded), backend::PARSE_COMPLETE) => {
                 match name.is_empty() {
                     true => self.has_unnamed = true,
                     false => _ = backend.statements.insert(name, loaded),
@@ -221,7 +223,7 @@ impl Exchange {
                 false
             }
             (PendingRequest::Exists, _) if is_description => false,
-            (PendingRequest::Unload(name), reply::CLOSE_COMPLETE) => {
+            (PendingRequest::Unload(name), backend::CLOSE_COMPLETE) => {
                 name.and_then(|name| backend.statements.remove(&name));
                 false
             }
@@ -315,19 +317,19 @@ impl Exchange {
     ) -> Result<bool, Interruption> {
         // The body may be truncated, so the terminators are added again.
         let whole = || match body.ends_with(&[0, 0]) {
-            true => message(reply::ERROR_RESPONSE, body),
+            true => message(backend::ERROR_RESPONSE, body),
             false => message(
-                reply::ERROR_RESPONSE,
+                backend::ERROR_RESPONSE,
                 &[body.strip_suffix(&[0]).unwrap_or(body), &[0, 0]].concat(),
             ),
         };
-        if matches!(error_field(body, b'V'), Some("FATAL" | "PANIC")) {
+        if matches!(error_field(body, field::SEVERITY_NONLOCALIZED), Some("FATAL" | "PANIC")) {
             return Err(Interruption::Fatal(whole()));
         }
         if self.resetting > 0 {
             return Err(Interruption::ResetFailed(whole()));
         }
-        if error_field(body, b'C').is_some_and(|code| refusals.contains(&code)) {
+        if error_field(body, field::CODE).is_some_and(|code| refusals.contains(&code)) {
             return Err(Interruption::Refused);
         }
         let failed = self.pending.front().ok_or(Interruption::OutOfSync)?;
@@ -353,7 +355,7 @@ impl Exchange {
             }
         }
         if is_rejection {
-            out.extend(message(reply::ERROR_RESPONSE, RESULT_TYPE_CHANGED));
+            out.extend(message(backend::ERROR_RESPONSE, RESULT_TYPE_CHANGED));
         }
         Ok(!is_rejection)
     }
@@ -361,13 +363,13 @@ impl Exchange {
     /// Counts ReadyForQuery up to the CloseComplete. All but the last one answer the client.
     fn resynchronize(&mut self, tag: u8, body: &[u8], out: &mut Vec<u8>) -> bool {
         match (tag, &mut self.resync) {
-            (reply::READY_FOR_QUERY, Some(count)) => {
+            (backend::READY_FOR_QUERY, Some(count)) => {
                 *count += 1;
                 self.status = body.first().copied().unwrap_or(self.status);
             }
-            (reply::CLOSE_COMPLETE, Some(count)) => {
+            (backend::CLOSE_COMPLETE, Some(count)) => {
                 (1..*count)
-                    .for_each(|_| out.extend(message(reply::READY_FOR_QUERY, &[self.status])));
+                    .for_each(|_| out.extend(message(backend::READY_FOR_QUERY, &[self.status])));
                 // Otherwise the server would still be waiting for a Sync of the client.
                 self.is_skipping = *count == 1;
                 (self.in_batch, self.resync) = (self.is_skipping, None);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, INSPECT_BYTES_MAX, message};
-use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::sql::split_cstring;
 
 use super::{Exchange, PendingRequest, Remainder};
@@ -40,7 +40,7 @@ pub(crate) fn is_complete(tag: u8, length: usize, available: usize) -> bool {
 }
 
 fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
-    message(tag, &[b"S", name, b"\0"].concat())
+    message(tag, &[&[target::STATEMENT], name, b"\0"].concat())
 }
 
 /// Decision about a client message.
@@ -72,7 +72,10 @@ impl Exchange {
         let mut at = self.to_server.advance(input, out);
         if self.to_server.bytes == 0 && std::mem::take(&mut self.resync_due) {
             out.extend(message(frontend::SYNC, b""));
-            out.extend(message(frontend::CLOSE, b"Pquorate_proxy\0"));
+            out.extend(message(
+                frontend::CLOSE,
+                &[&[target::PORTAL][..], b"quorate_proxy\0"].concat(),
+            ));
             self.push_flush(out);
         }
         while let Some((tag, length)) = frames::parse_header(&input[at..])? {
@@ -116,13 +119,14 @@ impl Exchange {
     /// Runs a query of the proxy within the client's transaction, beside its statements and portals.
     fn push_query(&mut self, sql: &str, out: &mut Vec<u8>) {
         const NAME: &str = "quorate_proxy_load";
-        let close = |kind| message(frontend::CLOSE, format!("{kind}{NAME}\0").as_bytes());
+        let close =
+            |kind: u8| message(frontend::CLOSE, &[&[kind], NAME.as_bytes(), b"\0"].concat());
         // An error may have left the statement behind.
-        out.extend(close('S'));
+        out.extend(close(target::STATEMENT));
         out.extend(message(frontend::PARSE, format!("{NAME}\0{sql}\0\0\0").as_bytes()));
         out.extend(message(frontend::BIND, format!("{NAME}\0{NAME}\0\0\0\0\0\0\0").as_bytes()));
         out.extend(message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()));
-        out.extend([close('P'), close('S')].concat());
+        out.extend([close(target::PORTAL), close(target::STATEMENT)].concat());
         for request in [
             PendingRequest::Unload(None),
             PendingRequest::InternalQuery,
@@ -217,7 +221,9 @@ impl Exchange {
             }
             frontend::BIND if !is_whole && !rest.contains(&0) => return Err(FramingError),
             frontend::BIND => used = Some(truncate_statement_name(split_cstring(rest).0)),
-            frontend::DESCRIBE => used = first.strip_prefix(b"S").map(truncate_statement_name),
+            frontend::DESCRIBE => {
+                used = first.strip_prefix(&[target::STATEMENT]).map(truncate_statement_name)
+            }
             frontend::PARSE
             | frontend::EXECUTE
             | frontend::CLOSE
@@ -265,7 +271,7 @@ impl Exchange {
             frontend::DESCRIBE => PendingRequest::Describe,
             frontend::EXECUTE => PendingRequest::Execute,
             frontend::CLOSE => PendingRequest::Close(
-                first.strip_prefix(b"S").map(|n| truncate_statement_name(n).into()),
+                first.strip_prefix(&[target::STATEMENT]).map(|n| truncate_statement_name(n).into()),
             ),
             frontend::SYNC => PendingRequest::Sync,
             _ => PendingRequest::FunctionCall,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
@@ -83,7 +83,7 @@ impl Barrier {
                 self.has_failed = true;
                 // Retries are frequent, so they are logged ever more rarely.
                 if (self.cluster.replies.state.borrow().failed_barriers + 1).is_power_of_two() {
-                    let (cluster, error) = (&*self.cluster.name, error_field(body, b'M'));
+                    let (cluster, error) = (&*self.cluster.name, error_field(body, field::MESSAGE));
                     warn!(cluster, error, "barrier failed; replies stay held until one succeeds");
                 }
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::protocol::{backend, field, frontend};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -91,7 +91,7 @@ impl SideConnector {
             // Class 28 is "invalid authorization". Other errors, such as too many connections, are
             // transient.
             if let LoginFailure::ServerError(error) = failure
-                && error_field(&error[HEADER_BYTES..], b'C')
+                && error_field(&error[HEADER_BYTES..], field::CODE)
                     .is_some_and(|code| code.starts_with("28"))
             {
                 self.is_rejected.store(true, Ordering::Relaxed);
