@@ -20,9 +20,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_config::{Consistency, Encryption, PoolSettings, PrimaryReads, ServerEncryption};
 use quorate_proxy::{
-    ClusterRoutes, ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy,
-    Routes, ServerEncryption, Settings, StandbyRoute, TlsSources,
+    ClusterRoutes, ClusterSettings, Proxy, Routes, Settings, StandbyRoute, TlsSources,
 };
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::sync::watch;

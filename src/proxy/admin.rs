@@ -5,11 +5,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_config::Consistency;
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
+use quorate_types::hex;
 
 use crate::pool::{PoolInfo, ServerState};
 use crate::routing::cluster::ClusterHandle;
-use crate::settings::Consistency;
 use crate::stats::{ClientIdentity, StatsHandle};
 
 /// Identifies a client connection among all proxies. It is random, so it is not reused as process IDs are.
@@ -23,7 +24,7 @@ pub struct InvalidClientId;
 
 impl fmt::Display for ClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -31,12 +32,7 @@ impl FromStr for ClientId {
     type Err = InvalidClientId;
 
     fn from_str(text: &str) -> Result<Self, InvalidClientId> {
-        if text.len() != 12 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(InvalidClientId);
-        }
-        let number = u64::from_str_radix(text, 16).map_err(|_| InvalidClientId)?;
-        let [_, _, bytes @ ..] = number.to_be_bytes();
-        Ok(Self(bytes))
+        hex::decode(text).and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(InvalidClientId)
     }
 }
 

@@ -51,10 +51,7 @@ pub use pool::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub use routing::lag::LagEstimator;
 pub use routing::read_consistency::parse_lsn;
 pub use routing::routes::{ClusterRoutes, Routes, ServerEndpoint, StandbyRoute};
-pub use settings::{
-    ClusterSettings, Consistency, Encryption, Network, PoolOverride, PoolSettings, PortKind,
-    PrimaryReads, ServerEncryption, Settings,
-};
+pub use settings::{ClusterSettings, PortKind, Settings};
 pub use stats::{
     ClientIdentity, ClusterStats, REPORTED_SESSIONS_MAX, SessionCounters, SessionInfo, StatsHandle,
 };

@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::PrimaryReads;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, transaction_status};
@@ -33,7 +34,7 @@ use crate::session::commit_guard::CommitGuard;
 use crate::session::registry::{ConnectionSlot, SessionRegistration, SessionRegistry, signals};
 use crate::session::relay::{Relay, RelayEvent, Row};
 use crate::session::snapshot::SessionSnapshot;
-use crate::settings::{PortKind, PrimaryReads};
+use crate::settings::PortKind;
 use crate::sql::statement_effects::SessionTracker;
 use crate::stats::increment;
 

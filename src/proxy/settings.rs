@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use quorate_config::{
-    Consistency, Encryption, Network, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
+use quorate_config::{
+    Consistency, Encryption, Network, PoolSettings, PrimaryReads, ServerEncryption,
 };
 
 use crate::auth::local_catalog::VerifierSource;

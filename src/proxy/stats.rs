@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_types::lock::MutexExt;
 use tokio::sync::watch;
 
 use crate::admin::ClientState;
 use crate::pool::Pools;
 use crate::routing::cluster::ClusterHandle;
-use crate::session::registry::{SessionRegistry, lock};
+use crate::session::registry::SessionRegistry;
 
 /// Maximum number of sessions reported individually: those that cannot migrate, and those with the
 /// oldest transactions.
@@ -111,7 +112,7 @@ impl StatsHandle {
             let addresses: Vec<&str> = servers.map(|server| server.address.as_str()).collect();
             let shared = self.pools.count_connections(&addresses);
             let tally = cluster.counters.snapshot();
-            let (drain, drained) = (self.drain_timeout, *lock(&cluster.drained_epoch));
+            let (drain, drained) = (self.drain_timeout, *cluster.drained_epoch.lock_unpoisoned());
             ClusterStats {
                 pooled: shared,
                 counters: tally,
@@ -161,7 +162,7 @@ impl SessionStatus {
 
     /// Records why the session cannot migrate.
     pub(crate) fn unmovable_reason(&self, reason: Option<&str>) {
-        let mut bound = lock(&self.unmovable_reason);
+        let mut bound = self.unmovable_reason.lock_unpoisoned();
         if bound.as_deref() != reason {
             *bound = reason.map(Into::into);
         }
@@ -169,7 +170,7 @@ impl SessionStatus {
 
     /// Records the server's address and the process ID of the backend that the session is attached to.
     pub(crate) fn backend(&self, backend: Option<(Arc<str>, u32)>) {
-        *lock(&self.backend) = backend;
+        *self.backend.lock_unpoisoned() = backend;
     }
 
     /// Records that the proxy cannot log in for the session any more, because its password has changed or expired.
@@ -197,7 +198,7 @@ impl SessionStatus {
     pub(crate) fn snapshot(&self) -> (Option<u64>, Option<String>) {
         let open = Some(self.open.load(Ordering::Relaxed)).filter(|since| *since != 0);
         let outdated = self.credentials_outdated.load(Ordering::Relaxed);
-        let bound = lock(&self.unmovable_reason);
+        let bound = self.unmovable_reason.lock_unpoisoned();
         let bound = bound.as_deref().or(outdated.then_some(CREDENTIALS_OUTDATED));
         (open.map(|since| now_ms().saturating_sub(since)), bound.map(str::to_owned))
     }
@@ -214,7 +215,7 @@ impl SessionStatus {
 
     /// The server's address and the process ID of the backend that the session is attached to.
     pub(crate) fn attached_backend(&self) -> Option<(String, u32)> {
-        lock(&self.backend).as_ref().map(|(address, pid)| (address.to_string(), *pid))
+        self.backend.lock_unpoisoned().as_ref().map(|(address, pid)| (address.to_string(), *pid))
     }
 }
 

@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
 use tokio::time::sleep;
 
 use crate::auth::local_catalog::LocalCatalog;
 use crate::auth::scram::{ScramKeys, ServerFirst};
-use crate::session::registry::{SessionControl, lock};
+use crate::session::registry::SessionControl;
 
 /// How often the keys of established sessions are compared with `pg_authid`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,7 +61,7 @@ impl CredentialRegistry {
     ) -> ScramKeys {
         let role = self.entry(id);
         keys.role = None;
-        let mut proved = lock(&role.proved);
+        let mut proved = role.proved.lock_unpoisoned();
         let known = proved.iter().position(|(known, _)| *known == keys);
         let before = known.map(|index| proved.remove(index).1);
         by = by.max(before.unwrap_or(by));
@@ -77,7 +78,7 @@ impl CredentialRegistry {
     }
 
     fn entry(&self, id: &RoleId) -> Arc<RoleCredentials> {
-        let mut roles = lock(&self.0);
+        let mut roles = self.0.lock_unpoisoned();
         if let Some(role) = roles.get(id).and_then(Weak::upgrade) {
             return role;
         }
@@ -93,7 +94,7 @@ impl CredentialRegistry {
 
     /// The roles that have sessions. Forgets those that nothing refers to.
     fn in_use(&self) -> Vec<Arc<RoleCredentials>> {
-        let mut roles = lock(&self.0);
+        let mut roles = self.0.lock_unpoisoned();
         roles.retain(|_, role| role.strong_count() > 0);
         roles.values().filter_map(Weak::upgrade).filter(|role| role.has_sessions()).collect()
     }
@@ -111,7 +112,7 @@ impl CredentialRegistry {
             for role in roles {
                 let verifier = stored.get(&role.id);
                 let mut is_current = false;
-                for (keys, by) in lock(&role.proved).iter_mut() {
+                for (keys, by) in role.proved.lock_unpoisoned().iter_mut() {
                     if verifier.is_some_and(|verifier| verifier.accepts(keys)) {
                         (*by, is_current) = (CheckedBy::LocalMember, true);
                     }
@@ -124,13 +125,13 @@ impl CredentialRegistry {
 
 impl RoleCredentials {
     fn has_sessions(&self) -> bool {
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = self.sessions.lock_unpoisoned();
         sessions.retain(|session| session.strong_count() > 0);
         !sessions.is_empty()
     }
 
     fn set_outdated(&self, is_outdated: bool) {
-        let sessions = lock(&self.sessions);
+        let sessions = self.sessions.lock_unpoisoned();
         if self.is_outdated.swap(is_outdated, Ordering::Relaxed) != is_outdated {
             for session in sessions.iter().filter_map(Weak::upgrade) {
                 session.status.credentials_outdated(is_outdated);
@@ -154,7 +155,7 @@ impl ScramKeys {
     /// Keeps the session's note of outdated credentials current for as long as the session exists.
     pub(crate) fn track(&self, session: &Arc<SessionControl>) {
         let Some(role) = &self.role else { return };
-        let mut sessions = lock(&role.sessions);
+        let mut sessions = role.sessions.lock_unpoisoned();
         if sessions.len() == sessions.capacity() {
             sessions.retain(|session| session.strong_count() > 0);
         }
@@ -168,7 +169,8 @@ impl ScramKeys {
         let fits = |(keys, by): &&(ScramKeys, CheckedBy)| {
             *by == CheckedBy::LocalMember && keys.matches_salt(challenge)
         };
-        let found = lock(&role.proved).iter().rev().find(fits).map(|(keys, _)| keys.clone());
+        let found =
+            role.proved.lock_unpoisoned().iter().rev().find(fits).map(|(keys, _)| keys.clone());
         if found.is_none() && !self.matches_salt(challenge) {
             role.set_outdated(true);
         }

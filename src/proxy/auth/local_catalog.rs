@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::quote;
+use quorate_types::hex;
+use quorate_types::lock::MutexExt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -24,9 +27,7 @@ use crate::auth::login::{LoginFailure, LoginSecret, log_in, parse_data_row};
 use crate::auth::scram::ScramVerifier;
 use crate::frontend::startup;
 use crate::message_stream::MessageStream;
-use crate::session::registry::lock;
 use crate::session::relay::Row;
-use crate::session::snapshot::quote_literal;
 
 /// Time limit of one query, including a new connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -144,12 +145,12 @@ impl LocalCatalog {
         user: &str,
         refresh: bool,
     ) -> Result<Option<Password>, Unavailable> {
-        if !refresh && let Some(cached) = lock(&self.shared.cache).get(user) {
+        if !refresh && let Some(cached) = self.shared.cache.lock_unpoisoned().get(user) {
             return Ok(Some(cached.clone()));
         }
-        let found = self.passwords(&format!("rolname = {}", quote_literal(user))).await;
+        let found = self.passwords(&format!("rolname = {}", quote::literal(user))).await;
         let found = found.map(|mut found| found.pop().map(|(_, password)| password));
-        let mut cache = lock(&self.shared.cache);
+        let mut cache = self.shared.cache.lock_unpoisoned();
         match &found {
             Some(Some(password)) => {
                 if cache.len() >= CACHED_MAX {
@@ -165,7 +166,7 @@ impl LocalCatalog {
 
     /// Discards a cached password that a server has contradicted.
     pub(crate) fn forget(&self, user: &str) {
-        lock(&self.shared.cache).remove(user);
+        self.shared.cache.lock_unpoisoned().remove(user);
     }
 
     /// Returns the verifiers of those roles that can currently log in with a password.
@@ -212,7 +213,7 @@ impl LocalCatalog {
             "WITH RECURSIVE roles (oid) AS (SELECT oid FROM pg_authid WHERE rolname = {} \
              UNION SELECT roleid FROM pg_auth_members JOIN roles ON member = roles.oid) \
              SELECT rolname FROM pg_authid JOIN roles USING (oid)",
-            quote_literal(user)
+            quote::literal(user)
         );
         Some(self.query(sql).await?.into_iter().flatten().flatten().collect())
     }
@@ -226,9 +227,7 @@ impl LocalCatalog {
 
 /// Decodes the result of `encode(..., 'hex')`.
 pub(crate) fn unhex(text: &[u8]) -> Option<Vec<u8>> {
-    text.chunks(2)
-        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
-        .collect()
+    hex::decode(std::str::from_utf8(text).ok()?)
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
+use subtle::ConstantTimeEq as _;
 
 use crate::auth::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
 
@@ -42,11 +43,6 @@ fn hmac_sha256(key: &[u8], parts: &[&[u8]]) -> Hash {
 
 fn xor(a: Hash, b: &[u8]) -> Hash {
     std::array::from_fn(|i| a[i] ^ b.get(i).copied().unwrap_or_default())
-}
-
-/// Compares in constant time.
-pub(crate) fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
 
 /// Generates a random nonce in Base64.
@@ -127,7 +123,7 @@ impl ScramVerifier {
 
     /// Whether a login with these keys succeeds.
     pub(crate) fn accepts(&self, keys: &ScramKeys) -> bool {
-        constant_time_eq(&Sha256::digest(keys.client_key), &self.stored_key)
+        Sha256::digest(keys.client_key)[..].ct_eq(&self.stored_key).into()
     }
 
     /// Checks whether a server-first-message has this verifier's salt and iteration count.
@@ -149,7 +145,7 @@ pub(crate) struct ScramKeys {
 
 impl PartialEq for ScramKeys {
     fn eq(&self, other: &Self) -> bool {
-        constant_time_eq(&self.client_key, &other.client_key)
+        self.client_key[..].ct_eq(&other.client_key).into()
     }
 }
 
@@ -251,7 +247,7 @@ impl ScramServer {
         let ScramVerifier { stored_key, server_key, iterations, salt, role } = self.verifier;
         let auth_message = format!("{},{without_proof}", self.auth_message);
         let client_key = xor(hmac_sha256(&stored_key, &[auth_message.as_bytes()]), &proof);
-        if !constant_time_eq(&Sha256::digest(client_key), &stored_key) {
+        if !bool::from(Sha256::digest(client_key)[..].ct_eq(&stored_key)) {
             return Err(ScramError);
         }
         let response =

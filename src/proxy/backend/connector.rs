@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use quorate_config::ServerEncryption;
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::{backend, field, ssl_response};
@@ -25,7 +26,6 @@ use tokio_rustls::rustls::{self, RootCertStore};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::frontend::startup::{self, StartupMessage};
 use crate::message_stream::MessageStream;
-use crate::settings::ServerEncryption;
 
 /// Timeout for connecting to a server, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

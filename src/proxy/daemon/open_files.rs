@@ -1,9 +1,10 @@
 //! The proxy's limit on open files.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use quorate_config::Consistency;
 use tracing::warn;
 
-use crate::{ClusterSettings, Consistency, Settings};
+use crate::{ClusterSettings, Settings};
 
 /// Linux's default `fs.nr_open`, above which a limit cannot be set.
 const SYSTEM_MAX: u64 = 1 << 20;

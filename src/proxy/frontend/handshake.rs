@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use quorate_config::{Encryption, Network};
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::protocol::ssl_response;
 use tokio::io::AsyncReadExt as _;
@@ -20,7 +21,6 @@ use crate::message_stream::MessageStream;
 use crate::routing::siblings;
 use crate::session::ProxyPort;
 use crate::session::registry::ConnectionSlot;
-use crate::settings::{Encryption, Network};
 use crate::stats::increment;
 
 /// Handshake settings for incoming client connections.

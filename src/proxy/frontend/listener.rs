@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use quorate_config::Consistency;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -28,7 +29,7 @@ use crate::routing::routes::Routes;
 use crate::routing::{read_consistency, siblings};
 use crate::session::registry::SessionRegistry;
 use crate::session::{PortPooling, ProxyPort, StandbyRouting, serve};
-use crate::settings::{Consistency, PortKind, Settings};
+use crate::settings::{PortKind, Settings};
 use crate::stats::StatsHandle;
 
 /// Listen backlog: maximum number of connections waiting to be accepted.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
+
 use super::allocator::{PoolState, Pools};
 use super::limits::matches;
 use super::slot::{SlotStatus, SlotUsage};
-use crate::session::registry::lock;
 
 /// The server connections of one user and database at one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -155,7 +156,7 @@ fn pool_info(state: &PoolState) -> PoolInfo {
 impl Pools {
     /// The pools of a cluster.
     pub(crate) fn list(&self, cluster: &str) -> Vec<PoolInfo> {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock_unpoisoned();
         registry
             .pools
             .values()
@@ -166,7 +167,7 @@ impl Pools {
 
     /// The connections to these addresses: how many are in use, and how many another client could get.
     pub(crate) fn count_connections(&self, addresses: &[&str]) -> (usize, usize) {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock_unpoisoned();
         let pools =
             registry.pools.values().filter(|state| addresses.contains(&&*state.pool.address));
         pools.flat_map(|state| state.slots.values()).fold((0, 0), |(busy, free), status| {

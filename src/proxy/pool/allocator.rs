@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use quorate_config::PoolSettings;
+use quorate_types::lock::MutexExt;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
@@ -20,8 +22,7 @@ use super::limits::{PoolLimits, SharedLimit};
 use super::server::{ConnectionClass, PooledServer};
 use super::slot::{Slot, SlotStatus, SlotUsage};
 use crate::frontend::startup::StartupMessage;
-use crate::session::registry::lock;
-use crate::settings::{PoolSettings, Settings};
+use crate::settings::Settings;
 
 /// Interval at which free connections are checked for expiry, while there are pools.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,7 +178,7 @@ impl Pools {
     /// Counts a client for the user and database of its startup message.
     pub(super) fn join(&self, cluster: &str, start: &StartupMessage) -> GroupMembership {
         let key = [cluster.to_owned(), start.user.clone(), start.database()];
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock_unpoisoned();
         self.first_group.notify_one();
         let group = registry
             .groups
@@ -189,7 +190,7 @@ impl Pools {
     /// A group's pool at a member. It exists for as long as the group has clients.
     pub(super) fn pool(&self, group: &Arc<PoolGroup>, address: &str) -> Arc<Pool> {
         let key = [&group.cluster, &group.user, &group.database, address].map(str::to_owned);
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock_unpoisoned();
         let id = *registry.ids.entry(key).or_insert_with(|| self.next_id());
         let state = registry.pools.entry(id).or_insert_with(|| PoolState {
             pool: Arc::new(Pool {
@@ -228,7 +229,7 @@ impl Pools {
     ) -> T {
         let mut deferred = DeferredWork::default();
         let result = {
-            let mut registry = lock(&self.registry);
+            let mut registry = self.registry.lock_unpoisoned();
             let result = change(&mut registry, &mut deferred);
             self.dispatch(&mut registry, &mut deferred);
             result
@@ -264,7 +265,7 @@ impl Pools {
     /// Reserves a slot for a new connection, if the pool has fewer connections than clients and no
     /// client is waiting.
     pub(super) fn reserve(self: &Arc<Self>, pool: &Arc<Pool>) -> Option<Slot> {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock_unpoisoned();
         let state = registry.pools.get(&pool.id)?;
         if !state.waiters.is_empty()
             || state.slots.len() >= pool.group.clients()
@@ -317,7 +318,7 @@ impl Pools {
 
     /// Whether a pool has an open connection of this class that is not pinned.
     pub(super) fn has_class(&self, pool: &Pool, class: &Arc<ConnectionClass>) -> bool {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock_unpoisoned();
         let mut slots =
             registry.pools.get(&pool.id).into_iter().flat_map(|state| state.slots.values());
         slots.any(|status| {
@@ -329,7 +330,7 @@ impl Pools {
     /// Removes the free connection to a member that was used least recently, for the caller to close. With `pool`
     /// itself preferred, since it counts against the same role and database.
     pub(super) fn evict(&self, pool: &Pool) -> Option<Box<PooledServer>> {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock_unpoisoned();
         let candidates = registry
             .pools
             .values_mut()
@@ -344,7 +345,7 @@ impl Pools {
 
     /// The option whose limit keeps a pool from opening a connection, and its value.
     pub(super) fn limit_reached(&self, pool: &Pool) -> (&'static str, usize) {
-        match lock(&self.registry).reached_limit(pool) {
+        match self.registry.lock_unpoisoned().reached_limit(pool) {
             Some(ReachedLimit::Shared(limit)) => (limit.option, limit.max),
             _ => ("pool_size", pool.limits.size),
         }
@@ -412,7 +413,7 @@ impl Pools {
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let _at_exit = DropFree(&self);
         loop {
-            if lock(&self.registry).groups.is_empty() {
+            if self.registry.lock_unpoisoned().groups.is_empty() {
                 self.first_group.notified().await;
             }
             sleep(MAINTENANCE_INTERVAL).await;
@@ -443,7 +444,7 @@ struct DropFree<'a>(&'a Pools);
 
 impl Drop for DropFree<'_> {
     fn drop(&mut self) {
-        let mut registry = lock(&self.0.registry);
+        let mut registry = self.0.registry.lock_unpoisoned();
         let free: Vec<_> =
             registry.pools.values_mut().flat_map(|state| state.free.drain(..)).collect();
         drop(registry);

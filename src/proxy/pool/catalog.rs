@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_pgwire::quote;
 use tokio::time::Instant;
 
 use super::internal::column;
 use crate::session::relay::Row;
-use crate::session::snapshot::{quote_identifier, quote_literal};
 use crate::sql::setting_names::custom_name;
 
 /// A scan is repeated after this multiple of its own duration, which bounds its share of a connection's time.
@@ -142,7 +142,7 @@ impl CatalogScan {
             let text = |index| String::from_utf8_lossy(column(row, index)).into_owned();
             match (column(row, 0), text(1)) {
                 (b"library", name) if stateless.contains(&name) => {}
-                (b"library", name) => match remote_check(&name, &quote_identifier(&text(2))) {
+                (b"library", name) => match remote_check(&name, &quote::identifier(&text(2))) {
                     Some(check) => checks.push_str(&check),
                     None if STATELESS_EXTENSIONS.binary_search(&name.as_str()).is_ok() => {}
                     None => _ = stateful.insert(name),
@@ -153,7 +153,7 @@ impl CatalogScan {
                 (_, constant) => setting_names.extend(constant_name(&constant)),
             }
         }
-        let block = |checks| format!("DO {}", quote_literal(&format!("BEGIN {checks} END")));
+        let block = |checks| format!("DO {}", quote::literal(&format!("BEGIN {checks} END")));
         let connection_check = (!checks.is_empty()).then(|| block(checks));
         Self {
             version: version.to_vec(),

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::catalog::CatalogScan;
 use super::login::LoginTicket;
 use super::routing::RoutingCache;
-use crate::session::registry::lock;
 
 /// Number of logins at a time that are checked on a connection outside the pool.
 const LOGINS_MAX: usize = 2;
@@ -57,23 +57,23 @@ impl PoolGroup {
 
     /// Whether no client has been connected for this long.
     pub(super) fn is_unused_for(&self, time: Duration) -> bool {
-        self.clients() == 0 && lock(&self.last_client).elapsed() >= time
+        self.clients() == 0 && self.last_client.lock_unpoisoned().elapsed() >= time
     }
 
     pub(super) fn last_ddl(&self) -> Option<Instant> {
-        *lock(&self.last_ddl)
+        *self.last_ddl.lock_unpoisoned()
     }
 
     pub(super) fn note_ddl(&self) {
-        *lock(&self.last_ddl) = Some(Instant::now());
+        *self.last_ddl.lock_unpoisoned() = Some(Instant::now());
     }
 
     pub(super) fn uses_lastval(&self) -> bool {
-        lock(&self.last_lastval).is_some_and(|at| at.elapsed() < LASTVAL_TTL)
+        self.last_lastval.lock_unpoisoned().is_some_and(|at| at.elapsed() < LASTVAL_TTL)
     }
 
     pub(super) fn note_lastval(&self) {
-        *lock(&self.last_lastval) = Some(Instant::now());
+        *self.last_lastval.lock_unpoisoned() = Some(Instant::now());
     }
 }
 
@@ -90,7 +90,7 @@ impl GroupMembership {
 
 impl Drop for GroupMembership {
     fn drop(&mut self) {
-        *lock(&self.0.last_client) = Instant::now();
+        *self.0.last_client.lock_unpoisoned() = Instant::now();
         self.0.clients.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
+use quorate_pgwire::quote;
+use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -21,8 +23,7 @@ use super::session_state::{Isolation, Mobility, SessionState, SettingValues};
 use super::statements::{
     LoadedStatement, Statement, StatementDescription, StatementSource, result_columns,
 };
-use crate::session::registry::lock;
-use crate::session::snapshot::{TRANSACTION_SETTINGS, quote_literal};
+use crate::session::snapshot::TRANSACTION_SETTINGS;
 use crate::sql::prepared;
 
 /// Number of setting digests that a session remembers.
@@ -105,7 +106,7 @@ impl Inspection<'_> {
     /// reused. The caller sets the deadline.
     pub(super) async fn run(&mut self) -> Result<(), Error> {
         let sql = self.summary_sql().await?;
-        let mut catalog = lock(&self.group.catalog).clone();
+        let mut catalog = self.group.catalog.lock_unpoisoned().clone();
         let (names, results, first) = loop {
             let known = catalog.iter().flat_map(|catalog| &catalog.setting_names);
             let names: BTreeSet<String> =
@@ -209,8 +210,8 @@ impl Inspection<'_> {
         // digests.
         let is_builtin = |name: &str| !name.contains('.') && !TRANSACTION_SETTINGS.contains(&name);
         let names: Vec<_> = names.filter(|name| is_builtin(name)).collect();
-        let sql =
-            SUMMARY_QUERY.replace("{watched}", &quote_literal(&format!("{{{}}}", names.join(","))));
+        let sql = SUMMARY_QUERY
+            .replace("{watched}", &quote::literal(&format!("{{{}}}", names.join(","))));
         Ok(self.server.summary_sql.insert(sql.into()).clone())
     }
 
@@ -225,7 +226,7 @@ impl Inspection<'_> {
             started,
             self.stateless_extensions,
         ));
-        let previous = lock(&self.group.catalog).replace(scanned.clone());
+        let previous = self.group.catalog.lock_unpoisoned().replace(scanned.clone());
         if !scanned.stateful.is_empty()
             && previous.is_none_or(|known| known.stateful != scanned.stateful)
         {

@@ -1,7 +1,8 @@
 //! The configured limits that apply to one pool.
 
+use quorate_config::{PoolOverride, PoolSettings};
+
 use super::group::PoolGroup;
-use crate::settings::{PoolOverride, PoolSettings};
 
 /// A limit on the connections of several pools together, at one member.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,7 +9,9 @@ use std::time::Duration;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, transaction_status};
+use quorate_pgwire::quote;
 use quorate_pgwire::sql::NAME_MAX;
+use quorate_types::lock::MutexExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
@@ -26,8 +28,7 @@ use crate::auth::login::{self, AuthenticatedBackend, LoginFailure};
 use crate::auth::scram::{ScramKeys, ScramVerifier};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
-use crate::session::registry::{ConnectionSlot, SessionRegistration, lock};
-use crate::session::snapshot::quote_literal;
+use crate::session::registry::{ConnectionSlot, SessionRegistration};
 use crate::session::{ProxyPort, no_server_error};
 
 /// How long a cached login can stand in for others. This bounds the effect of changes that no
@@ -249,7 +250,9 @@ async fn admit_at(
                 && ticket.epoch == epoch
                 && ticket.issued.elapsed() < TICKET_TTL
         };
-        lock(&group.tickets)
+        group
+            .tickets
+            .lock_unpoisoned()
             .iter()
             .filter(is_valid)
             .find(|t| is_for_client(t))
@@ -293,7 +296,7 @@ async fn admit_at(
     let session = opened?;
     let admission = LoginOutcome::from_session(&session);
     if let Some(LoginFacts { summary: facts, .. }) = facts {
-        let mut tickets = lock(&group.tickets);
+        let mut tickets = group.tickets.lock_unpoisoned();
         tickets.retain(|ticket| !is_for_client(ticket));
         if tickets.len() >= TICKETS_MAX {
             tickets.remove(0);
@@ -346,7 +349,7 @@ async fn wait_for_local_standby(
     let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
     let results = timeout(OPEN_TIMEOUT, run).await.ok()?.ok()?;
     pools.release(server);
-    let lsn = quote_literal(str::from_utf8(results.value(result_index, 0)?).ok()?);
+    let lsn = quote::literal(str::from_utf8(results.value(result_index, 0)?).ok()?);
     let (member, deadline) = (port.cluster.verifiers.as_ref()?, Instant::now() + CATCH_UP_TIMEOUT);
     while member.query(format!("SELECT WHERE pg_last_wal_replay_lsn() >= {lsn}")).await?.is_empty()
     {
@@ -364,7 +367,7 @@ struct LoginFacts {
 }
 
 async fn login_facts(port: &ProxyPort, group: &PoolGroup, keys: &ScramKeys) -> Option<LoginFacts> {
-    let (user, database) = (quote_literal(&group.user), quote_literal(&group.database));
+    let (user, database) = (quote::literal(&group.user), quote::literal(&group.database));
     let sql = format!("{LOGIN_FACTS_QUERY} AND r.rolname = {user} AND d.datname = {database}");
     let row = port.cluster.verifiers.as_ref()?.query(sql).await?.pop()?;
     // The password may have changed, or the name passed to another role, while the client was authenticating.

@@ -4,10 +4,11 @@
 //! The reset itself is unconditional: it does not depend on what the proxy believes the previous
 //! client has set.
 
+use quorate_pgwire::quote;
+
 use super::internal::{InternalBatch, InternalStatement};
 use super::session_state::{BackendState, SessionState};
 use super::statements::LoadedStatement;
-use crate::session::snapshot::quote_identifier;
 
 /// The last user of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +82,7 @@ pub(super) fn handoff(
         batch.execute(prepared, InternalStatement::Set, SET_QUERY, &[b"role", role]);
     }
     for channel in &session.channels {
-        let listen = format!("LISTEN {}", quote_identifier(&String::from_utf8_lossy(channel)));
+        let listen = format!("LISTEN {}", quote::identifier(&String::from_utf8_lossy(channel)));
         batch.execute(prepared, InternalStatement::Once, &listen, &[]);
     }
     batch.commit(prepared);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::split_cstring;
+use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 
 use super::group::PoolGroup;
@@ -20,7 +21,6 @@ use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
 use super::statements::truncate_statement_name;
 use crate::routing::read_classifier::{self, ReadClass};
-use crate::session::registry::lock;
 
 /// Cached results are checked again after this time, or after [`REFRESH_FACTOR`] times the duration
 /// of the check if that is longer.
@@ -95,7 +95,7 @@ pub(super) fn route(
         Some(false) => return Route::Anywhere,
         Some(true) => {}
     }
-    let cache = lock(&group.routing_cache);
+    let cache = group.routing_cache.lock_unpoisoned();
     let is_current = cache.is_current(group);
     let mut unchecked = Vec::new();
     for name in names {
@@ -180,7 +180,7 @@ pub(super) async fn check(
     let started = Instant::now();
     let mut names = wanted.clone();
     let refreshes = {
-        let cache = lock(&group.routing_cache);
+        let cache = group.routing_cache.lock_unpoisoned();
         let after_ddl = group.last_ddl().is_some_and(|ddl| started < ddl + REFRESH_INTERVAL);
         let refreshes = !after_ddl
             && (!cache.is_current(group) || cache.is_standby_safe.len() >= CACHED_NAMES_MAX);
@@ -211,7 +211,7 @@ pub(super) async fn check(
     is_standby_safe
         .extend(results.rows(result_index).iter().map(|row| (column(row, 0).into(), false)));
     let all_safe = wanted.iter().all(|name| is_standby_safe.get(name) == Some(&true));
-    let mut cache = lock(&group.routing_cache);
+    let mut cache = group.routing_cache.lock_unpoisoned();
     if refreshes {
         let expires = Instant::now() + REFRESH_INTERVAL.max(started.elapsed() * REFRESH_FACTOR);
         *cache = RoutingCache { is_standby_safe, checked: Some((started, expires)) };

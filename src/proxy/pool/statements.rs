@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::quote;
 use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
 
 use super::parameters::ReportedParameters;
 use crate::routing::read_classifier::{self, ReadClass};
-use crate::session::snapshot::quote_literal;
 use crate::sql::statement_effects::StatementEffect;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -186,7 +186,7 @@ impl Statement {
         {
             // The server keeps the current value: it does not report a change before the end of the batch.
             let (saved, value) =
-                (format!("quorate.saved_{name}"), quote_literal(&String::from_utf8_lossy(value)));
+                (format!("quorate.saved_{name}"), quote::literal(&String::from_utf8_lossy(value)));
             let set =
                 |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
             let get = |name: &str| format!("pg_catalog.current_setting('{name}')");

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use quorate_config::Consistency;
+use quorate_types::lock::MutexExt;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::info;
@@ -20,8 +22,8 @@ use crate::routing::read_consistency::{LsnTracker, ReadWatermark};
 use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
 use crate::routing::siblings::Siblings;
 use crate::session::commit_guard::ReplyGate;
-use crate::session::registry::{SessionRegistry, lock, signals};
-use crate::settings::{ClusterSettings, Consistency};
+use crate::session::registry::{SessionRegistry, signals};
+use crate::settings::ClusterSettings;
 use crate::stats::AtomicCounters;
 
 /// Maximum number of concurrent logins at a new primary.
@@ -110,14 +112,14 @@ impl ClusterHandle {
             return None;
         }
         let user = (start.user.clone(), start.database());
-        let mut watermarks = lock(&self.watermarks);
+        let mut watermarks = self.watermarks.lock_unpoisoned();
         if let Some(existing) = watermarks.get(&user).and_then(Weak::upgrade) {
             return Some(existing);
         }
         watermarks.retain(|_, watermark| watermark.strong_count() > 0);
         let watermark: Arc<Mutex<ReadWatermark>> = Arc::default();
         // Earlier sessions of this user may have used the primary.
-        lock(&watermark).record_primary_use();
+        watermark.lock_unpoisoned().record_primary_use();
         watermarks.insert(user, Arc::downgrade(&watermark));
         Some(watermark)
     }
@@ -162,7 +164,7 @@ impl ClusterHandle {
     }
 
     fn session_counts(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        lock(&self.session_counts)
+        self.session_counts.lock_unpoisoned()
     }
 
     /// Chooses a server for a read-only client, with the epoch if it is the primary. The session
@@ -299,7 +301,7 @@ pub(crate) async fn watch_routes(
                 gate.is_drained = now >= gate.drain_deadline || sessions.are_drained(name);
             }
             let drained = gate.filter(|gate| gate.is_drained).map(|gate| gate.epoch);
-            if std::mem::replace(&mut *lock(&handle.drained_epoch), drained) != drained {
+            if std::mem::replace(&mut *handle.drained_epoch.lock_unpoisoned(), drained) != drained {
                 drain_changed.send_replace(());
             }
         }

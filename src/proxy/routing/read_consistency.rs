@@ -16,8 +16,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_config::Consistency;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::frontend;
+use quorate_types::lock::MutexExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
@@ -29,9 +31,7 @@ use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
 use crate::routing::cluster::ClusterHandle;
 use crate::routing::routes::ClusterRoutes;
-use crate::session::registry::lock;
 use crate::session::relay;
-use crate::settings::Consistency;
 
 /// Interval at which servers are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -118,7 +118,7 @@ impl LsnTracker {
         keys: &ScramKeys,
         may_connect: impl Fn() -> bool + Send + Sync + 'static,
     ) {
-        let mut demand = lock(&self.demand);
+        let mut demand = self.demand.lock_unpoisoned();
         let was_idle = demand.until < Instant::now();
         demand.until = Instant::now() + POLL_REQUEST_TTL;
         if demand.user.as_ref().is_none_or(|user| !(user.may_connect)()) {
@@ -147,7 +147,7 @@ impl LsnTracker {
 pub(crate) async fn run_lsn_polling(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>) {
     let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
-        let until = lock(&place.lsns.demand).until;
+        let until = place.lsns.demand.lock_unpoisoned().until;
         if until < Instant::now() {
             place.lsns.wake.notified().await;
             continue;
@@ -169,7 +169,7 @@ pub(crate) async fn run_lsn_polling(place: Arc<ClusterHandle>, reach: Arc<Backen
 /// Polls one server until polling is no longer needed or the server stops responding.
 async fn poll_server(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>, address: String) {
     let tracker = &place.lsns;
-    let user = lock(&tracker.demand).user.clone();
+    let user = tracker.demand.lock_unpoisoned().user.clone();
     let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
     let PollLogin { start, keys, may_connect } = &*user;
     let log_in = async {
@@ -185,12 +185,12 @@ async fn poll_server(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>, ad
             });
             debug!(server = address, why = reason, "its position is not known");
             // The next client's login may work.
-            lock(&tracker.demand).user = None;
+            tracker.demand.lock_unpoisoned().user = None;
             return sleep(RESPONSE_TIMEOUT).await;
         }
     };
     let mut urgent = tracker.urgent.subscribe();
-    while lock(&tracker.demand).until >= Instant::now() && may_connect() {
+    while tracker.demand.lock_unpoisoned().until >= Instant::now() && may_connect() {
         let queried_at = Instant::now();
         let Ok(Some((lsn, flushed))) = timeout(RESPONSE_TIMEOUT, query_lsn(&mut server)).await
         else {
@@ -390,7 +390,7 @@ fn lock_watermark<'a>(
     place: &ClusterHandle,
     watermark: &'a Mutex<ReadWatermark>,
 ) -> MutexGuard<'a, ReadWatermark> {
-    let mut watermark = lock(watermark);
+    let mut watermark = watermark.lock_unpoisoned();
     if place.settings.consistency == Consistency::User {
         // This proxy does not know what the user has done through a sibling proxy.
         let departed = place.siblings.departed_count();
@@ -419,7 +419,7 @@ async fn wait_for_standby(
         {
             return Some(lagging);
         }
-        lock(&tracker.demand).until = Instant::now() + POLL_REQUEST_TTL;
+        tracker.demand.lock_unpoisoned().until = Instant::now() + POLL_REQUEST_TTL;
         tracker.urgent.send_replace(());
         timeout_at(deadline, updates.changed()).await.ok()?.ok()?;
     }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::settings::{ClusterSettings, PrimaryReads};
+use quorate_config::PrimaryReads;
+
+use crate::settings::ClusterSettings;
 
 /// Routing table for all clusters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -114,8 +116,9 @@ impl ClusterRoutes {
 
 #[cfg(test)]
 mod tests {
+    use quorate_config::{Consistency, Encryption};
+
     use super::*;
-    use crate::settings::{Consistency, Encryption};
 
     fn server(name: &str) -> ServerEndpoint {
         ServerEndpoint { name: name.to_owned(), address: format!("{name}:5432") }

@@ -44,6 +44,7 @@ use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::protocol::{backend, field, transaction_status};
+use quorate_types::backoff;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
@@ -378,15 +379,15 @@ impl CommitGuard {
     ) -> Result<BackendActivity, ErrorResponse> {
         let inspector = BackendInspector::new(&self.connector, address, self.epoch);
         let mut activity = inspector.activity(pid).await;
-        let (deadline, mut interval) = (Instant::now() + COMMIT_TIMEOUT, POLL_INTERVALS.0);
+        let (deadline, mut polls) = (Instant::now() + COMMIT_TIMEOUT, 0);
         while activity == BackendActivity::WaitsForStandbys {
             if Instant::now() >= deadline {
                 let message =
                     "the commit is still waiting for synchronous standbys and cannot be canceled";
                 return Err(ErrorResponse::commit_outcome_unknown(message.to_owned()));
             }
-            sleep(interval).await;
-            interval = POLL_INTERVALS.1.min(interval * 2);
+            sleep(backoff::exponential(POLL_INTERVALS.0, POLL_INTERVALS.1, polls)).await;
+            polls += 1;
             match inspector.activity(pid).await {
                 BackendActivity::Unknown => {}
                 known => activity = known,

@@ -7,28 +7,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
 use quorate_pgwire::error_response::ErrorResponse;
+use quorate_types::lock::MutexExt;
+use subtle::ConstantTimeEq as _;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::admin::{ClientFilter, ClientId, ClientInfo, truncate_name};
-use crate::auth::scram::constant_time_eq;
 use crate::frontend::startup::CancelKey;
 use crate::settings::Settings;
 use crate::stats::{ClientIdentity, ClusterStats, SessionStatus};
 
 /// Maximum time that a cancel request waits for its session to handle it.
-const CANCEL: Duration = Duration::from_secs(3);
-
-/// Locks a mutex and ignores poisoning. Only for data that is never left half updated.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Control signals for a session, as bit flags.
 pub(crate) mod signals {
@@ -160,7 +156,7 @@ impl SessionRegistry {
     }
 
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        lock(&self.inner)
+        self.inner.lock_unpoisoned()
     }
 
     /// Counts a new connection before its startup packet is read. Some connections beyond the limit
@@ -185,14 +181,14 @@ impl SessionRegistry {
     /// `false` if there is no such session.
     pub(crate) async fn cancel(&self, key: &CancelKey) -> bool {
         let control = match self.lock().open.get(&key.pid) {
-            Some(entry) if constant_time_eq(&entry.secret, &key.secret) => entry.control.clone(),
+            Some(entry) if bool::from(entry.secret[..].ct_eq(&key.secret)) => entry.control.clone(),
             _ => return false,
         };
         let mut done = std::pin::pin!(control.cancelled.notified());
         done.as_mut().enable();
         control.send_signal(signals::CANCEL);
         // The session may end meanwhile.
-        let _ = timeout(CANCEL, done).await;
+        let _ = timeout(CANCEL_TIMEOUT, done).await;
         true
     }
 

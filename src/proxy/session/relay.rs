@@ -14,6 +14,7 @@ use quorate_pgwire::frames::{
     self, FrameScanner, HEADER_BYTES, INSPECT_BYTES_MAX, ScanAction, message,
 };
 use quorate_pgwire::protocol::{backend, field, frontend, transaction_status};
+use quorate_types::lock::MutexExt;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
@@ -24,7 +25,7 @@ use crate::routing::read_consistency::ReadWatermark;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
 use crate::session::protocol_state::ProtocolState;
-use crate::session::registry::{SessionControl, lock, signals};
+use crate::session::registry::{SessionControl, signals};
 use crate::sql::statement_effects::{SessionTracker, is_rollback};
 use crate::stream::Stream;
 
@@ -401,7 +402,7 @@ impl Relay {
             if let (Some(sight), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
                 (&sight, tag)
             {
-                lock(sight).record_primary_use();
+                sight.lock_unpoisoned().record_primary_use();
             }
             if !talk.is_busy() {
                 guard.all_answered();

@@ -6,6 +6,7 @@
 
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{frontend, target};
+use quorate_pgwire::quote;
 
 use crate::sql::prepared;
 use crate::sql::setting_names::SettingNames;
@@ -38,20 +39,10 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
-/// Quotes a string literal, for any value of `standard_conforming_strings`.
-pub(crate) fn quote_literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
-/// Quotes an SQL identifier.
-pub(crate) fn quote_identifier(text: &str) -> String {
-    format!("\"{}\"", text.replace('"', "\"\""))
-}
-
 /// Builds the messages of the state query, which also reads the given custom settings.
 pub(crate) fn query_messages(names: &SettingNames) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
-    for name in names.iter().map(|name| quote_literal(name)) {
+    for name in names.iter().map(|name| quote::literal(name)) {
         let value = format!("pg_catalog.current_setting({name}, true)");
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
     }
@@ -154,11 +145,11 @@ impl SessionSnapshot {
         let set = |name: &str, value: &str| {
             format!(
                 "SELECT pg_catalog.set_config({}, {}, false)",
-                quote_literal(name),
-                quote_literal(value)
+                quote::literal(name),
+                quote::literal(value)
             )
         };
-        let channels = self.channels.iter().map(|c| format!("LISTEN {}", quote_identifier(c)));
+        let channels = self.channels.iter().map(|c| format!("LISTEN {}", quote::identifier(c)));
         channels.for_each(|sql| run(&sql));
         self.settings.iter().for_each(|(name, value)| run(&set(name, value)));
         // The role comes after the settings, which it may lack the privilege to set, and before the
@@ -226,6 +217,6 @@ mod tests {
 
     #[test]
     fn literals_escape_quotes_and_backslashes() {
-        assert_eq!(quote_literal("a'b\\c"), "E'a''b\\\\c'");
+        assert_eq!(quote::literal("a'b\\c"), "E'a''b\\\\c'");
     }
 }

@@ -6,10 +6,8 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use quorate_proxy::{
-    ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy, Routes,
-    ServerEncryption, Settings, StandbyRoute, TlsSources,
-};
+use quorate_config::{Consistency, Encryption, PoolSettings, PrimaryReads, ServerEncryption};
+use quorate_proxy::{ClusterSettings, Proxy, Routes, Settings, StandbyRoute, TlsSources};
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER, free_port};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;

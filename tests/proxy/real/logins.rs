@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
+use quorate_config::{Encryption, Network};
 use quorate_pgwire::protocol::{authentication, backend, field, frontend, ssl_response};
-use quorate_proxy::{ClusterRoutes, Encryption, Network, Settings};
+use quorate_proxy::{ClusterRoutes, Settings};
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};

@@ -24,11 +24,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::{Consistency, Encryption, PoolSettings, PrimaryReads, ServerEncryption};
 use quorate_pgwire::protocol::{field, ssl_response};
 use quorate_proxy::{
-    CaBundle, Certificate, ClusterRoutes, ClusterSettings, Consistency, Encryption, PoolSettings,
-    PrimaryReads, Proxy, Routes, ServerEncryption, ServerEndpoint, Settings, StandbyRoute,
-    TlsSources,
+    CaBundle, Certificate, ClusterRoutes, ClusterSettings, Proxy, Routes, ServerEndpoint, Settings,
+    StandbyRoute, TlsSources,
 };
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -1,7 +1,7 @@
 //! Tests of pool limits and timeouts.
 
+use quorate_config::PoolOverride;
 use quorate_pgwire::protocol::frontend;
-use quorate_proxy::PoolOverride;
 
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};

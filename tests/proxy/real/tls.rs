@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::{Encryption, Network, ServerEncryption};
 use quorate_pgwire::protocol::{backend, ssl_response};
-use quorate_proxy::{
-    CaBundle, Certificate, ClusterRoutes, Encryption, Network, ServerEncryption, Settings,
-};
+use quorate_proxy::{CaBundle, Certificate, ClusterRoutes, Settings};
 use quorate_servers::proxied_postgres::{Postgres, psql, psql_command};
 use rcgen::{CertificateParams, KeyPair};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};

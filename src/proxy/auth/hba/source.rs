@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use super::rules::{Dialect, HbaRules};
 use crate::auth::local_catalog::{LocalCatalog, unhex};
-use crate::session::registry::lock;
 
 /// Changes with every reload and restart.
 const LOAD_TIME_QUERY: &str = "SELECT extract(epoch FROM pg_conf_load_time())";
@@ -41,7 +41,7 @@ impl MemberRules {
     /// The rules in force; `None` if the member is unreachable, or has had no valid file since the proxy started.
     pub(super) async fn current(&self, member: &LocalCatalog) -> Option<Arc<HbaRules>> {
         let load_time = member.query(LOAD_TIME_QUERY.to_owned()).await?.pop()?.pop()?;
-        let cached = lock(&self.0).clone();
+        let cached = self.0.lock_unpoisoned().clone();
         if cached.load_time == load_time {
             return cached.rules;
         }
@@ -61,13 +61,13 @@ impl MemberRules {
             warn!("pg_hba.conf of the local member has an error; the previous rules stay in force");
             cached.rules
         };
-        *lock(&self.0) = LoadedRules { load_time, rules: rules.clone() };
+        *self.0.lock_unpoisoned() = LoadedRules { load_time, rules: rules.clone() };
         rules
     }
 
     /// The rules that the member had when it last answered.
     pub(super) fn last_known(&self) -> Option<Arc<HbaRules>> {
-        lock(&self.0).rules.clone()
+        self.0.lock_unpoisoned().rules.clone()
     }
 }
 
@@ -81,7 +81,9 @@ pub(super) fn from_control_plane(
 ) -> Option<Arc<HbaRules>> {
     // Only saves compiling the regular expressions at each login.
     static PARSED: Mutex<BTreeMap<String, CachedRules>> = Mutex::new(BTreeMap::new());
-    if let Some((_, rules)) = lock(&PARSED).get(cluster).filter(|(cached, _)| cached == lines) {
+    if let Some((_, rules)) =
+        PARSED.lock_unpoisoned().get(cluster).filter(|(cached, _)| cached == lines)
+    {
         return rules.clone();
     }
     // The server's version is unknown. Before 16 a name with a leading slash has no plausible use.
@@ -96,6 +98,6 @@ pub(super) fn from_control_plane(
              upgrade hanode on the controllers"
         );
     }
-    lock(&PARSED).insert(cluster.to_owned(), (lines.clone(), rules.clone()));
+    PARSED.lock_unpoisoned().insert(cluster.to_owned(), (lines.clone(), rules.clone()));
     rules
 }

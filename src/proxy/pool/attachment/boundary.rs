@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_config::Consistency;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::protocol::transaction_status;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,7 +27,6 @@ use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
 use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
-use crate::settings::Consistency;
 
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.
 const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);

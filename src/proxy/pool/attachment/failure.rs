@@ -7,6 +7,7 @@ use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::{field, frontend, transaction_status};
 use quorate_pgwire::sql::{Lexer, split_cstring};
+use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -19,7 +20,6 @@ use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::migration::accepts_logins;
-use crate::session::registry::lock;
 use crate::stats::increment;
 
 /// Number of consecutive connections on which restoring the session state may fail before the
@@ -149,7 +149,12 @@ impl Attachment<'_> {
         let may_be_outdated = self.uninspected_since.is_some()
             && !self.is_movable
             && session.custom_settings.iter().any(|(_, value)| !value.is_empty())
-            && lock(&self.client.connector.group.catalog)
+            && self
+                .client
+                .connector
+                .group
+                .catalog
+                .lock_unpoisoned()
                 .as_ref()
                 .is_some_and(|catalog| catalog.has_setters);
         self.exchange.observed.touched_and_committed || may_be_outdated

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, HEADER_BYTES, first_batch_end};
 use quorate_pgwire::protocol::{frontend, transaction_status};
+use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 
 use super::{Attachment, ClientPhase, RETRY_BYTES_MAX};
@@ -18,7 +19,7 @@ use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
 use crate::session::StandbyRouting;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
-use crate::session::registry::{lock, signals};
+use crate::session::registry::signals;
 use crate::session::relay::transaction_lost_response;
 use crate::sql::statement_effects::is_rollback;
 
@@ -223,9 +224,9 @@ impl Attachment<'_> {
         }
         // Update the watermark before the client sees the reply and reads through another session.
         match (&client.watermark, self.server.epoch) {
-            (Some(watermark), Some(_)) => lock(watermark).record_primary_use(),
+            (Some(watermark), Some(_)) => watermark.lock_unpoisoned().record_primary_use(),
             (Some(watermark), None) => {
-                lock(watermark).record_standby_read(&self.server.slot.pool.address)
+                watermark.lock_unpoisoned().record_standby_read(&self.server.slot.pool.address)
             }
             (None, _) => {}
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, field, frontend};
+use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -18,7 +19,7 @@ use crate::frontend::startup::{self, StartupMessage, StartupPacket};
 use crate::message_stream::MessageStream;
 use crate::routing::cluster::ClusterHandle;
 use crate::session::ProxyPort;
-use crate::session::registry::{SessionRegistry, lock};
+use crate::session::registry::SessionRegistry;
 use crate::session::relay::{Row, run_internal_query};
 
 /// Time limit for a login.
@@ -166,7 +167,7 @@ pub(super) struct BackendInspector<'a> {
 
 impl<'a> BackendInspector<'a> {
     pub(super) fn new(connector: &'a SideConnector, address: &'a str, epoch: u64) -> Self {
-        lock(&connector.cluster.replies.side_connections.shared).inspectors += 1;
+        connector.cluster.replies.side_connections.shared.lock_unpoisoned().inspectors += 1;
         Self { connector, address, epoch }
     }
 
@@ -204,7 +205,7 @@ impl<'a> BackendInspector<'a> {
         let _permit = connections.permits.acquire().await.ok()?;
         let owner = (self.epoch, self.connector.user.clone());
         let idle = {
-            let idle = &mut lock(&connections.shared).idle;
+            let idle = &mut connections.shared.lock_unpoisoned().idle;
             idle.iter().position(|(known, _)| *known == owner).map(|i| idle.remove(i).1)
         };
         let mut server = match idle {
@@ -213,7 +214,7 @@ impl<'a> BackendInspector<'a> {
         };
         let query = message(frontend::QUERY, format!("{sql}\0").as_bytes());
         let rows = run_internal_query(&mut server, &query, 1, &mut Vec::new()).await.ok()?;
-        let idle = &mut lock(&connections.shared).idle;
+        let idle = &mut connections.shared.lock_unpoisoned().idle;
         if idle.len() == INSPECTING_MAX {
             idle.remove(0);
         }
@@ -224,7 +225,7 @@ impl<'a> BackendInspector<'a> {
 
 impl Drop for BackendInspector<'_> {
     fn drop(&mut self) {
-        let mut shared = lock(&self.connector.cluster.replies.side_connections.shared);
+        let mut shared = self.connector.cluster.replies.side_connections.shared.lock_unpoisoned();
         shared.inspectors -= 1;
         if shared.inspectors == 0 {
             shared.idle.clear();
