@@ -337,7 +337,7 @@ impl ScramClient {
 impl ServerSignature {
     /// Checks the server-final-message.
     pub(crate) fn matches(&self, last: &str) -> bool {
-        last == self.expected
+        last.as_bytes().ct_eq(self.expected.as_bytes()).into()
     }
 }
 

@@ -91,11 +91,11 @@ impl ObservedLogin {
 }
 
 fn error(body: &[u8]) -> Error {
-    let field = |wanted: u8| {
+    let value = |wanted: u8| {
         let found = body.split(|b| *b == 0).find_map(|field| field.strip_prefix(&[wanted]));
         String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
     };
-    (field(field::CODE), field(field::MESSAGE))
+    (value(field::CODE), value(field::MESSAGE))
 }
 
 async fn connect_from(host: u8, to: SocketAddr) -> TcpStream {
