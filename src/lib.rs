@@ -1,7 +1,10 @@
 //! Quorate: high availability for PostgreSQL, with one binary per node and no etcd.
 //!
-//! This library is the stable Rust interface: the gRPC [`quorate_client`] and the generated messages in [`quorate_pb`].
+//! This library is the stable Rust interface: the gRPC [`client`] and the generated messages in [`pb`].
 //! All other crates of the workspace are internal.
+
+pub use quorate_client as client;
+pub use quorate_pb as pb;
 
 // A build of the whole workspace enables the simulator's mutants, which only tests may do.
 const _: () = assert!(

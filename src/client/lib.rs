@@ -18,6 +18,8 @@ use quorate_pb::{details, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
 
+/// Timeout for establishing one connection.
+pub const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// Maximum wait for the response to one read before the next endpoint is tried.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum share of the timeout that each endpoint gets.
@@ -244,6 +246,15 @@ impl Client {
         Ok(response.status.unwrap_or_default())
     }
 
+    /// Returns up to `limit` of a cluster's latest events, by a linearizable read from the leader.
+    pub async fn history(
+        &mut self,
+        cluster: &str,
+        limit: u32,
+    ) -> Result<v1::HistoryResponse, Error> {
+        self.read_history(cluster, limit, true).await
+    }
+
     /// Returns up to `limit` of a cluster's latest events from any endpoint. The newest may be
     /// missing.
     pub async fn history_of_any(
@@ -252,7 +263,16 @@ impl Client {
         limit: u32,
     ) -> Result<v1::HistoryResponse, Error> {
         self.leader = None;
-        let (cluster, after_event, linearizable) = (cluster.to_owned(), 0, false);
+        self.read_history(cluster, limit, false).await
+    }
+
+    async fn read_history(
+        &mut self,
+        cluster: &str,
+        limit: u32,
+        linearizable: bool,
+    ) -> Result<v1::HistoryResponse, Error> {
+        let (cluster, after_event) = (cluster.to_owned(), 0);
         let request = v1::HistoryRequest { cluster, after_event, limit, linearizable };
         self.ask(true, &request, |mut c, request| async move { c.history(request).await }).await
     }
@@ -658,7 +678,8 @@ impl Client {
         let channel = match self.channels.get(endpoint) {
             Some(channel) => channel.clone(),
             None => {
-                let options = DialOptions::default();
+                let options =
+                    DialOptions { connect_timeout: CONNECT_MAX, ..DialOptions::default() };
                 let until = deadline.min(Instant::now() + options.connect_timeout);
                 let (address, caller) = match endpoint.split_once(RELAY_SEPARATOR) {
                     Some((socket, node)) => (socket, CallerCredentials::forwarded_to(node)),
