@@ -1,7 +1,7 @@
 //! The agent's RPC client, which finds the leader and follows leader changes.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_domain::mutant::{Mutant, without};
@@ -9,6 +9,7 @@ use quorate_domain::protocol::failsafe::PromiseRequest;
 use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_domain::state::generation::Generation;
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -116,7 +117,7 @@ impl<T: Transport> RpcClient<T> {
     }
 
     fn addresses(&self) -> MutexGuard<'_, ControllerAddresses> {
-        self.controllers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.controllers.lock_unpoisoned()
     }
 
     /// Updates the controller list from the leader's state at this generation and index. Ignores an
@@ -153,12 +154,12 @@ impl<T: Transport> RpcClient<T> {
     }
 
     fn target(&self) -> String {
-        self.next.lock().unwrap_or_else(PoisonError::into_inner).address.clone()
+        self.next.lock_unpoisoned().address.clone()
     }
 
     /// Switches to another controller, unless a concurrent call has already moved on from `failed`.
     fn switch_from(&self, failed: &str, hint: Option<&str>) {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock_unpoisoned();
         if next.address != failed || without(Mutant::AsksOneController) {
             return;
         }
@@ -261,7 +262,7 @@ impl<T: Transport> RpcClient<T> {
 
     /// Asks this controller next: it was slow, not down.
     pub(super) fn return_to(&self, address: &str) {
-        address.clone_into(&mut self.next.lock().unwrap_or_else(PoisonError::into_inner).address);
+        address.clone_into(&mut self.next.lock_unpoisoned().address);
     }
 
     /// Tries the controllers that did not answer. Calls to one that answers are no longer forwarded.

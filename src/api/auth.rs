@@ -19,7 +19,7 @@ use quorate_domain::rule::Rule;
 use quorate_domain::state::access::{AccessState, ApiTokenError, Caller, CallerAuth, Role};
 use quorate_domain::status::view::NodeView;
 use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
-use quorate_types::{KeyName, WallMillis};
+use quorate_types::{KeyName, WallMillis, hex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tonic::body::Body;
@@ -161,21 +161,21 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
 /// Returns the API token for `name` and `secret` as its owner receives it, and the digest that the
 /// control plane stores.
 pub(super) fn new_api_token(name: &KeyName, secret: [u8; 32]) -> (String, String) {
-    let key = format!("{TOKEN_PREFIX}.{name}.{}", hex(&secret));
+    let key = format!("{TOKEN_PREFIX}.{name}.{}", hex::encode(secret));
     let digest = digest(&key);
     (key, digest)
 }
 
 /// Returns an invitation token and its digest.
 pub(super) fn new_invitation_token(secret: [u8; 32]) -> (String, String) {
-    let token = hex(&secret);
+    let token = hex::encode(secret);
     let digest = digest(&token);
     (token, digest)
 }
 
 /// Returns the SHA-256 digest that the control plane stores for an API token or invitation token.
 pub(super) fn digest(credential: &str) -> String {
-    hex(&Sha256::digest(credential))
+    hex::encode(Sha256::digest(credential))
 }
 
 /// Admits a node that claims to have an invitation. The token is verified where it is redeemed.
@@ -189,10 +189,6 @@ fn authenticate_joining_node(peer: Option<&PeerInfo>) -> Result<Principal, AuthE
         caller: Caller { name: String::new(), way: CallerAuth::Open, from },
         role: Role::Viewer,
     })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// Returns the name and role of an API token.

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
-use quorate_types::{ClusterName, MemberName};
+use quorate_types::{ClusterName, MemberName, hex};
 use sha2::Sha256;
 
 use crate::ConfigProblem;
@@ -139,7 +139,7 @@ impl Secret {
 
     /// Derives a value from `parts`, as 64 hexadecimal digits.
     fn derive(&self, parts: &[&str]) -> Password {
-        Password(self.derive_bytes(parts).iter().map(|b| format!("{b:02x}")).collect())
+        Password(hex::encode(self.derive_bytes(parts)))
     }
 
     /// HMAC-SHA256 over the parts, each preceded by its length so that no two lists of parts give

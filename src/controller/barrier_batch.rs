@@ -5,10 +5,11 @@
 //! within a few milliseconds are grouped. This delays only the request: the lease counts from
 //! before the renewal was sent.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate_types::BootTime;
+use quorate_types::lock::MutexExt;
 
 /// Minimum interval between the starts of read barriers for renewals.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(10);
@@ -21,7 +22,7 @@ impl BarrierBatcher {
     /// Returns how long a renewal that arrived at `now` waits for its batch. The first after an
     /// idle period does not wait.
     pub(super) fn delay(&self, now: BootTime) -> Duration {
-        let mut next_start = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next_start = self.0.lock_unpoisoned();
         if *next_start <= now {
             *next_start = next_start.plus(BARRIER_INTERVAL).max(now);
         }

@@ -4,13 +4,14 @@
 //! something is committed all the time, so unaffected agents are neither woken nor sent anything.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use quorate_domain::ControlState;
 use quorate_host::runtime::{self, Boxed};
 use quorate_host::watch;
 use quorate_raft::AppliedState;
 use quorate_types::ClusterName;
+use quorate_types::lock::MutexExt;
 
 /// The Raft log index of the last change of each cluster. An index may be too high, which only
 /// causes a redundant update.
@@ -39,14 +40,10 @@ impl ChangeIndex {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the changes since the last seen state. Several callers may supply states in any
     /// order.
     pub(super) fn update(&self, latest: Arc<AppliedState>) {
-        let inner = &mut *self.lock();
+        let inner = &mut *self.0.lock_unpoisoned();
         if latest.index <= inner.last_applied.index {
             return;
         }
@@ -83,7 +80,7 @@ impl ChangeIndex {
 
     /// Subscribes to the changes that concern an agent with members in these clusters.
     pub(super) fn subscribe(&self, clusters: &[ClusterName]) -> ChangeSubscription {
-        let inner = self.lock();
+        let inner = self.0.lock_unpoisoned();
         let subscribe_to =
             |name| inner.clusters.get(name).unwrap_or(&inner.cluster_set).subscribe();
         ChangeSubscription(

@@ -1,7 +1,7 @@
 //! The Raft leader's in-memory state: member reports, the lease ledger and planner findings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_domain::ControlState;
@@ -15,6 +15,7 @@ use quorate_domain::state::observation::{MemberCondition, MemberReport, Observat
 use quorate_domain::status::view::{ClusterView, MemberPresence};
 use quorate_host::clock::Clock;
 use quorate_raft::Role;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 use tokio::sync::Notify;
 
@@ -73,7 +74,7 @@ impl Leadership {
 impl LeaderMemory {
     // Held for a few map operations only, never across an await.
     pub(super) fn lock(&self) -> MutexGuard<'_, Option<Leadership>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock_unpoisoned()
     }
 
     /// Updates the memory to match the Raft role: fresh for a new term, empty without leadership.

@@ -1,8 +1,8 @@
 //! The pure decision logic: which member may be primary, and everything that depends on it.
 //!
 //! This crate defines the core types, the replicated state and every rule that changes it, the
-//! lease arithmetic, and what each member must do. It depends only on `std`, `serde` and
-//! `thiserror`: no clock, no I/O and no randomness, so state and time are explicit parameters.
+//! lease arithmetic, and what each member must do. It depends only on libraries for pure
+//! computation: no clock, no I/O and no randomness, so state and time are explicit parameters.
 //! Production, tests, the simulator and the model checker all run this code.
 //!
 //! ```text

@@ -9,9 +9,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, GuardId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -101,11 +102,6 @@ struct ClientState {
     /// Set when the guard reports the tree as empty. It remains valid after the connection is lost.
     tree_exited: AtomicBool,
     proof: Mutex<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning is harmless: the code under these locks never leaves the state inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Aborts the reader task when the last client is dropped.
@@ -299,7 +295,7 @@ impl GuardClient {
         if self.shared.tree_exited.load(Ordering::Acquire) {
             return Ok(());
         }
-        let exit_proof = lock(&self.shared.proof).clone();
+        let exit_proof = self.shared.proof.lock_unpoisoned().clone();
         let exit_proof = match exit_proof {
             Some(exit_proof) => Some(exit_proof),
             None => self.fetch_proof().await?,
@@ -354,7 +350,7 @@ impl GuardClient {
         let fd = unsafe { AsyncFd::register_with_interest(fd, interest) }
             .map_err(|e| io_error("watching the init's descriptor")(e.into()))?;
         let proof = (kind, Arc::new(fd));
-        *lock(&self.shared.proof) = Some(proof.clone());
+        *self.shared.proof.lock_unpoisoned() = Some(proof.clone());
         Ok(Some(proof))
     }
 }
@@ -376,7 +372,7 @@ struct PendingRequestGuard<'a> {
 
 impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        if let Some(pending) = lock(&self.shared.pending).as_mut() {
+        if let Some(pending) = self.shared.pending.lock_unpoisoned().as_mut() {
             pending.remove(&self.id);
         }
     }
@@ -398,7 +394,7 @@ impl ClientState {
             return Err(Error::TooLong { bytes: packet.len() });
         }
         let (sender, receiver) = oneshot::channel();
-        lock(&self.pending).as_mut().ok_or(Error::Lost)?.insert(id, sender);
+        self.pending.lock_unpoisoned().as_mut().ok_or(Error::Lost)?.insert(id, sender);
         let _waiting = PendingRequestGuard { shared: self, id };
         let answer = timeout(wait, async {
             match self.send(&packet).await {
@@ -445,13 +441,14 @@ async fn read_replies(shared: Arc<ClientState>) {
             Reply::Status(status) => shared.update_tree_state(status.tree),
             _ => {}
         }
-        let sender = lock(&shared.pending).as_mut().and_then(|pending| pending.remove(&id));
+        let sender =
+            shared.pending.lock_unpoisoned().as_mut().and_then(|pending| pending.remove(&id));
         if let Some(sender) = sender {
             // The receiver is gone if the request timed out.
             let _ = sender.send((reply, passed_fd));
         }
     }
-    *lock(&shared.pending) = None;
+    *shared.pending.lock_unpoisoned() = None;
     shared.tree.send_replace(TreeState::Lost);
 }
 

@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -104,7 +105,7 @@ struct DnsCacheState {
 impl DnsCache {
     fn lock(&self) -> MutexGuard<'_, DnsCacheState> {
         // Poisoning is harmless: the code under this lock never leaves the state inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 
     async fn resolve_host<F>(

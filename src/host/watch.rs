@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
+
+use quorate_types::lock::MutexExt;
 
 /// All senders were dropped, so no further value will arrive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,10 +29,6 @@ struct Inner<T> {
 }
 
 type Shared<T> = Arc<Mutex<Inner<T>>>;
-
-fn lock<T>(shared: &Shared<T>) -> MutexGuard<'_, Inner<T>> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A borrow of the value, which locks the channel. Do not hold it across an await or while
 /// borrowing from the same channel again.
@@ -63,14 +61,14 @@ impl<T> Clone for Receiver<T> {
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        lock(&self.0).senders += 1;
+        self.0.lock_unpoisoned().senders += 1;
         Self(self.0.clone())
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        let mut inner = lock(&self.0);
+        let mut inner = self.0.lock_unpoisoned();
         inner.senders -= 1;
         if inner.senders == 0 {
             let waiting = std::mem::take(&mut inner.waiting);
@@ -103,13 +101,13 @@ impl<T> Sender<T> {
 
     /// Creates a receiver, with the current value marked as seen.
     pub fn subscribe(&self) -> Receiver<T> {
-        let seen = lock(&self.0).version;
+        let seen = self.0.lock_unpoisoned().version;
         Receiver { shared: self.0.clone(), seen }
     }
 
     /// Borrows the current value.
     pub fn borrow(&self) -> Ref<'_, T> {
-        Ref(lock(&self.0))
+        Ref(self.0.lock_unpoisoned())
     }
 
     /// Returns a clone of the current value.
@@ -133,7 +131,7 @@ impl<T> Sender<T> {
 
     /// Modifies the value in place, and notifies receivers if `change` returns true.
     pub fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
-        let mut inner = lock(&self.0);
+        let mut inner = self.0.lock_unpoisoned();
         if !change(&mut inner.value) {
             return false;
         }
@@ -148,7 +146,7 @@ impl<T> Sender<T> {
 impl<T> Receiver<T> {
     /// Borrows the latest value without marking it as seen.
     pub fn borrow(&self) -> Ref<'_, T> {
-        Ref(lock(&self.shared))
+        Ref(self.shared.lock_unpoisoned())
     }
 
     /// Returns a clone of the latest value without marking it as seen.
@@ -161,14 +159,14 @@ impl<T> Receiver<T> {
 
     /// Borrows the latest value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
-        let inner = lock(&self.shared);
+        let inner = self.shared.lock_unpoisoned();
         self.seen = inner.version;
         Ref(inner)
     }
 
     /// Checks whether there is an unseen value.
     pub fn has_changed(&self) -> bool {
-        lock(&self.shared).version != self.seen
+        self.shared.lock_unpoisoned().version != self.seen
     }
 
     /// Waits for an unseen value. Cancel-safe.
@@ -177,7 +175,7 @@ impl<T> Receiver<T> {
         let mut slot = WaiterSlot { shared: &self.shared, key: None };
         let seen = &mut self.seen;
         poll_fn(|cx| {
-            let mut inner = lock(slot.shared);
+            let mut inner = slot.shared.lock_unpoisoned();
             if inner.version != *seen {
                 *seen = inner.version;
                 return Poll::Ready(Ok(()));
@@ -228,7 +226,7 @@ struct WaiterSlot<'a, T> {
 impl<T> Drop for WaiterSlot<'_, T> {
     fn drop(&mut self) {
         if let Some(key) = self.key {
-            lock(self.shared).waiting.remove(&key);
+            self.shared.lock_unpoisoned().waiting.remove(&key);
         }
     }
 }

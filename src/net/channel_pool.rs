@@ -10,9 +10,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use quorate_types::lock::MutexExt;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{CallerCredentials, Channel, DialOptions, Error, NodeIdentity, UntrustedPeer, dial};
@@ -61,7 +62,7 @@ impl<L: Ord + Copy> ChannelPool<L> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, L), PooledChannel>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock_unpoisoned()
     }
 
     /// Makes one call to the node at `address`, with `deadline` as its timeout. Dropping the future

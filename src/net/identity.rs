@@ -2,11 +2,13 @@
 //! nodes.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
+use quorate_types::lock::RwLockExt;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
+use subtle::ConstantTimeEq;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -111,7 +113,7 @@ impl NodeIdentity {
     /// Adds certificates, which enables TLS to other nodes that have them.
     #[must_use]
     pub fn with_certificates(self, keys: NodeCertificates) -> Self {
-        self.credentials.write().unwrap_or_else(PoisonError::into_inner).certificates = Some(keys);
+        self.credentials.write_unpoisoned().certificates = Some(keys);
         self
     }
 
@@ -121,7 +123,7 @@ impl NodeIdentity {
         let (tokens, keys) = other.with_credentials(|credentials| {
             (credentials.tokens.clone(), credentials.certificates.clone())
         });
-        let mut credentials = self.credentials.write().unwrap_or_else(PoisonError::into_inner);
+        let mut credentials = self.credentials.write_unpoisoned();
         let retired = std::mem::replace(&mut credentials.certificates, keys);
         credentials.retired = retired.map(|keys| (keys, Instant::now()));
         credentials.tokens = tokens;
@@ -129,7 +131,7 @@ impl NodeIdentity {
     }
 
     fn with_credentials<T>(&self, f: impl FnOnce(&NodeCredentials) -> T) -> T {
-        f(&self.credentials.read().unwrap_or_else(PoisonError::into_inner))
+        f(&self.credentials.read_unpoisoned())
     }
 
     /// Returns the node's certificates, if any.
@@ -139,8 +141,7 @@ impl NodeIdentity {
 
     /// Sets the certificate that is presented to API clients.
     pub fn set_custom_certificate(&self, custom: CustomCertificate) {
-        self.credentials.write().unwrap_or_else(PoisonError::into_inner).custom_certificate =
-            Some(custom);
+        self.credentials.write_unpoisoned().custom_certificate = Some(custom);
     }
 
     /// Selects the TLS configuration for the server name (SNI) that the client requested.
@@ -224,7 +225,7 @@ impl NodeIdentity {
             return Err(Status::permission_denied("this is another control plane"));
         }
         let matches_header = |token: &MetadataValue<Ascii>| {
-            constant_time_eq(presented(TOKEN_HEADER), token.as_encoded_bytes())
+            bool::from(presented(TOKEN_HEADER).ct_eq(token.as_encoded_bytes()))
         };
         if !self.with_credentials(|presented| presented.tokens.iter().any(matches_header)) {
             return Err(Status::unauthenticated("the token of the control plane does not match"));
@@ -319,15 +320,6 @@ impl Interceptor for CallerCredentials {
         }
         Ok(request)
     }
-}
-
-/// Compares in constant time for inputs of equal length.
-fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    if a.len() != b.len() {
-        return false;
-    }
-    let difference = a.iter().zip(b).fold(0, |acc, (x, y)| std::hint::black_box(acc | (x ^ y)));
-    std::hint::black_box(difference) == 0
 }
 
 #[cfg(test)]

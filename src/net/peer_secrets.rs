@@ -1,7 +1,9 @@
 //! Tracks which shared secret each peer has proven in a TLS handshake.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use quorate_types::lock::MutexExt;
 
 use crate::node_certificates::VerifiedPeer;
 
@@ -15,12 +17,12 @@ pub struct PeerSecrets(Mutex<BTreeMap<String, u64>>);
 impl PeerSecrets {
     /// Checks whether `node` last presented this secret.
     pub fn has(&self, node: &str, secret: u64) -> bool {
-        let secrets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let secrets = self.0.lock_unpoisoned();
         secrets.get(node) == Some(&secret)
     }
 
     pub(super) fn record(&self, peer: &VerifiedPeer) {
-        let mut secrets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut secrets = self.0.lock_unpoisoned();
         if secrets.len() < NODES_MAX || secrets.contains_key(&peer.node) {
             secrets.insert(peer.node.clone(), peer.secret);
         }

@@ -1,7 +1,8 @@
 //! A slot for a gRPC service that can be replaced while the server keeps running.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use quorate_types::lock::MutexExt;
 use tonic::Status;
 
 /// Holds a service that exists only while the controller participates in the Raft group. A failed
@@ -30,7 +31,7 @@ impl<S> From<S> for ServiceSlot<S> {
 impl<S: Clone> ServiceSlot<S> {
     /// Installs or removes the service.
     pub fn set(&self, service: Option<S>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = service;
+        *self.0.lock_unpoisoned() = service;
     }
 
     /// Returns the current service.
@@ -38,7 +39,7 @@ impl<S: Clone> ServiceSlot<S> {
     /// # Errors
     /// Returns `Unavailable` if the slot is empty.
     pub fn get(&self) -> Result<S, Status> {
-        let service = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let service = self.0.lock_unpoisoned().clone();
         service.ok_or_else(|| Status::unavailable("this controller takes no part now"))
     }
 }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use quorate_types::lock::MutexExt;
 
 /// Maximum number of tracked plaintext peers, which is more than a control plane has nodes.
 const PLAINTEXT_PEERS_MAX: usize = 256;
@@ -40,17 +42,13 @@ impl TlsPolicy {
     /// Returns the peers that used plaintext within `time`: `host:port` for outgoing connections,
     /// and the IP address for incoming ones.
     pub fn plaintext_peers_within(&self, time: Duration) -> Vec<String> {
-        let mut peers = self.lock();
+        let mut peers = self.plaintext_peers.lock_unpoisoned();
         peers.retain(|_, entry| entry.open > 0 || entry.last_seen.elapsed() < time);
         peers.keys().cloned().collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, PlaintextPeer>> {
-        self.plaintext_peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record(&self, peer: &str, open: impl FnOnce(usize) -> usize) {
-        let mut peers = self.lock();
+        let mut peers = self.plaintext_peers.lock_unpoisoned();
         let now = Instant::now();
         if let Some(entry) = peers.get_mut(peer) {
             (entry.open, entry.last_seen) = (open(entry.open), now);

@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use crate::protocol::{backend, field};
+
 /// An error that the proxy reports to a client. Most end the session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorResponse {
@@ -117,11 +119,11 @@ impl ErrorResponse {
     fn encode_as(&self, severity: &str) -> Vec<u8> {
         let mut body = Vec::with_capacity(128);
         let fields = [
-            (b'S', severity),
-            (b'V', severity),
-            (b'C', self.code),
-            (b'M', self.message.as_str()),
-            (b'H', self.hint.as_str()),
+            (field::SEVERITY, severity),
+            (field::SEVERITY_NONLOCALIZED, severity),
+            (field::CODE, self.code),
+            (field::MESSAGE, self.message.as_str()),
+            (field::HINT, self.hint.as_str()),
         ];
         for (field, text) in fields.into_iter().filter(|(_, text)| !text.is_empty()) {
             body.push(field);
@@ -130,7 +132,7 @@ impl ErrorResponse {
             body.push(0);
         }
         body.push(0);
-        crate::frames::message(b'E', &body)
+        crate::frames::message(backend::ERROR_RESPONSE, &body)
     }
 }
 

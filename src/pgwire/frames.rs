@@ -5,6 +5,8 @@
 //! relevant message is held until the rest arrives, since the receiver could not use a part of it
 //! anyway.
 
+use crate::protocol::frontend;
+
 /// Size of a message header: type byte and length.
 pub const HEADER_BYTES: usize = 5;
 /// Maximum number of bytes of one message that are buffered for inspection. Of a longer message,
@@ -97,7 +99,7 @@ pub fn first_batch_end(bytes: &[u8]) -> Option<usize> {
     loop {
         let (tag, length) = parse_header(bytes.get(at..)?).ok()??;
         at += length;
-        if matches!(tag, b'Q' | b'F' | b'S') {
+        if matches!(tag, frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC) {
             return (at <= bytes.len()).then_some(at);
         }
     }

@@ -70,6 +70,8 @@ pub mod field {
     pub const HINT: u8 = b'H';
     /// The context, such as a call stack.
     pub const WHERE: u8 = b'W';
+    pub const FILE: u8 = b'F';
+    pub const LINE: u8 = b'L';
     pub const ROUTINE: u8 = b'R';
 }
 

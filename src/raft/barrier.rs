@@ -5,7 +5,7 @@
 //! not use it, because it began before the call, and so joins the next one. At most one barrier
 //! runs and one collects callers, however many there are.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -14,6 +14,7 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{AsyncRuntime, LinearizerOption};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 
 use crate::error::{BarrierError, FatalReason, LeaderInfo};
 use crate::health::slow_peers::Acknowledgements;
@@ -60,7 +61,7 @@ impl<RT: AsyncRuntime> ReadBarriers<RT> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BarrierQueue<RT>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock_unpoisoned()
     }
 
     /// Waits for a barrier that begins after this call.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -16,6 +16,7 @@ use quorate_domain::state::generation::Generation;
 use quorate_domain::state::nodes::NodesCommand;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 
 use crate::barrier::ReadBarriers;
 use crate::error::{BarrierError, FatalReason, LeaderInfo, ProposeError};
@@ -292,8 +293,7 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         let lagging =
             lagging.filter(|(id, at)| **id != m.id && lag(at) != Some(0) && is_reachable(id));
         let lagging = lagging.map(|(id, matched)| (*id, matched.map(|entry| entry.index)));
-        let stalled =
-            self.0.stalls.lock().unwrap_or_else(PoisonError::into_inner).update(lagging, now);
+        let stalled = self.0.stalls.lock_unpoisoned().update(lagging, now);
         RaftNodeMetrics {
             stalled,
             state: format!("{:?}", m.state).to_lowercase(),

@@ -5,12 +5,13 @@
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use quorate_raft::storage::kv::{
     Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
 };
+use quorate_types::lock::MutexExt;
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIterator, DBRecoveryMode, ErrorKind,
     LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
@@ -80,7 +81,7 @@ impl Drop for KvRocks {
     /// Completes the queued writes, then closes. If a callback on the writer thread held the last
     /// handle, the thread exits without being joined.
     fn drop(&mut self) {
-        drop(self.jobs.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.jobs.lock_unpoisoned().take());
         if let Some(writer) = self.writer.take()
             && writer.thread().id() != std::thread::current().id()
         {
@@ -198,7 +199,7 @@ fn entry_at<'a>(cursor: &'a DBRawIterator<'_>, space: Keyspace) -> Option<(&'a [
 
 impl KvEngine for KvRocks {
     fn submit(&self, batch: Batch, sync: bool, done: WriteCallback) {
-        let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let jobs = self.jobs.lock_unpoisoned();
         let job = WriteJob { batch, sync, done };
         let refused = match jobs.as_ref() {
             Some(jobs) => jobs.send(job).err().map(|e| e.0),

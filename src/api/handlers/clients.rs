@@ -2,13 +2,14 @@
 //! the primary.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_domain::ClusterState;
 use quorate_domain::status::view::NodeView;
 use quorate_host::watch;
 use quorate_pb::v1;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, ClusterName, Epoch};
 
 use crate::error::Error;
@@ -78,7 +79,7 @@ impl ProxyRegistry {
         for v1::PoolUsage { cluster, user, database, .. } in &mut usage {
             [cluster, user, database].into_iter().for_each(sanitize);
         }
-        let mut all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.reports.lock_unpoisoned();
         all.retain(|_, report| report.is_recent(now));
         let key = (proxy.name.clone(), proxy.process);
         if all.len() < PROXIES_MAX || all.contains_key(&key) {
@@ -107,7 +108,7 @@ impl ProxyRegistry {
                 && cluster.drained_epoch != epoch.0
                 && waited.saturating_sub(DRAIN_GRACE) < Duration::from_millis(cluster.drain_ms)
         };
-        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
         let draining = recent.filter(|report| report.proxy.clusters.iter().any(drains));
         draining.map(|report| report.proxy.name.clone()).collect()
@@ -115,14 +116,14 @@ impl ProxyRegistry {
 
     /// Returns the recent reports, ordered by proxy name.
     pub fn recent(&self, now: BootTime) -> Vec<v1::Proxy> {
-        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
         recent.map(|report| report.proxy.clone()).collect()
     }
 
     /// The metrics per user and database.
     pub fn pool_metrics(&self, now: BootTime) -> Vec<Sample> {
-        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
         let usage = recent.flat_map(|r| r.usage.iter().map(|usage| (&*r.proxy.name, usage)));
         // Copied, so that a switchover does not wait for the lock while samples are built.
@@ -134,7 +135,7 @@ impl ProxyRegistry {
 
     /// The processes that have recently reported on a cluster.
     pub(crate) fn serving(&self, now: BootTime, cluster: &ClusterName) -> Vec<ProxyProcess> {
-        let all = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.reports.lock_unpoisoned();
         let serves =
             |proxy: &v1::Proxy| proxy.clusters.iter().any(|c| c.cluster == cluster.as_str());
         let process = |report: &ProxyReport| ProxyProcess {

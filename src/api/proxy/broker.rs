@@ -4,10 +4,11 @@
 //! each other, a result counts only with the ticket that was sent on that subscription, and its size is bounded.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use prost::Message as _;
 use quorate_pb::v1;
+use quorate_types::lock::MutexExt;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::Error;
@@ -67,7 +68,7 @@ pub(crate) struct Delivery {
 
 impl CommandBroker {
     fn lock(&self) -> MutexGuard<'_, BrokerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     pub(crate) fn subscribe(

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_types::{ClusterName, KeyName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
 
 use crate::rule::Rule;
 use crate::state::command::{CommandReply, Rejection};
@@ -110,9 +111,7 @@ impl AccessState {
 
 /// Compares in a time that depends only on the lengths.
 fn constant_time_eq(a: &str, b: &str) -> bool {
-    let difference =
-        a.bytes().zip(b.bytes()).fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
-    a.len() == b.len() && std::hint::black_box(difference) == 0
+    a.as_bytes().ct_eq(b.as_bytes()).into()
 }
 
 /// The reason why an API token is rejected.

@@ -1,12 +1,13 @@
 //! Derives failover counters from the bounded event history of each cluster.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use quorate_domain::ControlState;
 use quorate_domain::state::CloseReason;
 use quorate_domain::state::event::EventKind;
 use quorate_types::ClusterName;
+use quorate_types::lock::MutexExt;
 
 type Counts = BTreeMap<(ClusterName, &'static str), u64>;
 
@@ -50,7 +51,7 @@ fn reason_label(reason: CloseReason) -> &'static str {
 impl FailoverCounter {
     /// Counts new events and returns the totals.
     pub(crate) fn count(&self, control_state: &ControlState) -> Counts {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock_unpoisoned();
         let Inner { next, counts } = &mut *inner;
         let first = next.is_none();
         let next = next.get_or_insert_default();

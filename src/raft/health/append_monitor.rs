@@ -6,10 +6,11 @@
 //! nothing.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant};
+use quorate_types::lock::MutexExt;
 
 struct MonitorState<I> {
     in_flight: VecDeque<(u64, I)>,
@@ -31,19 +32,15 @@ impl<RT: AsyncRuntime> Default for AppendMonitor<RT> {
 }
 
 impl<RT: AsyncRuntime> AppendMonitor<RT> {
-    fn lock(&self) -> MutexGuard<'_, MonitorState<RT::Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that write `number` was submitted.
     pub(crate) fn begin(&self, number: u64) {
-        self.lock().in_flight.push_back((number, RT::Instant::now()));
+        self.0.lock_unpoisoned().in_flight.push_back((number, RT::Instant::now()));
     }
 
     /// Records that write `number` and all earlier ones have completed.
     pub(crate) fn end(&self, number: u64) {
         let now = RT::Instant::now();
-        let mut state = self.lock();
+        let mut state = self.0.lock_unpoisoned();
         while let Some((first, since)) = state.in_flight.front().copied()
             && first <= number
         {
@@ -54,7 +51,7 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
 
     /// Records the start of a disk probe. Returns `false` if the previous probe is still pending.
     pub(crate) fn begin_probe(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock_unpoisoned();
         let free = state.probe_started.is_none();
         if free {
             state.probe_started = Some(RT::Instant::now());
@@ -64,21 +61,21 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
 
     /// Records that the probe has completed.
     pub(crate) fn end_probe(&self) {
-        self.lock().probe_started = None;
+        self.0.lock_unpoisoned().probe_started = None;
     }
 
     /// Returns the start time of the pending probe.
     pub(crate) fn probe_pending_since(&self) -> Option<RT::Instant> {
-        self.lock().probe_started
+        self.0.lock_unpoisoned().probe_started
     }
 
     /// Returns the time that the last completed append took to become durable.
     pub fn last_append_latency(&self) -> Duration {
-        self.lock().last_latency
+        self.0.lock_unpoisoned().last_latency
     }
 
     /// Returns the start time of the oldest unfinished append, if any.
     pub fn append_in_flight_since(&self) -> Option<RT::Instant> {
-        self.lock().in_flight.front().map(|(_, since)| *since)
+        self.0.lock_unpoisoned().in_flight.front().map(|(_, since)| *since)
     }
 }

@@ -9,12 +9,13 @@
 //! is published or stored, so that an older version refuses the store with a clear error.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use openraft::AsyncRuntime;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
+use quorate_types::lock::MutexExt;
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +120,7 @@ impl IdentityManager {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<StoreIdentity>> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.identity.lock_unpoisoned()
     }
 
     /// The generation of the store's group.
@@ -319,7 +320,7 @@ impl PeerStores {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, PeerStore>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock_unpoisoned()
     }
 
     /// Returns the store ID remembered for `node`.

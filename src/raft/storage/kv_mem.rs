@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use quorate_types::lock::MutexExt;
 
 use crate::storage::kv::{
     Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
@@ -55,7 +57,7 @@ impl KvMem {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock_unpoisoned()
     }
 
     /// Executes the oldest queued write and calls its callback. Returns `false` if the queue is

@@ -14,13 +14,14 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, ControlFlow, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::async_runtime::{Oneshot, OneshotSender};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{AsyncRuntime, LogState, OptionalSend, RaftLogReader};
 use quorate_domain::mutant::{Mutant, without};
+use quorate_types::lock::MutexExt;
 
 use crate::health::append_monitor::AppendMonitor;
 use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
@@ -205,7 +206,7 @@ impl<RT: AsyncRuntime> LogStore<RT> {
     }
 
     fn tail(&self) -> MutexGuard<'_, LogTail> {
-        self.0.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.tail.lock_unpoisoned()
     }
 
     /// Queues a batch without awaiting it. A failure surfaces at the next awaited write.
@@ -374,7 +375,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
             Box::new(move |result| {
                 // A failed append stays in flight, so that the watchdog can see it as stalled.
                 if result.is_ok() {
-                    shared.tail.lock().unwrap_or_else(PoisonError::into_inner).mark_written(number);
+                    shared.tail.lock_unpoisoned().mark_written(number);
                     shared.monitor.end(number);
                 }
                 callback.io_completed(result.map_err(io::Error::from));

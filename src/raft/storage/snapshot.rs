@@ -4,11 +4,12 @@
 //! the leader while a local one is being built, and the log before the newer one may already be
 //! purged.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use openraft::AsyncRuntime;
 use quorate_domain::ControlState;
 use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_types::lock::MutexExt;
 use serde::Deserialize;
 
 use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
@@ -65,13 +66,13 @@ impl SnapshotStore {
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<Self, Error> {
         let store = Self { engine, newest: Arc::default() };
         let covered = store.load()?.map_or(0, |s| next_index(s.meta.last_log_id));
-        *store.newest.lock().unwrap_or_else(PoisonError::into_inner) = covered;
+        *store.newest.lock_unpoisoned() = covered;
         Ok(store)
     }
 
     /// Returns the index of the first entry that the newest snapshot does not cover.
     pub fn covered(&self) -> u64 {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.newest.lock_unpoisoned()
     }
 
     pub fn load(&self) -> Result<Option<Snapshot>, Error> {
@@ -93,7 +94,7 @@ impl SnapshotStore {
         let mut batch = Batch::new();
         put(&mut batch, meta, data)?;
         let done = {
-            let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut newest = self.newest.lock_unpoisoned();
             if next_index(meta.last_log_id) < *newest {
                 return Ok(());
             }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::Select2;
@@ -21,6 +21,7 @@ use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
+use quorate_types::lock::MutexExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -122,7 +123,7 @@ impl<T: Transport> PeerCaller<T> {
         if let Err(refusal) = &result {
             self.warn_once(target, refusal);
         } else {
-            self.warned.lock().unwrap_or_else(PoisonError::into_inner).remove(&target);
+            self.warned.lock_unpoisoned().remove(&target);
         }
         Ok(result?)
     }
@@ -162,7 +163,7 @@ impl<T: Transport> PeerCaller<T> {
         if matches!(refusal, PeerRefusal::NotReady(_)) {
             return;
         }
-        if self.warned.lock().unwrap_or_else(PoisonError::into_inner).insert(target) {
+        if self.warned.lock_unpoisoned().insert(target) {
             tracing::warn!(peer = target, %refusal, "a controller and this one refuse each other");
         }
     }

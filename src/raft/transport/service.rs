@@ -4,7 +4,7 @@
 //! before the Raft core runs, because controllers exchange hellos before they form a group.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -14,6 +14,7 @@ use openraft::{AsyncRuntime, Instant, Raft};
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::nodes::{Nodes, RaftMember};
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 use serde::Serialize;
 
 use crate::commit_floor::CommitFloor;
@@ -91,14 +92,13 @@ impl<RT: AsyncRuntime> RaftService<RT> {
 
     /// Checks whether a message from a leader arrived within `time`.
     pub(crate) fn leader_contact_within(&self, time: Duration) -> bool {
-        let last_contact =
-            *self.0.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_contact = *self.0.last_leader_contact.lock_unpoisoned();
         last_contact.is_some_and(|at| RT::Instant::now().saturating_duration_since(at) <= time)
     }
 
     fn record_leader_contact(&self) {
         let now = RT::Instant::now();
-        *self.0.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *self.0.last_leader_contact.lock_unpoisoned() = Some(now);
     }
 
     /// Checks whether the locally applied state shows `node` as removed.
@@ -280,7 +280,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         }
         let (vote, meta) = chunk.about.clone();
         let data = {
-            let mut incoming = self.0.incoming.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut incoming = self.0.incoming.lock_unpoisoned();
             if chunk.offset == 0 {
                 incoming.insert(
                     from,

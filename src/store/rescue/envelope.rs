@@ -4,6 +4,7 @@
 //! the JSON and detects corruption and truncation. It is not a signature: anyone who can write the
 //! file can forge it.
 
+use quorate_types::hex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -33,7 +34,7 @@ pub enum EnvelopeError {
 }
 
 fn digest(body: &[u8]) -> String {
-    Sha256::digest(body).iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(Sha256::digest(body))
 }
 
 /// Serializes `value` in an envelope of this kind and version.
