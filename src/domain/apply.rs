@@ -9,6 +9,7 @@ mod clusters;
 mod failsafe;
 mod members;
 mod operation;
+mod recovery;
 mod spec;
 mod verify;
 
@@ -16,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
-use crate::member::restore;
 use crate::mutant::{self, Mutant};
 use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
 use crate::protocol::lineage::Lineage;
@@ -30,7 +30,8 @@ use crate::state::{
     Operation, Tenure, TenureStage,
 };
 
-pub use spec::check as check_spec;
+pub use recovery::recover;
+pub use spec::check_spec;
 
 /// Maximum number of synchronous configurations in force at once.
 pub const SYNCS_MAX: usize = 32;
@@ -67,8 +68,6 @@ pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command
         Err(rejection) => CommandReply::Rejected(rejection),
     }
 }
-
-pub(super) use verify::{abandon_operation, missing_from_evidence};
 
 const APPLIED: CommandReply = CommandReply::Applied { operation: None };
 
@@ -284,7 +283,7 @@ fn stage_name(stage: &TenureStage) -> String {
 
 /// Records an event. If a cluster-wide operation is running and the event can be one of its steps,
 /// links the event to it.
-pub(super) fn record_event(state: &mut ClusterState, at: WallMillis, kind: EventKind) {
+fn record_event(state: &mut ClusterState, at: WallMillis, kind: EventKind) {
     let operation = state.operation.clone();
     record_operation_event(state, at, kind, operation.as_ref());
 }
@@ -494,12 +493,7 @@ fn finish_bootstrap(
 
 // ---- epochs ----
 
-pub(super) fn close_epoch(
-    state: &mut ClusterState,
-    at: WallMillis,
-    reason: CloseReason,
-    stopped: bool,
-) {
+fn close_epoch(state: &mut ClusterState, at: WallMillis, reason: CloseReason, stopped: bool) {
     let Some(tenure) = &mut state.tenure else { return };
     tenure.closed = Some(EpochClosure { reason, at });
     tenure.stopped = stopped;
@@ -551,7 +545,7 @@ fn apply_grant(
     failsafe::expect_lapsed(state, tenure, grant)?;
     expect_syncs(state, &grant.expect_syncs)?;
     expect_member(state, &grant.member)?;
-    restore::check_restore_grant(state, grant)?;
+    check_restore_grant(state, grant)?;
     let next = epoch.next();
     if next.0 >= u64::from(u32::MAX) {
         return Err(Rejection::BadSpec { why: "timelines are exhausted".to_owned() });
@@ -599,7 +593,7 @@ fn apply_grant(
     let uncovered = candidate::uncovered(state, &proven);
     let has_more_wal = |s: &SealedState| (s.wal_epoch, s.lsn) > (wal_epoch, lsn);
     let sealed_members: BTreeSet<&MemberName> = grant.evidence.iter().map(|s| &s.member).collect();
-    let in_doubt = !missing_from_evidence(state, &sealed_members).is_empty();
+    let in_doubt = !candidate::missing_from_evidence(state, &sealed_members).is_empty();
     let loss = matches!(proof, GrantProof::Waived | GrantProof::WithinLagOf(_))
         && (waived || !uncovered.is_empty() || in_doubt || grant.evidence.iter().any(has_more_wal));
     if loss {
@@ -638,6 +632,15 @@ fn apply_grant(
     };
     record_event(state, at, kind);
     Ok(APPLIED)
+}
+
+/// During a restore, rejects any grant except to the restoring member for its restored data.
+fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
+    let Some((op, member)) = state.pending_restore() else { return Ok(()) };
+    let restored = grant.member == *member
+        && grant.accept_data_loss == Some(op.id)
+        && grant.uncounted.contains(member);
+    if restored { Ok(()) } else { Err(Rejection::OperationUnderWay { id: op.id }) }
 }
 
 /// Drops the synchronous configurations that the evidence does not cover. Covered ones stay in

@@ -15,6 +15,7 @@
 pub mod rule;
 
 pub mod apply;
+mod duration;
 pub mod member;
 pub mod mutant;
 pub mod plan;

@@ -3,7 +3,8 @@
 //!
 //! Contains the snapshot file, the receipt of a retired controller, the lock that keeps offline
 //! tools and `hanode` apart, and the rules for starting a new generation from a surviving store or
-//! a snapshot. `raft::offline` writes the store, and `domain::rescue` changes the state.
+//! a snapshot. `quorate_raft` writes the store, and `quorate_domain::apply::recover` changes the
+//! state.
 
 mod envelope;
 mod lock;

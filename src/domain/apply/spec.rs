@@ -26,7 +26,7 @@ pub(super) fn update(
     spec: &ClusterSpec,
     by: &str,
 ) -> Result<CommandReply, Rejection> {
-    check(state, expect_revision, spec)?;
+    check_spec(state, expect_revision, spec)?;
     if *spec == state.spec {
         return Ok(CommandReply::Nothing);
     }
@@ -49,7 +49,7 @@ pub(super) fn import(state: &mut ClusterState, at: WallMillis, spec: ClusterSpec
 
 /// Validates a new cluster configuration, regardless of its source. The API runs the same check for
 /// a dry run.
-pub fn check(
+pub fn check_spec(
     state: &ClusterState,
     expect_revision: u64,
     spec: &ClusterSpec,

@@ -1,7 +1,7 @@
 //! Rules that apply after a control plane recovery, until the cluster's state is proven to be the
-//! latest. See `domain::rescue`.
+//! latest. See `quorate_domain::state::recovery`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
@@ -11,9 +11,7 @@ use super::{
 use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
 use crate::state::recovery::RECOVERY_EPOCH_GAP;
-use crate::state::{
-    CloseReason, ClusterPhase, ClusterState, EpochClosure, OperationOutcome, Tenure, TenureStage,
-};
+use crate::state::{CloseReason, ClusterPhase, ClusterState, EpochClosure, Tenure, TenureStage};
 
 /// Rejects commands that need the latest state while the state is unverified.
 pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {
@@ -103,22 +101,4 @@ pub(super) fn raise_epoch(
         EventKind::EpochRaised { from: epoch, known: highest, unheard: unreachable },
     );
     Ok(APPLIED)
-}
-
-/// Returns the promotable members that are missing from the evidence. Empty unless the state is
-/// unverified, when all of them are required.
-pub(crate) fn missing_from_evidence(
-    state: &ClusterState,
-    evidence: &BTreeSet<&MemberName>,
-) -> Vec<MemberName> {
-    if state.verify.is_none() {
-        return Vec::new();
-    }
-    let may_lead = state.members.iter().filter(|(_, m)| m.is_promotable());
-    may_lead.map(|(name, _)| name).filter(|m| !evidence.contains(*m)).cloned().collect()
-}
-
-/// Fails the running operation.
-pub(crate) fn abandon_operation(state: &mut ClusterState, at: WallMillis, reason: &str) {
-    operation::finish(state, at, OperationOutcome::Failed { why: reason.to_owned() });
 }

@@ -16,6 +16,8 @@ use quorate_types::{BootTime, Lsn};
 
 use crate::state::alarm::{Alarm, AlarmCode};
 
+pub use crate::state::alarm::HEALTH_ALARMS;
+
 /// The independent probes of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthProbe {
@@ -152,15 +154,6 @@ pub enum HealthVerdict {
         reason: String,
     },
 }
-
-/// All alarm codes that [`HealthMonitor`] can raise.
-pub const HEALTH_ALARMS: &[AlarmCode] = &[
-    AlarmCode::HeldConnection,
-    AlarmCode::NewConnection,
-    AlarmCode::LocalWrite,
-    AlarmCode::Checkpointer,
-    AlarmCode::ConnectionsExhausted,
-];
 
 /// One observation of the dependency of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

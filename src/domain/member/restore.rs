@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use crate::member::data_identity::DurableLsn;
 use crate::member::desired::DesiredState;
 use crate::member::member_record::{DataMark, MemberRecord};
-use crate::state::command::{Grant, Rejection};
 use crate::state::observation::{DataDirState, RestoredData};
 use crate::state::{ClusterState, Operation, OperationKind};
 
@@ -133,15 +132,6 @@ impl ClusterState {
             _ => None,
         }
     }
-}
-
-/// During a restore, rejects any grant except to the restoring member for its restored data.
-pub(crate) fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
-    let Some((op, member)) = state.pending_restore() else { return Ok(()) };
-    let restored = grant.member == *member
-        && grant.accept_data_loss == Some(op.id)
-        && grant.uncounted.contains(member);
-    if restored { Ok(()) } else { Err(Rejection::OperationUnderWay { id: op.id }) }
 }
 
 #[cfg(test)]

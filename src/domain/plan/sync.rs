@@ -7,9 +7,9 @@ use std::time::Duration;
 use quorate_types::{Epoch, MemberName};
 
 use super::{FIRST_SYNC_TIMEOUT, Finding, PlanPass, SYNC_WIDEN_DELAY};
-use crate::member::health::HEALTH_ALARMS;
 use crate::mutant::{self, Mutant};
 use crate::protocol::sync_config::SyncConfig;
+use crate::state::alarm::HEALTH_ALARMS;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use quorate_types::{Epoch, Lsn, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::apply::missing_from_evidence;
 use crate::mutant::{self, Mutant};
 use crate::protocol::sync_config::{self, UncoveredConfig};
 use crate::rule::Rule;
@@ -302,6 +301,19 @@ fn check_lag(
              max_lag_bytes allows {max}"
         ),
     })
+}
+
+/// Returns the promotable members that are missing from the evidence. Empty unless the state is
+/// unverified, when all of them are required.
+pub(crate) fn missing_from_evidence(
+    state: &ClusterState,
+    evidence: &BTreeSet<&MemberName>,
+) -> Vec<MemberName> {
+    if state.verify.is_none() {
+        return Vec::new();
+    }
+    let may_lead = state.members.iter().filter(|(_, m)| m.is_promotable());
+    may_lead.map(|(name, _)| name).filter(|m| !evidence.contains(*m)).cloned().collect()
 }
 
 #[cfg(test)]

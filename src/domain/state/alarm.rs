@@ -167,6 +167,15 @@ fn fallback_code<T: Copy + PartialEq>(code: T, level: FeatureLevel, newer: &[(T,
     entry.map(|(_, old)| *old)
 }
 
+/// All alarm codes that the health monitor can raise.
+pub const HEALTH_ALARMS: &[AlarmCode] = &[
+    AlarmCode::HeldConnection,
+    AlarmCode::NewConnection,
+    AlarmCode::LocalWrite,
+    AlarmCode::Checkpointer,
+    AlarmCode::ConnectionsExhausted,
+];
+
 /// A lasting problem with a member.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Alarm {

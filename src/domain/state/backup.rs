@@ -8,9 +8,9 @@ use std::time::Duration;
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use serde::{Deserialize, Serialize};
 
+use crate::duration::format_duration;
 use crate::member::standby_cluster::{STALE_MS, StandbyClusterMember};
 use crate::state::observation::Observations;
-use crate::status::summary::format_duration;
 
 /// Status that the backup process reports for the member on its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

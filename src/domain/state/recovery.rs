@@ -1,6 +1,6 @@
-//! Adjusts the replicated state after a manual recovery of the control plane.
+//! The replicated state after a manual recovery of the control plane.
 //!
-//! An offline tool applies these changes to the state that it hands to the new generation. Unless
+//! An offline tool runs [`crate::apply::recover`] on the state that it hands to the new generation. Unless
 //! that state is proven to be the newest, it may lack granted epochs, synchronous configurations
 //! and whole lineages. Every cluster is then *verified* before any epoch is granted:
 //!
@@ -16,14 +16,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
+use quorate_types::{Epoch, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::apply::{close_epoch, record_event};
-use crate::state::alarm::bounded;
-use crate::state::event::EventKind;
 use crate::state::generation::Generation;
-use crate::state::{CloseReason, ClusterPhase, ClusterState, ControlState};
+use crate::state::{ClusterPhase, ClusterState};
 
 /// Margin by which the epoch is raised above all known epochs. An epoch known only to a member that
 /// is unreachable, or has lost its record, must not be granted again. Each skipped epoch allows for
@@ -77,43 +74,6 @@ pub struct Recovery {
     pub members_complete: bool,
 }
 
-/// Turns `state` into the initial state of the new generation.
-pub fn recover(state: &mut ControlState, recovery: &Recovery) {
-    for cluster in state.clusters.values_mut() {
-        if !recovery.proven {
-            begin_verification(cluster, recovery);
-        }
-        let event = EventKind::ControlPlaneRecovered {
-            generation: recovery.generation,
-            source: recovery.source,
-            node: bounded(&recovery.node),
-            by: bounded(&recovery.by),
-            lost: recovery.lost.iter().map(|n| bounded(n)).collect(),
-            retired: recovery.retired.iter().map(|n| bounded(n)).collect(),
-            proven: recovery.proven,
-            members_complete: recovery.members_complete,
-        };
-        record_event(cluster, recovery.at, event);
-    }
-}
-
-fn begin_verification(cluster: &mut ClusterState, recovery: &Recovery) {
-    if cluster.open_tenure().is_some() {
-        close_epoch(cluster, recovery.at, CloseReason::Recovered, false);
-    } else if let Some(tenure) = &mut cluster.tenure {
-        // The proven stop applies only to this epoch; a later one may have been granted since.
-        tenure.stopped = false;
-    }
-    crate::protocol::failsafe::assume_failsafe(cluster);
-    // A running switchover belongs to an epoch that is over.
-    crate::apply::abandon_operation(cluster, recovery.at, "the control plane was recovered");
-    let is_lost = |node: &NodeName| recovery.lost.iter().any(|lost| lost == node.as_str());
-    let on_lost = cluster.members.iter().filter(|(_, m)| is_lost(&m.node));
-    let lost = on_lost.map(|(name, _)| name.clone()).collect();
-    cluster.verify =
-        Some(Verification { raised: false, lost, complete: recovery.members_complete });
-}
-
 impl ClusterState {
     /// Returns the members that must report before the epoch is raised: all that are not declared
     /// lost.
@@ -128,6 +88,3 @@ impl ClusterState {
         self.verify.is_some() && self.phase != ClusterPhase::Running && known > Epoch(1)
     }
 }
-
-#[cfg(test)]
-mod tests;

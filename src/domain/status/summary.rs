@@ -9,7 +9,6 @@ mod sentence;
 
 pub use failover::{FAILOVERS_MAX, FailoverRecord, recent_failovers};
 pub use fault_tolerance::losses_survived;
-pub(crate) use sentence::format_duration;
 pub use sentence::{summarize, summarize_without_leader};
 
 /// How urgently a cluster needs attention. Greater is worse.

@@ -3,7 +3,7 @@
 
 use quorate_types::{Epoch, Lsn};
 
-use crate::apply::check_spec;
+use crate::apply::{check_spec, recover};
 use crate::fixture::{
     Bench, QUIET_MS, SYSTEM, TERM, TestLeader, WALL, activation, any, cluster, grant, guard,
     holder, m, names, numbered, promotion, register, report, rules, sealed, sealed_report, spec,
@@ -15,7 +15,7 @@ use crate::state::command::{Change, Command, Grant, GrantBasis};
 use crate::state::generation::Generation;
 use crate::state::membership::MembershipChange;
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
-use crate::state::recovery::{Recovery, RecoverySource, recover};
+use crate::state::recovery::{Recovery, RecoverySource};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
 const EPOCH: Epoch = Epoch(2);

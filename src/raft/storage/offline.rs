@@ -7,7 +7,7 @@
 //!
 //! Every log entry present counts as committed. An uncommitted entry is like one that a new leader
 //! finds in its log. An entry that was overwritten elsewhere belongs to a state that is in doubt
-//! anyway; see `domain::rescue`.
+//! anyway; see `quorate_domain::state::recovery`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

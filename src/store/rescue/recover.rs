@@ -8,10 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_domain::apply;
 use quorate_domain::rule;
 use quorate_domain::rule::Rule;
 use quorate_domain::state::generation::Generation;
-use quorate_domain::state::recovery::{self, Recovery, RecoverySource};
+use quorate_domain::state::recovery::{Recovery, RecoverySource};
 use quorate_raft::Peer;
 use quorate_raft::storage::identity::EndOfService;
 use quorate_raft::storage::offline::{NewGeneration, StoreContents};
@@ -200,7 +201,7 @@ pub fn plan(
         members_complete: statement.members_complete,
     };
     let mut state = contents.state.clone();
-    recovery::recover(&mut state, &recovery);
+    apply::recover(&mut state, &recovery);
     let peer: Peer = contents.nodes.get(&contents.node_id).cloned().unwrap_or_default();
     state.nodes.next_id = state.nodes.next_free_id(contents.nodes.keys().copied());
     state.nodes.start_new_generation(

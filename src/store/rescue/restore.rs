@@ -1,12 +1,13 @@
 //! Plans a new generation from a snapshot file, after all controllers are lost.
 //!
 //! The state may be arbitrarily stale, so it is always in doubt: every member is queried before any
-//! epoch is granted. See `domain::rescue`.
+//! epoch is granted. See `quorate_domain::state::recovery`.
 
 use std::collections::BTreeSet;
 
+use quorate_domain::apply;
 use quorate_domain::state::generation::Generation;
-use quorate_domain::state::recovery::{self, Recovery, RecoverySource};
+use quorate_domain::state::recovery::{Recovery, RecoverySource};
 use quorate_raft::Peer;
 use quorate_raft::storage::offline::NewGeneration;
 use quorate_raft::transport::wire::StoreId;
@@ -95,7 +96,7 @@ pub fn plan(
         members_complete: statement.members_complete,
     };
     let mut state = saved.state.clone();
-    recovery::recover(&mut state, &recovery);
+    apply::recover(&mut state, &recovery);
     state.nodes.next_id = state.nodes.next_free_id(saved.controllers.iter().map(|c| c.id));
     state.nodes.start_new_generation(node.id, &node.name, &node.address, statement.at, false);
     let new_generation = NewGeneration {

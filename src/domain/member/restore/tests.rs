@@ -9,7 +9,7 @@ use crate::member::desired::{PrimaryDuty, desired};
 use crate::plan::check_restore;
 use crate::plan::tests::{ended_report, healthy_cluster, report_healthy};
 use crate::protocol::lineage::Lineage;
-use crate::state::command::Change;
+use crate::state::command::{Change, Rejection};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 use crate::state::{CloseReason, OperationOutcome, TenureStage};

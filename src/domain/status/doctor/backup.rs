@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{Diagnosis, DoctorInput};
+use crate::duration::format_duration;
 use crate::state::backup::BackupCoverage;
-use crate::status::summary::format_duration;
 
 /// Archive lag above which a problem is reported. WAL normally reaches the repositories within
 /// seconds.

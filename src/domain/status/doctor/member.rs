@@ -6,12 +6,12 @@ use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 use super::remedy::remedy;
 use super::{CONFIGURATION_DIFFERS, Diagnosis, DoctorInput, POSTGRES_EXITED};
+use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::state::ClusterPhase;
 use crate::state::alarm::bounded;
 use crate::state::observation::{Fencing, MemberCondition, ReceivedReport};
 use crate::status::live_status::Reachability;
-use crate::status::summary::format_duration;
 
 /// Maximum tolerated clock skew in milliseconds. The wall clocks timestamp the event history.
 const CLOCK_SKEW_MS_MAX: u64 = 2_000;

@@ -6,6 +6,7 @@ use quorate_types::MemberName;
 
 use super::fault_tolerance::losses_survived;
 use super::{ClusterSummary, Urgency, recent_failovers};
+use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::plan::Finding;
 use crate::state::{ClusterPhase, ClusterState, Tenure, TenureStage};
@@ -225,15 +226,4 @@ fn number_word(n: usize) -> String {
     const WORDS: [&str; 10] =
         ["no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"];
     WORDS.get(n).map_or_else(|| n.to_string(), |word| (*word).to_owned())
-}
-
-/// Formats a duration for display, in a single unit.
-pub(crate) fn format_duration(time: Duration) -> String {
-    match time.as_secs() {
-        0..10 => format!("{:.1} s", time.as_secs_f64()),
-        s @ 10..120 => format!("{s} s"),
-        s @ 120..7200 => format!("{} min", s / 60),
-        s @ 7200..172_800 => format!("{} h", s / 3600),
-        s => format!("{} days", s / 86_400),
-    }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Epoch, Lsn};
 
-use super::{RECOVERY_EPOCH_GAP, Recovery, RecoverySource, recover};
+use super::recover;
 use crate::fixture::{
     Bench, QUIET_MS, TestLeader, WALL, activation, any, cluster, grant, holder, m, promotion,
     report, rules, sealed, sealed_report, standby,
@@ -15,6 +15,7 @@ use crate::state::command::{Change, Rejection};
 use crate::state::event::EventKind;
 use crate::state::generation::Generation;
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
+use crate::state::recovery::{RECOVERY_EPOCH_GAP, Recovery, RecoverySource};
 use crate::state::{CloseReason, SynchronousMode};
 
 fn recovery(lost: &[&str], proven: bool) -> Recovery {
