@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use toml::Table;
 
-use crate::repository::{RepositoryConfig, problems as of_places};
+use crate::repository::{self, RepositoryConfig};
 use crate::section::Section;
 use crate::{ConfigProblem, Error};
 
@@ -140,7 +140,7 @@ pub(super) fn read(
     let repositories: Vec<_> =
         sections.into_iter().map(|s| read_repository(s, base, problems)).collect();
     let repositories: Vec<_> = repositories.into_iter().collect::<Option<_>>()?;
-    let invalid = of_places(&repositories);
+    let invalid = repository::problems(&repositories);
     if !invalid.is_empty() {
         let problem = |invalid: String| {
             let (problem, hint) = invalid.rsplit_once(": ").unwrap_or((&invalid, "correct it"));

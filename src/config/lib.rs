@@ -59,7 +59,7 @@ pub use proxy_settings::{
     Consistency, Encryption, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
 };
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
-pub use secret_set::{NodeSecrets, known as known_secrets};
+pub use secret_set::{NodeSecrets, known_secrets};
 pub use stream::StreamConfig;
 pub use timing::RaftConfig;
 pub use validate::{absent_addresses, machine_warnings};

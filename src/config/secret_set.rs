@@ -52,7 +52,7 @@ pub struct SavedSecrets {
 ///
 /// # Errors
 /// Fails if `secret_file` is unusable.
-pub fn known(config: &Config) -> Result<Vec<Secret>, ConfigProblem> {
+pub fn known_secrets(config: &Config) -> Result<Vec<Secret>, ConfigProblem> {
     let secrets = NodeSecrets::load(config)?;
     let mut all: Vec<_> = secrets.accepted().into_iter().cloned().collect();
     all.extend(secrets.former);

@@ -17,7 +17,7 @@ mod shutdown;
 
 pub use consensus::Consensus;
 pub use memory::LeaderMemory;
-pub use node_changes::run as change_nodes;
+pub use node_changes::change_nodes;
 pub use plan_loop::{Options, run};
 pub use service::{AwaitedProxies, ControllerService};
 pub use shutdown::hand_over_leadership;

@@ -30,7 +30,11 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Runs until the future is dropped.
-pub async fn run<R: Consensus, C: Clock>(raft: R, memory: Arc<LeaderMemory>, clock: Arc<C>) {
+pub async fn change_nodes<R: Consensus, C: Clock>(
+    raft: R,
+    memory: Arc<LeaderMemory>,
+    clock: Arc<C>,
+) {
     let mut raiser = LevelRaiser::default();
     let mut role = raft.role();
     let mut applied = raft.applied();
