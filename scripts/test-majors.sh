@@ -9,24 +9,33 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-# Prints a constant from src/postgres/binaries.rs: version_bound MAJOR_MIN
-version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/binaries.rs; }
+# Prints a constant from src/postgres/process/binaries.rs: version_bound MAJOR_MIN
+version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/process/binaries.rs; }
 
 # All tests that start a server.
-tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_leaving|pool_logins)::/)'
+tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_disconnects|pool_logins)::/)'
 conformance=yes
 if [ "${1:-}" = --short ]; then
   shift
   conformance=
   # Bootstrap, switchover, failover with a rewind, re-cloning, settings, and the proxy's catalog queries.
-  tests='test(=cluster::bootstrap::a_new_cluster_is_complete)
-    or test(=cluster::switchovers::there_and_back_under_load)
-    or test(=cluster::takeovers::a_diverged_primary_is_rewound)
-    or test(=cluster::jobs::members_are_restarted_reloaded_and_copied_anew)
-    or test(=driver::settings::what_no_start_survives_is_never_written)
-    or test(=pool_isolation::what_a_trigger_leaves_stays_with_its_client)
-    or test(=pool_logins::a_new_login_gets_what_a_direct_login_gets)
-    or test(=reads::what_only_the_primary_knows_is_answered_by_the_primary)'
+  names=(
+    cluster::bootstrap::a_new_cluster_is_complete
+    cluster::switchovers::there_and_back_under_load
+    cluster::takeovers::a_diverged_primary_is_rewound
+    cluster::jobs::members_are_restarted_reloaded_and_copied_anew
+    driver::settings::what_no_start_survives_is_never_written
+    pool_isolation::state_set_by_a_trigger_stays_with_its_client
+    pool_logins::a_new_login_gets_what_a_direct_login_gets
+    reads::primary_only_state_is_read_on_the_primary
+  )
+  tests='none()'
+  for name in "${names[@]}"; do
+    # nextest silently ignores a name that matches no test.
+    module=${name%::*}
+    grep -qsw "fn ${name##*::}" {tests/it,tests/proxy/real}/"${module//:://}.rs" || die "there is no test $name"
+    tests+=" or test(=$name)"
+  done
   short=yes
 fi
 
