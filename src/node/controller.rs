@@ -29,8 +29,9 @@ use tracing::{error, info, warn};
 use crate::alarms::NodeAlarms;
 use crate::controller_cache::{ControllerCache, load_cached_controllers};
 use crate::server::ControllerSlots;
+use crate::shutdown::wait_for_shutdown;
 use crate::view::RunningController;
-use crate::{Error, Raft, dial_options, wait_for_shutdown};
+use crate::{Error, Raft, dial_options};
 
 /// Minimum and maximum delay before reopening the store.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);

@@ -15,6 +15,7 @@ use tracing::{error, warn};
 
 use crate::Error;
 use crate::alarms::NodeAlarms;
+use crate::shutdown::wait_for_shutdown;
 use crate::view::ControllerAvailability;
 
 /// Delay before retrying a port that could not be bound.
@@ -79,7 +80,7 @@ pub(super) async fn serve(
             Err(error) => error.to_string(),
             Ok(listener) => {
                 alarms.set(&[AlarmCode::PortTaken], Vec::new());
-                let shutdown = crate::wait_for_shutdown(shutdown_rx.clone());
+                let shutdown = wait_for_shutdown(shutdown_rx.clone());
                 match quorate_net::serve(listener, services.clone(), identity.clone(), shutdown)
                     .await
                 {
@@ -113,13 +114,9 @@ pub(super) async fn serve_local(
             return;
         }
     };
-    let served = quorate_net::serve_socket(
-        listener,
-        services,
-        identity,
-        crate::wait_for_shutdown(shutdown_rx),
-    )
-    .await;
+    let served =
+        quorate_net::serve_socket(listener, services, identity, wait_for_shutdown(shutdown_rx))
+            .await;
     if let Err(error) = served {
         warn!(%error, path = %path.display(), "callers on this machine have no socket any more");
     }

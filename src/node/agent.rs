@@ -1,0 +1,131 @@
+//! Connects the agent to its members' database drivers and to the controllers, and starts it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_agent::ManagedMember;
+use quorate_config::{Config, MemberConfig, NodeSecrets, Role};
+use quorate_domain::state::alarm::Alarm;
+use quorate_driver::{Keyring, PgDatabase, Settings};
+use quorate_host::clock::BootClock;
+use quorate_host::runtime::BootRuntime;
+use quorate_host::watch::Receiver;
+use quorate_net::NodeIdentity;
+use tokio::task::JoinHandle;
+
+use crate::controller_cache::{ControllerCache, load_cached_controllers};
+use crate::rpc::agent_client::GrpcTransport;
+use crate::view::AgentAccessors;
+use crate::{Error, dial_options, secret};
+
+/// Maximum time that proxies get to drain before a switchover. Slightly longer than the largest
+/// `drain_ms`.
+const PROXY_DRAIN_TIMEOUT: Duration = Duration::from_secs(61);
+/// Time without any progress after which PostgreSQL is considered hung.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each member's credentials derived from the shared secret.
+pub(super) type Keyrings = Vec<(MemberConfig, Keyring)>;
+
+/// Handles to the running agent. All are empty on a node without one.
+#[derive(Default)]
+pub(super) struct AgentHandles {
+    pub(super) task: Option<JoinHandle<()>>,
+    pub(super) promises: Option<quorate_agent_rpc::PromiseHandler>,
+    pub(super) accessors: Option<AgentAccessors>,
+    pub(super) keyrings: Keyrings,
+}
+
+/// Starts the agent, if the node has that role and any members.
+pub(super) async fn start(
+    config: &Config,
+    secrets: &NodeSecrets,
+    identity: &NodeIdentity,
+    clock: Arc<BootClock>,
+    (stopping, node_alarms): (Receiver<bool>, Receiver<Vec<Alarm>>),
+    controller_cache: ControllerCache,
+) -> Result<AgentHandles, Error> {
+    if !config.has_role(Role::Agent) || config.members.is_empty() {
+        return Ok(AgentHandles::default());
+    }
+    let (members, keyrings) = open_members(config, secrets, identity).await?;
+    let transport = GrpcTransport::new(identity.clone(), dial_options());
+    let addresses = controllers_nearest_first(config, &load_cached_controllers(config));
+    let client = quorate_agent_rpc::RpcClient::new(Arc::new(transport), addresses);
+    tokio::spawn(controller_cache.sync_from_agent(client.reported_controllers()));
+    let options = quorate_agent::Options {
+        checks_readiness: true,
+        node: config.node.name.clone(),
+        report_interval: Duration::from_millis(config.report_ms),
+        hang_timeout: HANG_TIMEOUT,
+        drain_timeout: PROXY_DRAIN_TIMEOUT,
+        node_alarms,
+    };
+    let agent = quorate_agent::Agent::new(options, members, clock);
+    let promises = agent.failsafe_handler();
+    let accessors = AgentAccessors {
+        snapshot: agent.watch_state(),
+        has_primary: agent.leads(),
+        local_members: agent.local_members(),
+        observe: agent.observer(),
+    };
+    let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client, stopping);
+    Ok(AgentHandles {
+        task: Some(tokio::spawn(running)),
+        promises: Some(promises),
+        accessors: Some(accessors),
+        keyrings,
+    })
+}
+
+/// Creates the database driver and the keyring of each configured member.
+async fn open_members(
+    config: &Config,
+    secrets: &NodeSecrets,
+    identity: &NodeIdentity,
+) -> Result<(Vec<(ManagedMember, Arc<PgDatabase>)>, Keyrings), Error> {
+    let (mut members, mut keyrings) = (Vec::new(), Vec::new());
+    for member in &config.members {
+        let error = |source| Error::Member { member: member.key(), source };
+        let settings = Settings::from_config(config, member, &secrets.active, &secrets.names);
+        let settings = settings.map_err(error)?;
+        secret::update_keyring(config, member, &settings.keyring, secrets, identity);
+        keyrings.push((member.clone(), settings.keyring.clone()));
+        let database = PgDatabase::new(settings)
+            .await
+            .map_err(|source| Error::Database { member: member.key(), source })?;
+        let Some(spec) = config.clusters.get(&member.cluster) else { continue };
+        let definition = ManagedMember {
+            cluster: member.cluster.clone(),
+            name: member.name.clone(),
+            address: member.address.to_string(),
+            agent_address: Some(config.node.advertise.to_string()),
+            priority: member.failover_priority,
+            tags: member.tags.clone(),
+            adopt: member.adopt,
+            standby_cluster: member.follow,
+            spec: spec.clone(),
+        };
+        members.push((definition, Arc::new(database)));
+    }
+    Ok((members, keyrings))
+}
+
+/// Orders the controller addresses: first this node's own controller, which learns of a new leader
+/// as early as any, then discovered controllers, then those only in the configuration file.
+fn controllers_nearest_first(
+    config: &Config,
+    learned: &[quorate_config::KnownController],
+) -> Vec<String> {
+    let (own, others): (Vec<_>, Vec<_>) =
+        config.controllers.iter().partition(|c| c.name == config.node.name);
+    let mut out: Vec<String> = Vec::new();
+    let learned = learned.iter().map(|c| c.address.clone());
+    let own = own.into_iter().map(|c| c.address.to_string());
+    for address in own.chain(learned).chain(others.into_iter().map(|c| c.address.to_string())) {
+        if !out.contains(&address) {
+            out.push(address);
+        }
+    }
+    out
+}

@@ -1,0 +1,32 @@
+//! Starts and stops the proxy and backup processes.
+
+use quorate_config::Config;
+use quorate_host::watch::Receiver;
+use quorate_net::NodeIdentity;
+use tokio::task::JoinHandle;
+
+use crate::backup::BackupProcess;
+use crate::proxy;
+use crate::shutdown::SHUTDOWN_TIMEOUT;
+
+/// The supervisors of the node's child processes. Dropping this value leaves the processes running.
+pub(super) struct ChildProcesses {
+    backup: BackupProcess,
+    proxy: JoinHandle<()>,
+}
+
+impl ChildProcesses {
+    /// Starts the processes that the configuration asks for. The proxy stops once `stopping` is set.
+    pub(super) fn start(config: &Config, identity: NodeIdentity, stopping: Receiver<bool>) -> Self {
+        let proxy_config = config.clone();
+        let proxy =
+            tokio::spawn(async move { proxy::supervise(&proxy_config, identity, stopping).await });
+        Self { backup: BackupProcess::start(config.clone()), proxy }
+    }
+
+    /// Gives the proxy time to notify its clients, then stops the backup process.
+    pub(super) async fn stop(self) {
+        drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, self.proxy).await);
+        self.backup.stop().await;
+    }
+}

@@ -1,0 +1,109 @@
+//! Errors that prevent a node from starting or make it exit.
+
+use std::path::PathBuf;
+
+use quorate_store::rescue;
+
+/// An error that prevents a node from starting or makes it exit.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The configuration does not fit this machine.
+    #[error("{file}: this machine does not fit the configuration:{}", format_problems(problems))]
+    Machine { file: String, problems: Vec<quorate_config::ConfigProblem> },
+    /// The shared secret cannot be used.
+    #[error("{file}: {problem}")]
+    Secret { file: String, problem: quorate_config::ConfigProblem },
+    /// A directory or a file of the node cannot be used.
+    #[error("{path}: {source}")]
+    Path { path: PathBuf, source: std::io::Error },
+    /// Another daemon or tool has locked the data directory.
+    #[error(transparent)]
+    Locked(#[from] rescue::LockError),
+    /// A listener or a network client could not be set up.
+    #[error(transparent)]
+    Net(#[from] quorate_net::Error),
+    /// The Raft store or group could not be started.
+    #[error(transparent)]
+    Raft(#[from] quorate_raft::StartError),
+    /// The store cannot be opened.
+    #[error(transparent)]
+    Store(#[from] quorate_raft::storage::kv::Error),
+    /// A member's settings are invalid.
+    #[error("{member}: {source}")]
+    Member { member: String, source: quorate_driver::SettingsError },
+    /// A member's database driver could not be initialized.
+    #[error("{member}: {source}")]
+    Database { member: String, source: quorate_agent::driver::Error },
+    /// The API could not be assembled.
+    #[error(transparent)]
+    Api(#[from] quorate_api::ReflectionError),
+    #[error(
+        "node {name} (id {id}) was removed from the control plane, and never comes back under this \
+         id: add the host anew with `hactl node add`, which gives it another one"
+    )]
+    Removed { name: String, id: u64 },
+    /// The Raft core stopped.
+    #[error("{0}; the daemon ends, and is to be restarted")]
+    Core(quorate_raft::FatalReason),
+    /// A task of the agent exited.
+    #[error("the agent ended; the daemon is to be restarted")]
+    Agent,
+}
+
+fn format_problems(problems: &[quorate_config::ConfigProblem]) -> String {
+    problems.iter().map(|p| format!("\n  {p}")).collect()
+}
+
+impl Error {
+    /// Checks whether the controller may recover within this process. A failed store can be
+    /// reopened once the disk works again. A rejection by the Raft group or the configuration is
+    /// not transient.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Error::Store(_) | Error::Core(_) | Error::Path { .. } => true,
+            Error::Raft(error) => {
+                matches!(
+                    error,
+                    quorate_raft::StartError::Store(_) | quorate_raft::StartError::Fatal(_)
+                )
+            }
+            _ => false,
+        }
+    }
+
+    /// Checks whether the store can never participate again, because the operator retired it or a
+    /// newer generation of the control plane exists.
+    pub(super) fn is_permanent(&self) -> bool {
+        use quorate_raft::{FatalReason, IdentityError, StartError};
+        matches!(
+            self,
+            Error::Core(FatalReason::Superseded { .. })
+                | Error::Raft(StartError::Identity(
+                    IdentityError::Retired | IdentityError::Superseded { .. }
+                ))
+        )
+    }
+
+    /// Checks whether the operator has removed this node from the Raft group.
+    pub(super) fn is_removal(&self) -> bool {
+        use quorate_raft::{FormationError, StartError};
+        matches!(
+            self,
+            Error::Removed { .. }
+                | Error::Raft(
+                    StartError::Removed(_) | StartError::Formation(FormationError::Removed { .. })
+                )
+        )
+    }
+
+    /// Checks whether the store is corrupt.
+    pub(super) fn is_corruption(&self) -> bool {
+        matches!(
+            self,
+            Error::Store(quorate_raft::storage::kv::Error::Corrupt { .. })
+                | Error::Raft(quorate_raft::StartError::Store(
+                    quorate_raft::storage::kv::Error::Corrupt { .. }
+                ))
+        )
+    }
+}

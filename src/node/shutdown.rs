@@ -1,0 +1,95 @@
+//! Waits for a reason to shut down, and stops the agent and the controller.
+
+use std::time::Duration;
+
+use quorate_host::systemd::ServiceManager;
+use tokio::signal::unix::Signal;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::{error, info};
+
+use crate::Error;
+
+/// Timeout for a clean shutdown of the controller, and likewise of the proxy.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The requested kind of shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShutdownMode {
+    /// PostgreSQL keeps running under its guard, for an upgrade or a daemon restart.
+    LeaveRunning,
+    /// PostgreSQL is stopped too.
+    StopAll,
+}
+
+/// Waits for a shutdown signal, or for the controller or the agent to exit.
+pub(super) async fn supervise(
+    controller: &mut Option<JoinHandle<Result<(), Error>>>,
+    mut agent: Option<JoinHandle<()>>,
+    stop: quorate_host::watch::Sender<bool>,
+    manager: &ServiceManager,
+    signals: std::io::Result<(Signal, Signal)>,
+) -> Result<(), Error> {
+    let agent_exit = async {
+        match &mut agent {
+            Some(handle) => drop(handle.await),
+            None => std::future::pending().await,
+        }
+    };
+    let controller_exit = async {
+        match controller {
+            Some(handle) => match handle.await {
+                Ok(result) => result,
+                Err(_) => Err(Error::Core(quorate_raft::FatalReason::Panicked)),
+            },
+            None => std::future::pending().await,
+        }
+    };
+    let mode = tokio::select! {
+        biased;
+        mode = wait_for_signal(signals) => mode,
+        result = controller_exit => return result,
+        () = agent_exit => return Err(Error::Agent),
+    };
+    info!(ending = ?mode, "ending");
+    manager.stopping(match mode {
+        ShutdownMode::StopAll => "the members of this node are being stopped",
+        ShutdownMode::LeaveRunning => "the members of this node go on under their guards",
+    });
+    if mode == ShutdownMode::StopAll {
+        stop.send_replace(true);
+        // The controller keeps running meanwhile, so that the members' stops are recorded.
+        if let Some(handle) = agent
+            && handle.await.is_err()
+        {
+            return Err(Error::Agent);
+        }
+    }
+    Ok(())
+}
+
+async fn wait_for_signal(signals: std::io::Result<(Signal, Signal)>) -> ShutdownMode {
+    let Ok((mut interrupt, mut term)) = signals else {
+        error!("signals cannot be received");
+        return std::future::pending().await;
+    };
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => ShutdownMode::StopAll,
+        _ = term.recv() => ShutdownMode::LeaveRunning,
+    }
+}
+
+/// Waits for a leader to transfer its leadership and for the store to be flushed.
+pub(super) async fn wait_for_controller(controller: Option<JoinHandle<Result<(), Error>>>) {
+    if let Some(controller) = controller
+        && !controller.is_finished()
+    {
+        drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, controller).await);
+    }
+}
+
+/// Completes when the node starts shutting down.
+pub(super) async fn wait_for_shutdown(mut shutting_down: watch::Receiver<bool>) {
+    drop(shutting_down.wait_for(|is_shutting_down| *is_shutting_down).await);
+}

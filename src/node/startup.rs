@@ -1,0 +1,207 @@
+//! Starts the node's background tasks and servers. [`crate::run`] defines their order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_agent_rpc::PromiseHandler;
+use quorate_api::NodeSource;
+use quorate_config::{Config, NodeSecrets};
+use quorate_domain::status::view::NodeView;
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::systemd::{ServiceManager, StoredFds};
+use quorate_host::watch::{Receiver, Sender};
+use quorate_net::{Listener, NodeIdentity};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::error;
+
+use crate::agent::Keyrings;
+use crate::alarms::NodeAlarms;
+use crate::api_source::DaemonSource;
+use crate::blocking_pool::BlockingPool;
+use crate::controller::ControllerRunner;
+use crate::diagnostics::HostDiagnostics;
+use crate::isolation::Primaries;
+use crate::logs::NodeLogs;
+use crate::server::{self, ControllerSlots};
+use crate::telemetry::Journal;
+use crate::view::{AgentAccessors, ViewWriter};
+use crate::web_ui::NodeWebUi;
+use crate::{Error, certificate, encryption, http, secret};
+
+/// Minimum time that the agent keeps running after the node's controller has failed. A controller
+/// that fails at every start would otherwise take the agent down every second.
+const CONTROLLER_FAILURE_GRACE: Duration = Duration::from_secs(10);
+/// Interval between checks of whether a local member is primary.
+const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts publishing the node's view, and exporting traces from it.
+pub(super) fn start_view(
+    config: &Config,
+    clock: Arc<BootClock>,
+    slots: &ControllerSlots,
+    agent: Option<AgentAccessors>,
+) -> Receiver<Arc<NodeView>> {
+    let writer = ViewWriter::new(config, clock, slots.controller.subscribe(), agent);
+    let view = writer.view();
+    tokio::spawn(writer.run());
+    #[cfg(feature = "otel")]
+    tokio::spawn(crate::traces::export_loop(view.clone()));
+    view
+}
+
+/// The handles that most tasks need. They are borrowed, so that starting a task does not change
+/// when a channel closes.
+pub(super) struct NodeContext<'a> {
+    pub(super) config: &'a Config,
+    pub(super) identity: &'a NodeIdentity,
+    pub(super) clock: &'a Arc<BootClock>,
+    pub(super) alarms: &'a NodeAlarms,
+    pub(super) service_slots: &'a ControllerSlots,
+    pub(super) view: &'a Receiver<Arc<NodeView>>,
+    pub(super) shutting_down: &'a watch::Receiver<bool>,
+}
+
+impl NodeContext<'_> {
+    /// Restores the saved TLS policy, and starts the tasks that keep it current.
+    pub(super) fn start_tls_policy(&self) {
+        let (policy, data_dir) = (self.identity.tls_policy(), &self.config.node.data_dir);
+        policy.set_required(encryption::was_required(data_dir));
+        tokio::spawn(encryption::apply_policy(self.view.clone(), policy.clone(), data_dir.clone()));
+        tokio::spawn(encryption::require_when_possible(
+            self.service_slots.controller.subscribe(),
+            self.view.clone(),
+            policy.clone(),
+            self.clock.clone(),
+        ));
+    }
+
+    /// Starts the task that commits a secret rotation to the control plane.
+    pub(super) fn start_rotation_commit(&self, secrets: Receiver<Arc<NodeSecrets>>) {
+        tokio::spawn(secret::commit_rotation(
+            self.service_slots.controller.subscribe(),
+            self.view.clone(),
+            secrets,
+            self.identity.clone(),
+            self.clock.clone(),
+        ));
+    }
+
+    /// Builds the data source of the public API.
+    pub(super) fn api_source(
+        &self,
+        journal: Journal,
+        secrets: Receiver<Arc<NodeSecrets>>,
+    ) -> Arc<dyn NodeSource> {
+        let (controller, view) = (self.service_slots.controller.subscribe(), self.view.clone());
+        let blocking_pool = BlockingPool::new();
+        let logs = NodeLogs::new(self.config, journal, blocking_pool.clone());
+        let diagnostics = HostDiagnostics::new(self.config, self.clock.wall().0, blocking_pool);
+        Arc::new(DaemonSource::new(
+            self.config,
+            self.clock.clone(),
+            (view, controller),
+            (self.identity.clone(), secrets),
+            (logs, diagnostics),
+        ))
+    }
+
+    /// Starts the HTTP server with the web UI.
+    pub(super) fn start_http(
+        &self,
+        source: &Arc<dyn NodeSource>,
+        inherited_fds: StoredFds,
+        primaries: watch::Receiver<Primaries>,
+    ) {
+        let user = nix::unistd::geteuid().as_raw();
+        let client =
+            quorate_api::InProcessClient::new(source.clone(), self.shutting_down.clone(), user);
+        let web_ui = NodeWebUi::new(client, self.view.clone(), self.config.http.open);
+        let sources = (self.clock.clone(), self.view.clone(), web_ui, source.proxies(), primaries);
+        http::start(
+            self.config,
+            inherited_fds,
+            sources,
+            self.identity.clone(),
+            self.alarms.clone(),
+        );
+    }
+
+    /// Starts reloading the operator's certificate, if one is configured.
+    pub(super) fn start_certificate_reload(&self) {
+        if let Some(tls) = self.config.tls.clone() {
+            let host = self.config.node.advertise.host().to_owned();
+            let (identity, alarms) = (self.identity.clone(), self.alarms.clone());
+            tokio::spawn(certificate::reload_loop(tls, host, identity, alarms));
+        }
+    }
+
+    /// Starts the task that applies changes of the shared secret and publishes them to `secrets`.
+    pub(super) fn start_secret_manager(
+        &self,
+        keyrings: Keyrings,
+        secrets: Sender<Arc<NodeSecrets>>,
+    ) {
+        let manager = secret::SecretManager {
+            config: self.config.clone(),
+            identity: self.identity.clone(),
+            alarms: self.alarms.clone(),
+            keyrings,
+            secrets,
+        };
+        tokio::spawn(manager.run(self.view.clone()));
+    }
+
+    /// Starts the gRPC servers on the Unix socket and on the node's port.
+    pub(super) fn start_grpc(
+        &self,
+        source: Arc<dyn NodeSource>,
+        promises: Option<PromiseHandler>,
+        listener: Option<Listener>,
+    ) -> Result<(), Error> {
+        let Self { config, identity, alarms, service_slots, shutting_down, .. } = *self;
+        let services = service_slots.services(config, source, promises, shutting_down.clone())?;
+        let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
+        tokio::spawn(server::serve_local(
+            services.clone(),
+            socket,
+            identity.clone(),
+            shutting_down.clone(),
+        ));
+        tokio::spawn(server::serve(
+            services,
+            config.node.listen.to_string(),
+            listener,
+            identity.clone(),
+            alarms.clone(),
+            shutting_down.clone(),
+        ));
+        Ok(())
+    }
+}
+
+/// Starts the controller. After a failure, its task completes only when the daemon may exit.
+pub(super) fn start_controller(
+    controller: ControllerRunner,
+    view: Receiver<Arc<NodeView>>,
+) -> JoinHandle<Result<(), Error>> {
+    tokio::spawn(async move {
+        let result = controller.run().await;
+        if let Err(error) = &result {
+            // A controller failure on this node must not affect its primary, whose lease the
+            // other controllers renew. The daemon exits only once no local member is primary.
+            error!(%error, "this node's controller has ended");
+            tokio::time::sleep(CONTROLLER_FAILURE_GRACE).await;
+            while view.borrow().agent.as_ref().is_some_and(|agent| agent.has_primary) {
+                tokio::time::sleep(PRIMARY_POLL_INTERVAL).await;
+            }
+        }
+        result
+    })
+}
+
+/// Tells systemd that the node is ready, and starts the task that feeds its watchdog.
+pub(super) fn notify_ready(config: &Config, manager: Arc<ServiceManager>) -> JoinHandle<()> {
+    manager.ready(&format!("node {} of {}", config.node.name, config.control_plane));
+    tokio::spawn(async move { manager.run_watchdog().await })
+}
