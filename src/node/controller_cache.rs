@@ -1,9 +1,10 @@
 //! Caches the discovered list of controllers on disk for the node's next start.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use quorate_config::{Config, KnownController, read_peer_cache, write_peer_cache};
+use quorate_types::lock::MutexExt as _;
 use tracing::{info, warn};
 
 use crate::Raft;
@@ -36,7 +37,7 @@ impl ControllerCache {
         controllers.sort();
         let cache = self.clone();
         let written = tokio::task::spawn_blocking(move || {
-            let mut last_saved = cache.last_saved.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_saved = cache.last_saved.lock_unpoisoned();
             if last_saved.as_ref() == Some(&controllers) {
                 return Ok(());
             }

@@ -135,7 +135,7 @@ async fn fetch_secret(join: &JoinFile) -> Result<String, Error> {
     let request = v1::JoinNodeRequest {
         name: join.node.name.clone(),
         token: join.token.clone().unwrap_or_default(),
-        claim: claim.iter().map(|b| format!("{b:02x}")).collect(),
+        claim: quorate_types::hex::encode(claim),
     };
     let client =
         quorate_client::Client::new(&addresses, JOIN_TIMEOUT).map_err(Error::FetchSecret)?;

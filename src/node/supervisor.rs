@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate_types::backoff::exponential;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
@@ -29,7 +30,7 @@ pub(super) async fn supervise(
             return error!(%error, task, "cannot be started: its program is not found");
         }
     };
-    let mut backoff = RESTART_BACKOFF_MIN;
+    let mut retries: u32 = 0;
     loop {
         let started = Instant::now();
         let exit = match spawn_child(&program, task, config) {
@@ -41,15 +42,16 @@ pub(super) async fn supervise(
             Err(error) => Err(error),
         };
         if started.elapsed() > BACKOFF_RESET_UPTIME {
-            backoff = RESTART_BACKOFF_MIN;
+            retries = 0;
         }
+        let backoff = exponential(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX, retries);
         let why = exit.unwrap_or_else(|error| error.to_string());
         warn!(task, why, again_in_s = backoff.as_secs(), "a process of this node has ended");
         tokio::select! {
             () = sleep(backoff) => {}
             Ok(_) = stopping.wait_for(|stop| *stop) => return,
         }
-        backoff = (backoff * 2).min(RESTART_BACKOFF_MAX);
+        retries = retries.saturating_add(1);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pb::agent_client::AgentClient;
@@ -11,6 +11,7 @@ use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportErr
 use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_net::{ChannelPool, DialOptions, NodeIdentity};
 use quorate_pb::internal::v1 as pb;
+use quorate_types::lock::MutexExt as _;
 use tonic::Code;
 
 /// Limit for unacknowledged TCP data: about one renewal attempt, including one retransmission.
@@ -55,7 +56,7 @@ impl GrpcTransport {
     }
 
     fn reserve<'a>(&'a self, address: &'a str) -> Option<Reservation<'a>> {
-        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy = self.busy.lock_unpoisoned();
         busy.insert(address.to_owned()).then(|| Reservation { busy: &self.busy, address })
     }
 }
@@ -68,7 +69,7 @@ struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner).remove(self.address);
+        self.busy.lock_unpoisoned().remove(self.address);
     }
 }
 

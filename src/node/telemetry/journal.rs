@@ -8,9 +8,10 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use quorate_types::lock::MutexExt as _;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Maximum size of the buffer in bytes: days of logs on a quiet node.
@@ -52,14 +53,10 @@ pub struct LogPage {
 }
 
 impl Journal {
-    fn lock(&self) -> MutexGuard<'_, JournalBuffer> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns at most the last `max` lines that have a number of at least `from` and were written
     /// at or after `since_ms`.
     pub fn read(&self, from: u64, since_ms: u64, max: usize) -> LogPage {
-        let buffer = self.lock();
+        let buffer = self.0.lock_unpoisoned();
         let first = buffer.count - buffer.lines.len() as u64;
         let old = usize::try_from(from.saturating_sub(first)).unwrap_or(usize::MAX);
         let wanted = |line: &&LogLine| line.at_ms >= since_ms;
@@ -73,7 +70,7 @@ impl Journal {
 
     /// Puts the lines of an earlier run before those of this one. It renumbers all lines.
     pub(super) fn prepend(&self, earlier: Vec<LogLine>) {
-        let mut buffer = self.lock();
+        let mut buffer = self.0.lock_unpoisoned();
         for line in earlier.into_iter().rev() {
             let bytes = buffer.bytes + line.text.len() + LINE_OVERHEAD_BYTES;
             if bytes > BYTES_MAX {
@@ -87,11 +84,11 @@ impl Journal {
 
     /// Wakes `writer` whenever a line is added.
     pub(super) fn notify(&self, writer: std::thread::Thread) {
-        self.lock().writer = Some(writer);
+        self.0.lock_unpoisoned().writer = Some(writer);
     }
 
     pub(super) fn append(&self, text: &str, at_ms: u64) {
-        let mut buffer = self.lock();
+        let mut buffer = self.0.lock_unpoisoned();
         for line in text.lines() {
             buffer.bytes += line.len() + LINE_OVERHEAD_BYTES;
             buffer.count += 1;
@@ -168,6 +165,6 @@ mod tests {
         assert!(buffer.from_first && buffer.next == 10);
         journal.append(&"x".repeat(2 * BYTES_MAX), 10);
         assert!(journal.read(0, 0, 99).lines.is_empty(), "one that is too long is not kept");
-        assert_eq!(journal.lock().bytes, 0);
+        assert_eq!(journal.0.lock_unpoisoned().bytes, 0);
     }
 }

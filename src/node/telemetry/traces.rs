@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use quorate_domain::status::summary::FailoverRecord;
+use quorate_types::hex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -97,7 +98,7 @@ pub fn trace(control_plane: &str, cluster: &str, failover: &FailoverRecord) -> O
     let id = |what: &str, chars: usize| -> String {
         let name =
             format!("{control_plane}/{cluster}/{}/{}/{what}", failover.closed, failover.started.0);
-        Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).take(chars / 2).collect()
+        hex::encode(Sha256::digest(name)).chars().take(chars).collect()
     };
     let (trace_id, root) = (id("", 32), id("takeover", 16));
     let started = failover.started.0.saturating_sub(failover.before_ms.unwrap_or(0));

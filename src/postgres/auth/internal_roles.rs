@@ -4,9 +4,11 @@
 //! Nothing else uses these roles, and no failover can succeed without them. Their names contain no
 //! characters that need escaping inside quotes.
 
+use quorate_pgwire::quote;
+
 use crate::auth::credentials::{Credentials, Login};
 use crate::auth::login_fallback::{AGENT_ROLE, DEFAULT_DATABASE};
-use crate::sql::connection::{Error, Row, quote_literal};
+use crate::sql::connection::{Error, Row};
 use crate::sql::session::SqlSession;
 
 /// Functions that the rewind user must be able to execute: those that `pg_rewind` needs (PostgreSQL
@@ -237,7 +239,7 @@ pub async fn find_problems(
     }
     let rewind = credentials.rewind.user();
     let functions: Vec<_> =
-        REWIND_FUNCTIONS.iter().map(|f| format!("({})", quote_literal(f))).collect();
+        REWIND_FUNCTIONS.iter().map(|f| format!("({})", quote::literal(f))).collect();
     let sql = format!(
         "SELECT f.name FROM (VALUES {}) AS f(name) \
          WHERE NOT has_function_privilege('{rewind}', 'pg_catalog.' || f.name, 'EXECUTE')",
@@ -272,7 +274,7 @@ pub const ROLE_MISSING: &str = "is not there";
 fn role_status_sql(role: &InternalRole<'_>, settings: &[(&str, &str)]) -> String {
     let name = role.name;
     let settings: Vec<_> =
-        settings.iter().map(|(name, value)| quote_literal(&format!("{name}={value}"))).collect();
+        settings.iter().map(|(name, value)| quote::literal(&format!("{name}={value}"))).collect();
     let settings = settings.join(", ");
     format!(
         "SELECT r.oid IS NOT NULL AS there, coalesce(r.rolcanlogin, false) AS login, \
@@ -353,7 +355,7 @@ pub async fn password_fingerprint(
     session: &mut SqlSession,
     credentials: &Credentials,
 ) -> Result<String, Error> {
-    let names: Vec<_> = roles(credentials).iter().map(|role| quote_literal(role.name)).collect();
+    let names: Vec<_> = roles(credentials).iter().map(|role| quote::literal(role.name)).collect();
     let sql = format!(
         "SELECT coalesce(md5(string_agg(rolpassword, ',' ORDER BY oid)), '') AS mark \
          FROM pg_authid WHERE rolname IN ({})",

@@ -5,7 +5,9 @@
 //! role, which only our OS user may log in as (`peer`, PostgreSQL manual, section 21.9). The second
 //! is the superuser with its password. Both are tried in several databases.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use quorate_types::lock::MutexExt as _;
 
 use crate::sql::connection::LocalTarget;
 
@@ -104,7 +106,7 @@ impl LoginFallback {
     }
 
     fn cache(&self) -> Option<MutexGuard<'_, LoginCache>> {
-        self.cache.as_ref().map(|cache| cache.lock().unwrap_or_else(PoisonError::into_inner))
+        self.cache.as_ref().map(|cache| cache.lock_unpoisoned())
     }
 
     /// Remembers databases that accept connections.

@@ -11,10 +11,11 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
 
+use quorate_types::lock::MutexExt as _;
 use tracing::debug;
 
 use crate::config::{conf, libraries, tls};
@@ -254,7 +255,7 @@ async fn run_dry_start(
 static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 fn running() -> MutexGuard<'static, BTreeSet<String>> {
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+    RUNNING.lock_unpoisoned()
 }
 
 /// Protects a directory from [`remove_stale_scratch_dirs`] until it is dropped.

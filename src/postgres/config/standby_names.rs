@@ -8,9 +8,10 @@
 //! without the member's slot is still treated as unknown.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use quorate_config::Secret;
+use quorate_types::lock::RwLockExt as _;
 use quorate_types::{ClusterName, MemberName};
 
 use crate::config::conf::Standby;
@@ -42,7 +43,7 @@ impl StandbyNames {
     /// Replaces the secret. A node that was given a later control plane secret learns only from its
     /// peers which secret the names derive from.
     pub fn set_secret(&self, secret: &Secret) {
-        secret.clone_into(&mut self.secret.write().unwrap_or_else(PoisonError::into_inner));
+        secret.clone_into(&mut self.secret.write_unpoisoned());
     }
 
     /// Returns the private or plain `application_name` of `member`.
@@ -50,7 +51,7 @@ impl StandbyNames {
         if !private {
             return member.to_string();
         }
-        let secret = self.secret.read().unwrap_or_else(PoisonError::into_inner);
+        let secret = self.secret.read_unpoisoned();
         let suffix = secret.standby_name_token(&self.cluster, member);
         // Member names never contain a dot.
         format!("{member}.{}", suffix.expose().get(..SUFFIX_DIGITS).unwrap_or_default())

@@ -12,10 +12,11 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::{fs, io};
 
 use quorate_types::WallMillis;
+use quorate_types::lock::MutexExt as _;
 
 use crate::data_dir::set_aside::utc_timestamp;
 use crate::data_dir::volume;
@@ -93,7 +94,7 @@ fn original_dir(dir: &Path) -> PathBuf {
 static BEING_CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 pub(crate) fn being_cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    BEING_CLEARED.lock().unwrap_or_else(PoisonError::into_inner)
+    BEING_CLEARED.lock_unpoisoned()
 }
 
 /// Checks whether `dir` is missing or empty, and is not being cleared.

@@ -3,9 +3,10 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use quorate_types::lock::RwLockExt as _;
 use tracing::{info, warn};
 
 use crate::process::os_user::{self, Command, OsUser};
@@ -178,7 +179,7 @@ impl Binaries {
             Ok(found) => {
                 let found = found.selected();
                 info!(dir = %found.dir.display(), "the programs follow the data");
-                *self.selected.write().unwrap_or_else(PoisonError::into_inner) = found;
+                *self.selected.write_unpoisoned() = found;
             }
             Err(error) => warn!(%error, "there are no programs for the data"),
         }
@@ -187,12 +188,12 @@ impl Binaries {
     /// Records the version that a server started from these programs has reported. A minor update
     /// changes it without any change of the directory.
     pub fn record_version(&self, full: &str) {
-        let mut selected = self.selected.write().unwrap_or_else(PoisonError::into_inner);
+        let mut selected = self.selected.write_unpoisoned();
         full.clone_into(&mut selected.version.full);
     }
 
     fn selected(&self) -> SelectedBinaries {
-        self.selected.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.selected.read_unpoisoned().clone()
     }
 
     pub fn dir(&self) -> PathBuf {
@@ -204,7 +205,7 @@ impl Binaries {
     }
 
     pub fn major(&self) -> u32 {
-        self.selected.read().unwrap_or_else(PoisonError::into_inner).version.major
+        self.selected.read_unpoisoned().version.major
     }
 
     pub fn program(&self, name: &str) -> PathBuf {

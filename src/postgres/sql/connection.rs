@@ -9,10 +9,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_types::Lsn;
+use quorate_types::lock::MutexExt as _;
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
@@ -307,7 +308,7 @@ impl Connection {
                 std::future::poll_fn(|cx| connection.poll_message(cx)).await
             {
                 if let AsyncMessage::Notice(notice) = message {
-                    let mut queue = sink.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut queue = sink.lock_unpoisoned();
                     if queue.len() == NOTICES_MAX {
                         queue.pop_front();
                     }
@@ -353,7 +354,7 @@ impl Connection {
     /// Returns the SQL that executes the query, with `PREPARE` on first use. If that SQL fails, the
     /// connection must not be reused, because it is unknown which statements are prepared.
     pub(crate) fn prepared_sql(&self, query: &PreparedQuery) -> String {
-        let mut prepared = self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut prepared = self.prepared.lock_unpoisoned();
         let statement = |(name, sql): &(&'static str, &'static str)| match prepared.insert(name) {
             true => format!("PREPARE {name} AS {sql}; EXECUTE {name};"),
             false => format!("EXECUTE {name};"),
@@ -363,7 +364,7 @@ impl Connection {
 
     /// Drains the notices received since the last call.
     pub fn take_notices(&self) -> Vec<String> {
-        self.notices.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect()
+        self.notices.lock_unpoisoned().drain(..).collect()
     }
 }
 

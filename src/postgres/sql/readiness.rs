@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_domain::member::readiness::CheckResult;
+use quorate_pgwire::quote;
 use tokio::net::TcpStream;
 
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{Command, OsUser};
-use crate::sql::connection::{Error, quote_literal};
+use crate::sql::connection::Error;
 use crate::sql::session::SqlSession;
 use crate::tools::basebackup::SourceServer;
 
@@ -72,7 +73,7 @@ pub async fn databases(session: &mut SqlSession) -> Result<Vec<String>, Error> {
 
 /// Has the server write a page to `path`, with its own permissions and quota. The caller removes it.
 pub async fn write_file(session: &mut SqlSession, path: &Path) -> Result<(), Error> {
-    let path = quote_literal(&path.to_string_lossy());
+    let path = quote::literal(&path.to_string_lossy());
     session.query(&format!("COPY (SELECT repeat('x', 8191)) TO {path}")).await.map(drop)
 }
 
@@ -159,7 +160,7 @@ pub async fn libraries(session: &mut SqlSession) -> Result<Vec<Library>, Error> 
 pub async fn load(session: &mut SqlSession, library: &Library) -> Result<Option<String>, Error> {
     const UNUSABLE: [&str; 3] =
         ["could not access file", "could not load library", "incompatible library"];
-    let Err(error) = session.query(&format!("LOAD {}", quote_literal(&library.name))).await else {
+    let Err(error) = session.query(&format!("LOAD {}", quote::literal(&library.name))).await else {
         return Ok(None);
     };
     match error {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_host::resolver;
+use quorate_pgwire::quote;
 use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Config, NoTls, Socket};
@@ -15,9 +16,7 @@ use tokio_postgres::{Config, NoTls, Socket};
 use crate::auth::credentials::Login;
 use crate::auth::internal_roles::CONNECTION_OPTIONS;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
-use crate::sql::connection::{
-    APPLICATION_NAME, Connection, Error, LocalTarget, Row, quote_literal,
-};
+use crate::sql::connection::{APPLICATION_NAME, Connection, Error, LocalTarget, Row};
 pub use quorate_types::pg_status::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{Lsn, SystemId, Timeline};
 
@@ -135,7 +134,7 @@ impl RemoteServer {
         let sql = format!(
             "SELECT active, coalesce(wal_status = 'lost', false) AS lost \
              FROM pg_get_replication_slots() WHERE slot_name = {}",
-            quote_literal(name)
+            quote::literal(name)
         );
         let rows = self.query(&sql, timeout).await?;
         let slot =
@@ -190,7 +189,7 @@ SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/
         let sql = format!(
             "SELECT count(*) AS n FROM pg_ls_dir('pg_wal', true, false) AS f(name) \
              WHERE length(name) = 24 AND substr(name, 9) = {}",
-            quote_literal(number)
+            quote::literal(number)
         );
         Ok(single_row(self.query(&sql, timeout).await?)?.parse::<u64>("n")? > 0)
     }

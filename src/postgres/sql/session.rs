@@ -5,9 +5,10 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_pgwire::quote;
 use quorate_types::{Lsn, Timeline};
 
-use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row, quote_literal};
+use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row};
 
 /// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
 /// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
@@ -162,7 +163,7 @@ impl SqlSession {
 
     /// Returns a setting's value in this session, or `None` if the setting does not exist.
     pub async fn setting(&mut self, name: &str) -> Result<Option<String>, Error> {
-        let sql = format!("SELECT current_setting({}, true) AS value", quote_literal(name));
+        let sql = format!("SELECT current_setting({}, true) AS value", quote::literal(name));
         Ok(self.row(&sql).await?.optional("value")?.map(str::to_owned))
     }
 
@@ -265,7 +266,7 @@ impl SqlSession {
     /// `reserve_wal`, it retains WAL immediately, and otherwise from the first connection. A slot
     /// that has lost its WAL is useless and is recreated.
     pub async fn create_slot(&mut self, name: &str, reserve_wal: bool) -> Result<bool, Error> {
-        let name = quote_literal(name);
+        let name = quote::literal(name);
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) AS lost FROM pg_get_replication_slots() \
              WHERE slot_name = {name} AND wal_status = 'lost' AND active_pid IS NULL; \
@@ -282,7 +283,9 @@ impl SqlSession {
 
     /// Drops an inactive slot. Returns whether it existed.
     pub async fn drop_slot(&mut self, name: &str) -> Result<bool, Error> {
-        match self.query(&format!("SELECT pg_drop_replication_slot({})", quote_literal(name))).await
+        match self
+            .query(&format!("SELECT pg_drop_replication_slot({})", quote::literal(name)))
+            .await
         {
             Ok(_) => Ok(true),
             // undefined_object
@@ -293,7 +296,7 @@ impl SqlSession {
 
     /// Advances an inactive slot, so that it retains WAL only from `to` on.
     pub async fn advance_slot(&mut self, name: &str, to: Lsn) -> Result<(), Error> {
-        let (name, to) = (quote_literal(name), quote_literal(&to.to_string()));
+        let (name, to) = (quote::literal(name), quote::literal(&to.to_string()));
         // Clamp to the available WAL: advancing past it is an error.
         let sql = format!(
             "SELECT pg_replication_slot_advance({name}, least({to}::pg_lsn, \
@@ -344,7 +347,7 @@ impl SqlSession {
         timeout: Duration,
     ) -> Result<Lsn, Error> {
         let flush = if self.target.fallback.major() >= 17 { ", true" } else { "" };
-        let content = quote_literal(content);
+        let content = quote::literal(content);
         let sql = format!(
             "SELECT pg_logical_emit_message(false, 'quorate', {content}::text{flush}) AS lsn"
         );

@@ -10,12 +10,14 @@
 use std::time::Duration;
 
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use quorate_pgwire::protocol::{authentication, backend, field, frontend, replication};
+use quorate_pgwire::quote;
 use quorate_types::Lsn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use crate::auth::credentials::Login;
-use crate::sql::connection::{Error, LocalTarget, quote_literal};
+use crate::sql::connection::{Error, LocalTarget};
 use crate::sql::session::SqlSession;
 
 /// `application_name` of the connection. It is not a valid member name.
@@ -80,7 +82,7 @@ async fn await_slot(session: &mut SqlSession, slot: &str, condition: &str) -> Re
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_get_replication_slots() \
          WHERE slot_name = {} AND ({condition})) AS yes",
-        quote_literal(slot)
+        quote::literal(slot)
     );
     while session.row(&sql).await?.flag("yes")? {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -125,28 +127,28 @@ impl ReplicationConnection {
         loop {
             let (kind, body) = self.receive().await?;
             match kind {
-                b'Z' => return Ok(()),
-                b'R' => {}
+                backend::READY_FOR_QUERY => return Ok(()),
+                backend::AUTHENTICATION => {}
                 // ParameterStatus, BackendKeyData or NoticeResponse.
                 _ => continue,
             }
             let (code, data) = body.split_first_chunk::<4>().ok_or_else(protocol_error)?;
             match u32::from_be_bytes(*code) {
-                0 => {}
-                10 => {
+                authentication::OK => {}
+                authentication::SASL => {
                     let mut response = Vec::new();
                     push_cstring(&mut response, SCRAM_SHA_256);
                     let first = scram.message();
                     response.extend_from_slice(&encode_length(first.len())?);
                     response.extend_from_slice(first);
-                    self.send(Some(b'p'), &response).await?;
+                    self.send(Some(frontend::PASSWORD), &response).await?;
                 }
-                11 => {
+                authentication::SASL_CONTINUE => {
                     scram.update(data).map_err(connection_lost)?;
                     let response = scram.message().to_vec();
-                    self.send(Some(b'p'), &response).await?;
+                    self.send(Some(frontend::PASSWORD), &response).await?;
                 }
-                12 => scram.finish(data).map_err(connection_lost)?,
+                authentication::SASL_FINAL => scram.finish(data).map_err(connection_lost)?,
                 other => {
                     return Err(Error::ConnectionLost(format!(
                         "it asks for authentication of kind {other}"
@@ -161,16 +163,16 @@ impl ReplicationConnection {
         let mut body = Vec::new();
         // Up to PostgreSQL 14, a standby streams only after IDENTIFY_SYSTEM.
         push_cstring(&mut body, "IDENTIFY_SYSTEM");
-        self.send(Some(b'Q'), &body).await?;
-        while self.receive().await?.0 != b'Z' {}
+        self.send(Some(frontend::QUERY), &body).await?;
+        while self.receive().await?.0 != backend::READY_FOR_QUERY {}
         body.clear();
         // Slot names contain only lowercase letters, digits and underscores.
         push_cstring(&mut body, &format!("START_REPLICATION SLOT {slot} PHYSICAL {from}"));
-        self.send(Some(b'Q'), &body).await?;
+        self.send(Some(frontend::QUERY), &body).await?;
         loop {
             match self.receive().await?.0 {
-                b'W' => return Ok(()),
-                b'N' | b'S' => {}
+                backend::COPY_BOTH_RESPONSE => return Ok(()),
+                backend::NOTICE_RESPONSE | backend::PARAMETER_STATUS => {}
                 _ => return Err(protocol_error()),
             }
         }
@@ -178,10 +180,10 @@ impl ReplicationConnection {
 
     /// Sends hot standby feedback without an `xmin`. The message reports no LSN.
     async fn send_empty_feedback(&mut self) -> Result<(), Error> {
-        let mut body = vec![b'h'];
+        let mut body = vec![replication::HOT_STANDBY_FEEDBACK];
         // The time of sending, then xmin and catalog_xmin, each with an epoch.
         body.extend_from_slice(&[0; 8 + 4 * 4]);
-        self.send(Some(b'd'), &body).await
+        self.send(Some(frontend::COPY_DATA), &body).await
     }
 
     async fn send(&mut self, kind: Option<u8>, body: &[u8]) -> Result<(), Error> {
@@ -198,7 +200,7 @@ impl ReplicationConnection {
         let length = length.checked_sub(4).filter(|n| *n <= MESSAGE_BYTES_MAX);
         let mut body = vec![0; length.ok_or_else(protocol_error)? as usize];
         self.stream.read_exact(&mut body).await.map_err(connection_lost)?;
-        if kind == b'E' { Err(server_error(&body)) } else { Ok((kind, body)) }
+        if kind == backend::ERROR_RESPONSE { Err(server_error(&body)) } else { Ok((kind, body)) }
     }
 }
 
@@ -213,12 +215,12 @@ fn encode_length(bytes: usize) -> Result<[u8; 4], Error> {
 
 /// Parses an ErrorResponse (manual, section 55.8).
 fn server_error(body: &[u8]) -> Error {
-    let field = |wanted: u8| {
+    let value = |wanted: u8| {
         let mut fields = body.split(|b| *b == 0).filter_map(|f| f.split_first());
         let found = fields.find(|(kind, _)| **kind == wanted).map(|(_, text)| text);
         String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
     };
-    Error::Server { code: field(b'C'), message: field(b'M') }
+    Error::Server { code: value(field::CODE), message: value(field::MESSAGE) }
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use quorate_types::shell;
+
 use crate::files;
 use crate::process::os_user::OsUser;
 
@@ -86,9 +88,9 @@ impl UndoStep<'_> {
             Self::StartConf { path, .. }
             | Self::File { path, .. }
             | Self::Limits { pgdata: path, .. } => {
-                format!(" {}", shell_quote(&path.to_string_lossy()))
+                format!(" {}", shell::quote(&path.to_string_lossy()))
             }
-            Self::Unmask(unit) => format!(" unmask {}", shell_quote(unit)),
+            Self::Unmask(unit) => format!(" unmask {}", shell::quote(unit)),
         }
     }
 
@@ -100,11 +102,11 @@ impl UndoStep<'_> {
             }
             Self::Unmask(_) => format!("systemctl{}", self.target_suffix()),
             Self::File { saved: kept, by, .. } => {
-                let kept = shell_quote(&kept.to_string_lossy());
+                let kept = shell::quote(&kept.to_string_lossy());
                 format!("put_back {} {} {kept}{}", by.uid(), by.gid(), self.target_suffix())
             }
             Self::Limits { program, by, .. } => {
-                let program = shell_quote(&program.to_string_lossy());
+                let program = shell::quote(&program.to_string_lossy());
                 format!("limits {} {} {program}{}", by.uid(), by.gid(), self.target_suffix())
             }
         }
@@ -131,9 +133,4 @@ pub(crate) fn add_steps(
     }
     files::write_if_changed(script, text.as_bytes(), 0o600, us)?;
     Ok(())
-}
-
-/// Quotes a word for the shell.
-fn shell_quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', "'\\''"))
 }
