@@ -39,8 +39,9 @@ native: ## compile RocksDB: a few minutes, once per machine
 build: native ## build hanode and hactl for development
 	cargo build --locked --bins
 
-release: native ## build hanode and hactl, optimized
-	cargo build --locked --release --bins
+# Never with --workspace: the test crates would enable the simulator's mutants in the product.
+release: native ## build hanode and hactl, optimized, with OpenTelemetry export
+	cargo build --locked --release --bins --features quorate/otel
 
 demo: ## start or resume a cluster of three nodes on this machine
 	@echo "==> 1 of 4: prerequisites"

@@ -9,8 +9,8 @@ export LC_ALL=C
 shopt -s nullglob
 
 # Lines such as "ring v0.17.14|Apache-2.0 AND ISC". A crate of this workspace has its path in parentheses.
-crates=$(cargo tree --frozen --color never --package quorate --edges normal,no-proc-macro --prefix none \
-  --format '{p}|{l}' | sed 's/ (\*)$//' | grep -v '^[^|]*(' | sort -u)
+crates=$(cargo tree --frozen --color never --package quorate --features otel --edges normal,no-proc-macro \
+  --prefix none --format '{p}|{l}' | sed 's/ (\*)$//' | grep -v '^[^|]*(' | sort -u)
 
 cat packaging/copyright
 while IFS='|' read -r crate license; do

@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use quorate_domain::state::CloseReason;
 use quorate_domain::status::summary::FailoverRecord;
 use quorate_types::hex;
 use serde_json::{Value, json};
@@ -111,7 +112,7 @@ pub fn trace(control_plane: &str, cluster: &str, failover: &FailoverRecord) -> O
         text("quorate.cluster", cluster.to_owned()),
         text("quorate.from", failover.from.to_string()),
         text("quorate.to", to),
-        text("quorate.reason", format!("{:?}", failover.reason)),
+        text("quorate.reason", reason_attribute(failover.reason).to_owned()),
         number("quorate.epoch", failover.closed.0),
     ];
     if !failover.by.is_empty() {
@@ -149,9 +150,22 @@ pub fn trace(control_plane: &str, cluster: &str, failover: &FailoverRecord) -> O
     }]}))
 }
 
+/// Returns the value of the `quorate.reason` attribute. Users' queries depend on these strings.
+fn reason_attribute(reason: CloseReason) -> &'static str {
+    match reason {
+        CloseReason::Initial => "Initial",
+        CloseReason::Crashed => "Crashed",
+        CloseReason::GivenUp => "GivenUp",
+        CloseReason::LeaseLost => "LeaseLost",
+        CloseReason::Switchover => "Switchover",
+        CloseReason::Failover => "Failover",
+        CloseReason::Recovered => "Recovered",
+        CloseReason::Unreachable => "Unreachable",
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use quorate_domain::state::CloseReason;
     use quorate_types::{Epoch, MemberName, WallMillis};
     use tokio::net::TcpListener;
 
@@ -196,6 +210,8 @@ mod tests {
             ("activate", "10900", "11000"),
         ];
         assert_eq!(times, want);
+        let reason = json!({"key": "quorate.reason", "value": {"stringValue": "LeaseLost"}});
+        assert!(spans[0]["attributes"].as_array().unwrap().contains(&reason));
         assert_eq!(spans[0]["traceId"].as_str().unwrap().len(), 32);
         assert!(spans.iter().all(|span| span["traceId"] == spans[0]["traceId"]));
         assert!(spans[1..].iter().all(|span| span["parentSpanId"] == spans[0]["spanId"]));
