@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use quorate_testkit::initdb::Template;
 use quorate_testkit::port::free_port;
 
 /// A PostgreSQL server that is stopped when dropped.
@@ -72,13 +73,16 @@ pub fn create_server_dir(path: PathBuf) -> PathBuf {
 }
 
 impl Postgres {
-    /// Initializes and starts a primary with data checksums.
+    /// Starts a new primary with data checksums. All such primaries share one system identifier.
     pub fn primary() -> Postgres {
         let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
         std::fs::set_permissions(root.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
         let data = create_server_dir(root.path().join("data"));
         create_server_dir(root.path().join("archive"));
-        run("initdb", &["-D", path_str(&data), "-U", "postgres", "-A", "trust", "--no-sync", "-k"]);
+        Template::new(&program("postgres"), "archived").copy_or_create(&data, || {
+            let dir = path_str(&data);
+            run("initdb", &["-D", dir, "-U", "postgres", "-A", "trust", "--no-sync", "-k"]);
+        });
         Postgres::start(data, Arc::new(root))
     }
 

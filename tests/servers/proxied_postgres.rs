@@ -1,12 +1,12 @@
 //! Real PostgreSQL servers for tests: a primary and its standby, each in a temporary directory.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_proxy::{ServerEndpoint, VerifierSource};
+use quorate_testkit::initdb::Template;
 
 pub use quorate_testkit::port::free_port;
 
@@ -94,39 +94,13 @@ fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-fn copy(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp");
-    assert!(status.success(), "cp {from:?} {to:?}: {status}");
-}
-
-/// A data directory fresh from initdb, which takes longer than most tests. It is shared by all
-/// tests that use the same binaries, user and locale.
-fn template() -> PathBuf {
-    let mut key = DefaultHasher::new();
-    let binary = pg_binary("postgres");
-    let changed = binary.metadata().and_then(|metadata| metadata.modified()).expect("postgres");
-    let environment = ["LC_ALL", "LC_COLLATE", "LC_CTYPE", "LANG", "TZ"].map(std::env::var_os);
-    (binary, changed, server_uid(), environment).hash(&mut key);
-    let cache = &quorate_testkit::build_dir().join("tmp");
-    let template = cache.join(format!("initdb-{:016x}", key.finish()));
-    if !template.exists() {
-        let (_root, dir, _) = temp_data_dir();
-        run("initdb", &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
-        std::fs::create_dir_all(cache).expect("a directory");
-        let staged = tempfile::tempdir_in(cache).expect("a directory");
-        copy(&dir, &staged.path().join("data"));
-        // Another test may have been faster.
-        let renamed = std::fs::rename(staged.path().join("data"), &template);
-        assert!(template.exists(), "{renamed:?}");
-    }
-    template
-}
-
 impl Postgres {
     /// Starts a new primary with the ordinary user.
     pub fn primary() -> Postgres {
         let (root, dir, port) = temp_data_dir();
-        copy(&template(), &dir);
+        Template::new(&pg_binary("postgres"), "proxied").copy_or_create(&dir, || {
+            run("initdb", &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
+        });
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\
                    host replication all all trust\n";
         std::fs::write(dir.join("pg_hba.conf"), hba).expect("pg_hba.conf");

@@ -3,6 +3,7 @@
 //! The test runner reports a skipped test as passed and hides its output. `.ci/run` therefore sets
 //! [`NO_SKIP`], which turns a skip into a failure unless the reason is the PostgreSQL version.
 
+pub mod initdb;
 pub mod port;
 
 use std::ffi::OsStr;

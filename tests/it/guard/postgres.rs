@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_guard::{Credentials, ProcessExit, StartSpec, TreeState};
 use quorate_harness::postgres_program;
 use quorate_host::clock::boot_now;
+use quorate_testkit::initdb::Template;
 
 use super::harness::{
     GuardEnv, RunningTree, is_alive, members, process_state, send_signal, stop, until,
@@ -31,9 +32,11 @@ impl GuardedServer {
         let env = GuardEnv::new();
         let user = env.chown_to("postgres");
         let data = env.dir().join("data");
-        let args = ["-D", data.to_str().expect("text"), "-A", "trust", "-N"];
-        let output = as_user(&user, &postgres_program("initdb"), &args);
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Template::new(&postgres_program("postgres"), "guarded").copy_or_create(&data, || {
+            let args = ["-D", data.to_str().expect("text"), "-A", "trust", "-N"];
+            let output = as_user(&user, &postgres_program("initdb"), &args);
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        });
         GuardedServer { env, user }
     }
 

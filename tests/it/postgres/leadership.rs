@@ -22,7 +22,7 @@ async fn current_lsn(member: &mut PgMember) -> Lsn {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_begins_as_a_sealed_standby() {
     let env = PgEnv::new().await;
-    let (mut a, _) = PgMember::bootstrap(&env, "a").await;
+    let (mut a, _) = PgMember::bootstrap_with_initdb(&env, "a").await;
     // `initdb` never overwrites existing data.
     let options = initdb::Options::default();
     let (binaries, user, credentials) = (&env.binaries, &env.user, &env.credentials);

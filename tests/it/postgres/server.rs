@@ -25,8 +25,9 @@ use quorate_postgres::process::start::{self, ServerRunState, SignalFile};
 use quorate_postgres::sql::connection::LocalTarget;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::basebackup::{self, SourceServer};
-use quorate_postgres::tools::initdb;
+use quorate_postgres::tools::{controldata, initdb};
 use quorate_postgres::wal::{self, timeline_history};
+use quorate_testkit::initdb::Template;
 use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
 
@@ -170,22 +171,40 @@ impl PgMember {
         Self { name, layout, settings, rules, session, user, binaries, server: None }
     }
 
-    /// Runs `initdb` for a new member and starts it as a sealed standby.
+    /// Creates the first member of a cluster and starts it as a sealed standby. Its data directory
+    /// is a cached copy, so the system identifier is the same in every test.
     pub async fn bootstrap(env: &PgEnv, name: &str) -> (Self, SystemId) {
-        let mut member = Self::new(env, name);
+        let member = Self::new(env, name);
+        let template = Template::new(&env.binaries.program("postgres"), "member");
+        if !template.copy_to(&member.layout.pgdata) {
+            member.initdb(env).await;
+            template.save(&member.layout.pgdata);
+        }
+        member.start_new_cluster().await
+    }
+
+    /// Like [`Self::bootstrap`], but always runs `initdb`.
+    pub async fn bootstrap_with_initdb(env: &PgEnv, name: &str) -> (Self, SystemId) {
+        let member = Self::new(env, name);
+        let created = member.initdb(env).await;
+        let (member, system_id) = member.start_new_cluster().await;
+        assert_eq!(created, system_id);
+        (member, system_id)
+    }
+
+    async fn initdb(&self, env: &PgEnv) -> SystemId {
         let options = initdb::Options { segment_mib: 1, ..initdb::Options::default() };
-        let control = initdb::create(
-            &env.binaries,
-            &env.user,
-            &member.layout,
-            &env.credentials,
-            &options,
-            &member.settings,
-        )
-        .await
-        .unwrap();
-        member.start(ReplicationRole::Sealed { promised: Epoch(2) }).await;
-        (member, control.system_id)
+        let PgEnv { binaries, user, credentials, .. } = env;
+        let create =
+            initdb::create(binaries, user, &self.layout, credentials, &options, &self.settings);
+        create.await.unwrap().system_id
+    }
+
+    async fn start_new_cluster(mut self) -> (Self, SystemId) {
+        let control =
+            controldata::read(&self.binaries, &self.user, &self.layout.pgdata).await.unwrap();
+        self.start(ReplicationRole::Sealed { promised: Epoch(2) }).await;
+        (self, control.system_id)
     }
 
     /// Returns the connection parameters for cloning or rewinding from this member as `user`.
