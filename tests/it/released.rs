@@ -29,6 +29,7 @@ mod b3ad1af;
 mod export;
 mod programs;
 mod repository;
+mod rust_api;
 mod store;
 
 type Types = TypeConfig<BootRuntime>;
