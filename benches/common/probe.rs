@@ -7,10 +7,11 @@
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_harness::{Conn, Endpoint, STEP_TIMEOUT, poll_until};
+use quorate_types::lock::MutexExt;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Config, NoTls};
 
@@ -75,7 +76,7 @@ impl WriteProbe {
     }
 
     fn rows(&self) -> Vec<AcknowledgedRow> {
-        self.shared.rows.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.rows.lock_unpoisoned().clone()
     }
 
     /// Returns the number of acknowledged rows.
@@ -159,7 +160,7 @@ async fn run(endpoints: Vec<Endpoint>, mut rng: SplitMix64, shared: Arc<ProbeSta
             let done = tokio::time::timeout(WRITE_TIMEOUT, insert_row(id, &hosts)).await;
             if matches!(done, Ok(Ok(true))) {
                 let row = AcknowledgedRow { id, started, ended: Instant::now() };
-                shared.rows.lock().unwrap_or_else(PoisonError::into_inner).push(row);
+                shared.rows.lock_unpoisoned().push(row);
             } else {
                 shared.failures.fetch_add(1, Ordering::SeqCst);
             }

@@ -10,7 +10,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -18,6 +18,7 @@ use nix::unistd::{Pid, User};
 use quorate_bench::{create_server_dir, machine, server_user};
 use quorate_harness::reaper::Reaper;
 use quorate_harness::{Endpoint, PrivateNetwork, Proc, write_file};
+use quorate_types::lock::MutexExt;
 
 /// Default PostgreSQL port.
 pub const PORT: u16 = 5432;
@@ -166,7 +167,7 @@ impl VirtualHosts {
     }
 
     fn running(&self, i: usize) -> std::sync::MutexGuard<'_, Option<RunningHost>> {
-        self.running[i].lock().unwrap_or_else(PoisonError::into_inner)
+        self.running[i].lock_unpoisoned()
     }
 
     // ---- programs ----
@@ -203,7 +204,7 @@ impl VirtualHosts {
         let log = File::options().create(true).append(true).open(log).expect("a log file");
         command.stdout(log.try_clone().expect("a descriptor")).stderr(log);
         let service = command.spawn().unwrap_or_else(|e| panic!("{name}: {e}"));
-        let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.services.lock_unpoisoned();
         // Reap the services of killed hosts.
         services.retain_mut(|s| matches!(s.try_wait(), Ok(None)));
         services.push(service);
@@ -239,7 +240,7 @@ impl Drop for VirtualHosts {
         for i in 0..self.running.len() {
             self.kill(i);
         }
-        for service in self.services.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
+        for service in self.services.lock_unpoisoned().iter_mut() {
             let _ = service.wait();
         }
         let _ = fs::remove_dir_all(&self.dir);

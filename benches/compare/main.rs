@@ -25,7 +25,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
@@ -33,6 +33,7 @@ use quorate_bench::outcome::FaultOutcome;
 use quorate_bench::stats::{output_dir, write_json};
 use quorate_bench::{isolated, log_progress, machine};
 use quorate_harness::{PrivateNetwork, hanode_bin};
+use quorate_types::lock::MutexExt;
 
 use auto_failover::AutoFailover;
 use hosts::VirtualHosts;
@@ -209,7 +210,7 @@ fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file:
         let (current, write_now) = (current_fault.clone(), write.clone());
         let result = isolated(move || {
             let on_event = move |event| {
-                let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut current = current.lock_unpoisoned();
                 *current = match event {
                     RoundEvent::FaultStarted(fault) => Some(fault),
                     RoundEvent::FaultFinished(outcome) => {
@@ -240,8 +241,7 @@ fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file:
         });
         let Err(reason) = result else { return };
         let reason = reason.lines().next().unwrap_or_default().to_owned();
-        let Some(fault) = current_fault.lock().unwrap_or_else(PoisonError::into_inner).take()
-        else {
+        let Some(fault) = current_fault.lock_unpoisoned().take() else {
             log_progress(&format!("  nothing more of it in this round: {reason}"));
             return;
         };

@@ -2,7 +2,7 @@
 //! controllers the same RPCs as a real agent, at the same rate.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use quorate_agent_rpc::RpcClient;
@@ -14,6 +14,7 @@ use quorate_domain::state::generation::Generation;
 use quorate_domain::state::{ClusterSpec, TenureStage};
 use quorate_net::{DialOptions, NodeIdentity};
 use quorate_node::rpc::agent_client::GrpcTransport;
+use quorate_types::lock::MutexExt;
 use quorate_types::{MemberName, NodeName};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -32,10 +33,6 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 const REGISTER_BACKOFF: Duration = Duration::from_millis(300);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Epoch history of one cluster, as its members learned it.
 #[derive(Debug, Default)]
@@ -60,7 +57,7 @@ impl SimulatedCluster {
     }
 
     pub fn progress(&self) -> MutexGuard<'_, EpochProgress> {
-        lock(&self.progress)
+        self.progress.lock_unpoisoned()
     }
 
     /// Simulates killing or restarting all processes of a member.
@@ -193,8 +190,8 @@ impl Fleet {
     /// Returns the renewal latencies and the number of unacknowledged renewals since the last call.
     pub fn take_renewals(&self) -> (Series, usize) {
         (
-            std::mem::take(&mut *lock(&self.renewals)),
-            std::mem::take(&mut *lock(&self.failed_renewals)),
+            std::mem::take(&mut *self.renewals.lock_unpoisoned()),
+            std::mem::take(&mut *self.failed_renewals.lock_unpoisoned()),
         )
     }
 }
@@ -231,13 +228,13 @@ impl SimulatedNode {
             }
             let cluster_now = &self.world.clusters[hosted.n];
             let others = (0..NAMES.len()).filter(|m| *m != hosted.m && cluster_now.is_alive(*m));
-            let report = lock(&hosted.member).report(others.map(member_name));
+            let report = hosted.member.lock_unpoisoned().report(others.map(member_name));
             let request = ReportRequest {
                 cluster: cluster.clone(),
                 member: name.clone(),
                 node: self.name.clone(),
                 report,
-                generation: *lock(&self.generation),
+                generation: *self.generation.lock_unpoisoned(),
             };
             let delay = match self.client.report(&request, REPORT_TIMEOUT).await {
                 Ok(_) => self.client.pacing().repeat_interval(REPORT_INTERVAL),
@@ -258,7 +255,7 @@ impl SimulatedNode {
                 sleep(RETRY_BACKOFF).await;
                 continue;
             }
-            let generation = *lock(&self.generation);
+            let generation = *self.generation.lock_unpoisoned();
             let wait = self.client.pacing().poll_wait(POLL_WAIT);
             let wait_ms = wait.as_millis() as u64;
             let request = PollRequest { clusters, known_index, known_access, wait_ms, generation };
@@ -267,7 +264,7 @@ impl SimulatedNode {
                 continue;
             };
             self.client.update_controllers(reply.controllers, (reply.generation, reply.index));
-            *lock(&self.generation) = reply.generation;
+            *self.generation.lock_unpoisoned() = reply.generation;
             if reply.index < known_index {
                 continue;
             }
@@ -276,7 +273,7 @@ impl SimulatedNode {
             for hosted in &self.members {
                 let Some(state) = reply.clusters.get(&cluster_name(hosted.n)) else { continue };
                 self.world.clusters[hosted.n].observe(state);
-                lock(&hosted.member).apply_state(state);
+                hosted.member.lock_unpoisoned().apply_state(state);
                 hosted.changed.notify_one();
             }
             self.claims.notify_one();
@@ -289,7 +286,8 @@ impl SimulatedNode {
         let (mut due, mut renewed) = (Instant::now(), None::<Instant>);
         loop {
             let living = self.members.iter().filter(|hosted| self.is_alive(hosted));
-            let claims: Vec<_> = living.filter_map(|hosted| lock(&hosted.member).claim()).collect();
+            let claims: Vec<_> =
+                living.filter_map(|hosted| hosted.member.lock_unpoisoned().claim()).collect();
             let fresh = claims.iter().any(|claim| !held.contains(claim));
             held.clone_from(&claims);
             renewed = renewed.filter(|_| !claims.is_empty());
@@ -299,24 +297,27 @@ impl SimulatedNode {
                 drop(tokio::time::timeout(wait, self.claims.notified()).await);
                 continue;
             }
-            let generation = *lock(&self.generation);
+            let generation = *self.generation.lock_unpoisoned();
             let request =
                 RenewRequest { node: self.name.clone(), claims: claims.clone(), generation };
             let Ok(reply) = self.client.renew(&request, RENEW_TIMEOUT).await else {
-                *lock(&self.world.failed_renewals) += 1;
+                *self.world.failed_renewals.lock_unpoisoned() += 1;
                 sleep(self.client.retry_pacing().renew_backoff(RETRY_BACKOFF)).await;
                 continue;
             };
-            lock(&self.world.renewals).0.push(since_ms(now));
+            self.world.renewals.lock_unpoisoned().0.push(since_ms(now));
             if renewed.replace(now).is_some_and(|sent| sent.elapsed() > LEASE_TTL) {
                 self.world.expired.fetch_add(claims.len(), Ordering::Relaxed);
             }
             for (claim, renewal) in claims.iter().zip(reply.renewals) {
-                let hosted = self.members.iter().find(|p| lock(&p.member).cluster == claim.cluster);
+                let hosted = self
+                    .members
+                    .iter()
+                    .find(|p| p.member.lock_unpoisoned().cluster == claim.cluster);
                 let Some(hosted) = hosted.filter(|_| renewal == Renewal::Acknowledged) else {
                     continue;
                 };
-                if lock(&hosted.member).on_lease_acknowledged(claim.epoch) {
+                if hosted.member.lock_unpoisoned().on_lease_acknowledged(claim.epoch) {
                     hosted.changed.notify_one();
                 }
             }

@@ -1,9 +1,10 @@
 //! PostgreSQL client connections for tests.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage};
 
@@ -63,7 +64,7 @@ impl Conn {
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
                 if let AsyncMessage::Notice(notice) = message {
                     let text = format!("{}: {}", notice.severity(), notice.message());
-                    sink.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+                    sink.lock_unpoisoned().push(text);
                 }
             }
         });
@@ -76,7 +77,7 @@ impl Conn {
 
     /// Returns the notices received since the last call.
     pub fn take_notices(&self) -> Vec<String> {
-        std::mem::take(&mut self.notices.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.notices.lock_unpoisoned())
     }
 
     /// Runs statements and returns all rows as text.

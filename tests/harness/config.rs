@@ -100,7 +100,7 @@ pub fn node_name(i: usize) -> String {
 /// Writes the secrets and one configuration file per node into `dir`. `hosts` has the address of
 /// each node.
 pub fn write(dir: &Path, hosts: &[String], options: &Options) {
-    let secret: String = random(32).iter().map(|b| format!("{b:02x}")).collect();
+    let secret = quorate_types::hex::encode(random(32));
     write_file(&dir.join("secret"), &secret, 0o600);
     write_file(&dir.join("superuser"), SUPERUSER_PASSWORD, 0o600);
     for i in 0..hosts.len() {

@@ -1,9 +1,11 @@
 //! Records the outcome that clients saw for each row they wrote.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use quorate_types::lock::MutexExt;
 
 /// Outcome of a write as seen by its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,12 +59,12 @@ impl Journal {
     }
 
     pub fn record(&self, entry: Entry) {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
+        self.entries.lock_unpoisoned().push(entry);
     }
 
     /// Returns a copy of all entries.
     pub fn entries(&self) -> Vec<Entry> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.entries.lock_unpoisoned().clone()
     }
 
     /// Returns the number of acknowledged rows.

@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use quorate_types::lock::MutexExt;
 
 use crate::client::{APP_USER, Conn, Endpoint, application};
 use crate::cluster::Cluster;
@@ -110,12 +112,12 @@ impl ListWorkload {
         let rows = rows.map_err(|error| error.to_string())?;
         let last: BTreeMap<u64, Vec<u64>> =
             rows.iter().map(|row| (number(&row[0]), numbers(&row[1]))).collect();
-        check(&self.transactions.lock().unwrap_or_else(PoisonError::into_inner), &last)
+        check(&self.transactions.lock_unpoisoned(), &last)
     }
 
     /// Returns the history in the input format of the Elle checker (`--model list-append`).
     pub fn history(&self) -> String {
-        let transactions = self.transactions.lock().unwrap_or_else(PoisonError::into_inner);
+        let transactions = self.transactions.lock_unpoisoned();
         let nanos = |at: Instant| at.saturating_duration_since(self.started).as_nanos();
         let mut lines: Vec<(u128, usize, &str, String)> = Vec::new();
         for transaction in transactions.iter() {
@@ -336,7 +338,7 @@ impl Client {
         };
         let transaction =
             Transaction { client: self.number, started, ended, ops: parts, outcome: end };
-        self.transactions.lock().unwrap_or_else(PoisonError::into_inner).push(transaction);
+        self.transactions.lock_unpoisoned().push(transaction);
         end
     }
 }

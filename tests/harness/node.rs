@@ -4,11 +4,12 @@ use std::fs::File;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate_config::{Config, Secret};
 use quorate_net::NodeIdentity;
+use quorate_types::lock::MutexExt;
 
 use crate::address::{API_PORT, SQL_PORT};
 use crate::client::Endpoint;
@@ -170,19 +171,19 @@ impl Node {
 
     /// Selects the daemon binary for the next start. `None` selects the one under test.
     pub fn install(&self, program: Option<PathBuf>) {
-        *self.program.lock().unwrap_or_else(PoisonError::into_inner) = program;
+        *self.program.lock_unpoisoned() = program;
     }
 
     /// Whether the daemon is the one built from this source tree, and not another version.
     pub fn runs_built_daemon(&self) -> bool {
-        let installed = self.program.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        let installed = self.program.lock_unpoisoned().is_some();
         !installed && std::env::var_os("HANODE_BIN").is_none()
     }
 
     /// Builds a `hanode` command that runs in this node's network namespace.
     pub fn hanode(&self, arguments: &[&str]) -> Command {
         use std::os::unix::process::CommandExt;
-        let program = self.program.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let program = self.program.lock_unpoisoned().clone();
         let mut command = Command::new(program.unwrap_or_else(|| hanode_bin().into()));
         command.args(arguments).current_dir("/").stdin(Stdio::null());
         if self.has_clock() {
@@ -213,7 +214,7 @@ impl Node {
 
     /// Starts the daemon, appending to its log.
     pub fn start(&self) {
-        let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut child = self.child.lock_unpoisoned();
         if let Some(old) = child.as_mut() {
             let ended = old.try_wait().expect("a child");
             assert!(ended.is_some(), "the daemon of {} runs already", self.name);
@@ -230,7 +231,7 @@ impl Node {
 
     /// Returns the daemon process. Panics if it is not running.
     pub fn daemon(&self) -> Proc {
-        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
+        let child = self.child.lock_unpoisoned();
         let pid = child.as_ref().map(|c| c.id() as i32).expect("the daemon was started");
         Proc::find(pid).unwrap_or_else(|| panic!("the daemon of {} has ended", self.name))
     }
@@ -245,7 +246,7 @@ impl Node {
 
     /// Returns the daemon's exit status, or `None` while it runs.
     pub fn exit_status(&self) -> Option<ExitStatus> {
-        let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut child = self.child.lock_unpoisoned();
         child.as_mut().and_then(|c| c.try_wait().expect("a child"))
     }
 
@@ -275,7 +276,7 @@ impl Node {
         let output = output.await.expect("no panic");
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "hanode stop of {}: {errors}", self.name);
-        if self.child.lock().unwrap_or_else(PoisonError::into_inner).is_some() {
+        if self.child.lock_unpoisoned().is_some() {
             self.wait_for_exit(STEP_TIMEOUT).await;
         }
     }

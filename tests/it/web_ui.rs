@@ -153,7 +153,7 @@ fn actions_need_a_token_and_the_displayed_epoch() {
     let key = format!("quorate.ann.{}", "ab".repeat(32));
     fake.update_view(|view| {
         let keys = &mut Arc::make_mut(&mut view.state).access.keys;
-        let digest = Sha256::digest(&key).iter().map(|b| format!("{b:02x}")).collect();
+        let digest = quorate_types::hex::encode(Sha256::digest(&key));
         let made_at = WallMillis(1);
         let stored = ApiTokenRecord { role: Role::Operator, digest, until: None, made_at };
         keys.insert(KeyName::new("ann").unwrap(), stored);

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_types::calendar;
+use quorate_types::hex;
 use ring::{digest, hmac};
 
 /// A fault injected into a request.
@@ -202,10 +203,6 @@ fn read_request(reader: &mut BufReader<impl Read + Write>) -> Option<Request> {
     Some(Request { method, target, path, query, headers, body })
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Computes AWS Signature Version 4.
 fn signature(request: &Request, secret: &str, signed: &str, scope: &str) -> String {
     let mut query: Vec<_> = request.query.iter().map(|(k, v)| format!("{k}={v}")).collect();
@@ -219,7 +216,7 @@ fn signature(request: &Request, secret: &str, signed: &str, scope: &str) -> Stri
         query.join("&"),
         request.headers["x-amz-content-sha256"]
     );
-    let hash = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
+    let hash = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()));
     let text = format!("AWS4-HMAC-SHA256\n{}\n{scope}\n{hash}", request.headers["x-amz-date"]);
     let sign = |key: &[u8], text: &str| {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
@@ -227,7 +224,7 @@ fn signature(request: &Request, secret: &str, signed: &str, scope: &str) -> Stri
     };
     let key =
         scope.split('/').fold(format!("AWS4{secret}").into_bytes(), |key, part| sign(&key, part));
-    hex(&sign(&key, &text))
+    hex::encode(sign(&key, &text))
 }
 
 /// Converts a date such as `20261224T041500Z` to Unix seconds.
