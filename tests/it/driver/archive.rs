@@ -1,6 +1,6 @@
 //! Tests of the files that a new primary queues for `archive_command`.
 
-use quorate_agent::driver::{Database, StartMode};
+use quorate_agent::driver::{PrimaryRole, ProcessControl, StandbyRole, StartMode};
 use quorate_types::Epoch;
 
 use super::harness::*;

@@ -3,7 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::task::Poll;
 
-use quorate_agent::driver::{Database, Error, MaintenanceInput};
+use quorate_agent::driver::{Error, Maintenance, MaintenanceInput, PrimaryRole};
 use quorate_types::Epoch;
 
 use super::harness::*;

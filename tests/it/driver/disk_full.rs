@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_agent::driver::{Database, DiskUsage, Error};
+use quorate_agent::driver::{DataStorage, DiskUsage, Error, ProcessControl, StandbyRole};
 use quorate_domain::state::observation::DataDirState;
 use quorate_harness::SmallDisk;
 use quorate_types::Epoch;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, RewindOutcome, StartMode};
+use quorate_agent::driver::{DataStorage, ProcessControl, RewindOutcome, StandbyRole, StartMode};
 use quorate_domain::member::data_identity::find_unmounted;
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::member::member_record::DataMark;

@@ -5,7 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use quorate_agent::driver::{
-    Database, Error, ExitProof, MaintenanceInput, ProcessTree, ServerStatus, StartMode,
+    DataStorage, Error, ExitProof, Maintenance, MaintenanceInput, Monitoring, PrimaryRole,
+    ProcessControl, ProcessTree, ServerStatus, StandbyRole, StartMode,
 };
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::state::alarm::AlarmCode;

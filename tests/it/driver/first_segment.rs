@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 
-use quorate_agent::driver::{Database, Error, SealedWalEnd};
+use quorate_agent::driver::{Error, Maintenance, ProcessControl, SealedWalEnd, StandbyRole};
 use quorate_postgres::wal::Segment;
 use quorate_types::{Epoch, Timeline};
 

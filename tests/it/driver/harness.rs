@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::driver::{
-    Database, Error, MaintenanceInput, PeerStatus, ProcessTree, SealedWalEnd, ServerStatus,
-    StartMode,
+    DataStorage, Error, MaintenanceInput, Monitoring, PeerStatus, PrimaryRole, ProcessControl,
+    ProcessTree, SealedWalEnd, ServerStatus, StandbyRole, StartMode,
 };
 use quorate_config::{Config, Secret};
 use quorate_domain::member::desired::StandbyDuty;

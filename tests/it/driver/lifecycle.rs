@@ -1,6 +1,9 @@
 //! Tests the lifecycle of two members: initialization, clone, switchover, crash and rewind.
 
-use quorate_agent::driver::{Database, ExitProof, RewindOutcome, RunRole, RunState, ServerStatus};
+use quorate_agent::driver::{
+    DataStorage, ExitProof, Maintenance, Monitoring, PrimaryRole, ProcessControl, RewindOutcome,
+    RunRole, RunState, ServerStatus, StandbyRole,
+};
 use quorate_domain::member::health::{HealthProbe, HealthProbeResult, ProcessActivity};
 use quorate_domain::state::observation::{DataDirState, Fencing};
 use quorate_types::Epoch;

@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, MaintenanceInput, ProcessTree};
+use quorate_agent::driver::{
+    Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl, ProcessTree,
+    StandbyRole,
+};
 use quorate_domain::member::health::{HealthProbe, HealthProbeResult};
 use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::sql::connection::{self, LocalTarget};

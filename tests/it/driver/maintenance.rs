@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use quorate_agent::driver::{
-    Database, MaintenanceInput, MaintenanceResult, ServerStatus, StartMode,
+    DataStorage, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring, PrimaryRole,
+    ProcessControl, ServerStatus, StandbyRole, StartMode,
 };
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::protocol::sync_config::SyncConfig;

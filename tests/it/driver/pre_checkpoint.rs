@@ -1,6 +1,6 @@
 //! Tests the checkpoint that precedes a clean shutdown.
 
-use quorate_agent::driver::Database;
+use quorate_agent::driver::PrimaryRole;
 
 use super::faults::{FrozenProcess, find_pid};
 use super::harness::*;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use quorate_agent::driver::Database;
+use quorate_agent::driver::Monitoring;
 use quorate_domain::fixture::Bench;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent::driver::{Database, Error, RewindOutcome, ServerStatus, StartMode};
+use quorate_agent::driver::{
+    DataStorage, Error, Maintenance, Monitoring, PrimaryRole, ProcessControl, RewindOutcome,
+    ServerStatus, StandbyRole, StartMode,
+};
 use quorate_config::Secret;
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::member_record::DataMark;

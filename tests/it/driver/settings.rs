@@ -2,7 +2,9 @@
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use quorate_agent::driver::{Database, MaintenanceInput, MaintenanceResult, StartMode};
+use quorate_agent::driver::{
+    Maintenance, MaintenanceInput, MaintenanceResult, ProcessControl, StandbyRole, StartMode,
+};
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;

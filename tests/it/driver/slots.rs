@@ -1,6 +1,6 @@
 //! Tests promotion when `max_replication_slots` is exhausted.
 
-use quorate_agent::driver::Database;
+use quorate_agent::driver::PrimaryRole;
 use quorate_types::Epoch;
 
 use super::harness::*;

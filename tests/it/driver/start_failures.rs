@@ -4,7 +4,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use quorate_agent::driver::{Database, ProcessTree, ServerStatus, StartMode};
+use quorate_agent::driver::{
+    DataStorage, Maintenance, Monitoring, ProcessControl, ProcessTree, ServerStatus, StartMode,
+};
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_types::Epoch;
 
