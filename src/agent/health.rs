@@ -3,7 +3,7 @@
 //! Each probe runs independently, so an unanswered one blocks nothing else. `domain::health`
 //! evaluates the results. This module schedules the probes and acts on the verdict.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_domain::member::health::{
@@ -17,6 +17,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::GuardId;
+use quorate_types::lock::MutexExt;
 use tracing::{error, info};
 
 use crate::driver::Database;
@@ -93,10 +94,6 @@ async fn monitor<RT: Runtime, D: Database, C: Clock>(
     runtime::first_of(tasks).await;
 }
 
-fn lock(health: &Mutex<HealthMonitor>) -> MutexGuard<'_, HealthMonitor> {
-    health.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Runs one probe repeatedly.
 async fn run_probe<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
@@ -105,7 +102,7 @@ async fn run_probe<RT: Runtime, D: Database, C: Clock>(
 ) {
     let timeout = if probe == HealthProbe::New { CONNECT_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
     loop {
-        lock(health).record_start(probe, shared.clock.now());
+        health.lock_unpoisoned().record_start(probe, shared.clock.now());
         let result = shared.database.probe(probe, timeout).await;
         if probe == HealthProbe::New {
             // The primary needs this from its standbys, and status views show it for both roles.
@@ -114,7 +111,7 @@ async fn run_probe<RT: Runtime, D: Database, C: Clock>(
                 matches!(result, HealthProbeResult::Ok { .. } | HealthProbeResult::Exhausted);
             service.barred = matches!(result, HealthProbeResult::AllSessionsRefused(_));
         }
-        lock(health).record_result(probe, &result, shared.clock.now());
+        health.lock_unpoisoned().record_result(probe, &result, shared.clock.now());
         RT::sleep(PROBE_INTERVAL).await;
     }
 }
@@ -134,10 +131,10 @@ async fn evaluate<RT: Runtime, D: Database, C: Clock>(
         }
         let checkpointer = RT::timeout(SAMPLE_TIMEOUT, shared.database.checkpointer()).await;
         if let Ok((activity, overdue)) = checkpointer {
-            lock(health).record_checkpointer(activity, overdue, shared.clock.now());
+            health.lock_unpoisoned().record_checkpointer(activity, overdue, shared.clock.now());
         }
         let since = {
-            let health = lock(health);
+            let health = health.lock_unpoisoned();
             let waiting = health.is_waiting(EVALUATION_INTERVAL, shared.clock.now());
             waiting.then(|| health.pending_since(HealthProbe::New))
         };
@@ -145,11 +142,11 @@ async fn evaluate<RT: Runtime, D: Database, C: Clock>(
             && let Ok(vitals) = RT::timeout(SAMPLE_TIMEOUT, shared.database.vitals(since)).await
         {
             tracing::debug!(member = %shared.member.name, ?vitals, "an answer is missing");
-            lock(health).record_snapshot(&vitals, shared.clock.now());
+            health.lock_unpoisoned().record_snapshot(&vitals, shared.clock.now());
         }
         let has_candidate = target.primary && has_failover_candidate(shared);
         let (verdict, alarms) = {
-            let mut health = lock(health);
+            let mut health = health.lock_unpoisoned();
             health.set_has_replacement(has_candidate);
             health.evaluate(shared.clock.now())
         };

@@ -1,7 +1,7 @@
 //! State shared by the tasks of one member, and the reports built from it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_domain::member::cascade;
@@ -23,6 +23,7 @@ use quorate_domain::status::local_member::LocalMember;
 use quorate_host::clock::Clock;
 use quorate_host::watch;
 use quorate_types::disk_space::{Disks, SetAsideDir};
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 use tokio::sync::Notify;
 
@@ -148,7 +149,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
 
     /// Locks the state. Hold the lock for a few assignments only, never across an await.
     pub fn lock(&self) -> MutexGuard<'_, MemberRuntime> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock_unpoisoned()
     }
 
     /// Changes the state and triggers a report to the leader.

@@ -44,6 +44,7 @@ use quorate_domain::state::{ClusterPhase, ClusterState, TenureStage};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
+use quorate_types::backoff;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 use tracing::{debug, error, info, warn};
 
@@ -585,7 +586,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Err(error) => {
                 warn!(member = %self.shared.member.name, %error, "an action failed");
                 self.shared.set_problem("action", Some(error.to_string()));
-                let delay = BACKOFF_MIN.saturating_mul(1 << self.failures.min(8)).min(BACKOFF_MAX);
+                let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, self.failures);
                 self.failures += 1;
                 StepDelay::Backoff(delay)
             }

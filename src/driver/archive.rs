@@ -25,6 +25,7 @@ use quorate_host::atomic_file;
 use quorate_postgres::data_dir::disk_reserve;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::wal::{archive_status, timeline_history};
+use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -32,7 +33,7 @@ use tracing::{info, warn};
 use crate::archive::backfill::ArchiveBackfill;
 use crate::archive::retry::{ArchiverStats, MaybeArchived};
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Interval between archive checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -155,7 +156,7 @@ impl PgDatabase {
     /// Loads the archive record. An unreadable record is discarded, which only causes more files to
     /// be queued.
     async fn archive_record(&self) -> Result<ArchiveRecord> {
-        if let Some(record) = &lock(&self.state).archive.record {
+        if let Some(record) = &self.state.lock_unpoisoned().archive.record {
             return Ok(record.clone());
         }
         let system_id_of = |record: &ArchiveRecord| record.system_id;
@@ -163,12 +164,12 @@ impl PgDatabase {
             self.read_state_file(self.archive_record_file(), system_id_of).await?;
         let record =
             record.unwrap_or_else(|| ArchiveRecord { system_id, ..ArchiveRecord::default() });
-        lock(&self.state).archive.record = Some(record.clone());
+        self.state.lock_unpoisoned().archive.record = Some(record.clone());
         Ok(record)
     }
 
     async fn save_archive_record(&self, record: ArchiveRecord) -> Result<()> {
-        if lock(&self.state).archive.record.as_ref() == Some(&record) {
+        if self.state.lock_unpoisoned().archive.record.as_ref() == Some(&record) {
             return Ok(());
         }
         let (path, owner, saved) = (self.archive_record_file(), self.owner.clone(), record.clone());
@@ -177,12 +178,12 @@ impl PgDatabase {
             disk_reserve::write_preallocated(&path, &bytes, true, &owner)
         };
         self.archive_record_writes.write(write).await?.map_err(error::file)?;
-        lock(&self.state).archive.record = Some(record);
+        self.state.lock_unpoisoned().archive.record = Some(record);
         Ok(())
     }
 
     async fn archive_mode(&self, session: &mut SqlSession) -> Result<ArchiveMode> {
-        if let Some(mode) = lock(&self.state).archive.mode {
+        if let Some(mode) = self.state.lock_unpoisoned().archive.mode {
             return Ok(mode);
         }
         let mode = match session.setting("archive_mode").await.map_err(error::sql)?.as_deref() {
@@ -190,7 +191,7 @@ impl PgDatabase {
             Some("always") => ArchiveMode::Always,
             _ => ArchiveMode::Off,
         };
-        lock(&self.state).archive.mode = Some(mode);
+        self.state.lock_unpoisoned().archive.mode = Some(mode);
         Ok(mode)
     }
 
@@ -204,7 +205,7 @@ impl PgDatabase {
     ) -> Result<()> {
         self.running()?;
         {
-            let state = &mut lock(&self.state).archive;
+            let state = &mut self.state.lock_unpoisoned().archive;
             if state.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
                 return Ok(());
             }
@@ -231,7 +232,7 @@ impl PgDatabase {
         } else {
             let backfill = self.archive_backfill(mode, self.segment_bytes().await?);
             let needs_reconcile =
-                record.known != before || lock(&self.state).archive.needs_reconcile;
+                record.known != before || self.state.lock_unpoisoned().archive.needs_reconcile;
             let work = move || {
                 if needs_reconcile {
                     backfill.reconcile_pending(&mut record, None)?;
@@ -241,7 +242,7 @@ impl PgDatabase {
             };
             let (alarms, lacks_hole, done) = blocking(work).await??;
             record = done;
-            let state = &mut lock(&self.state).archive;
+            let state = &mut self.state.lock_unpoisoned().archive;
             (state.alarms, state.lacks_hole, state.needs_reconcile) = (alarms, lacks_hole, false);
         }
         self.worker_session.put(session);
@@ -277,7 +278,7 @@ impl PgDatabase {
                 command_result.iter().filter_map(|command_result| command_result.problem.clone()),
             );
             status.coverage.command = command_result;
-            lock(&self.state).archive.backup = Some(status);
+            self.state.lock_unpoisoned().archive.backup = Some(status);
         }
     }
 
@@ -291,7 +292,7 @@ impl PgDatabase {
         level: FeatureLevel,
     ) -> Result<ArchiveRecord> {
         let since = {
-            let state = &mut lock(&self.state).archive;
+            let state = &mut self.state.lock_unpoisoned().archive;
             let since = state.primary_since.filter(|(led, _)| *led == epoch);
             state.primary_since.insert(since.unwrap_or_else(|| (epoch, Instant::now()))).1
         };
@@ -327,7 +328,7 @@ impl PgDatabase {
         };
         let (record, marks, alarms) = blocking(work).await??;
         {
-            let state = &mut lock(&self.state).archive;
+            let state = &mut self.state.lock_unpoisoned().archive;
             // The part of the hole that this member had is now queued.
             (state.alarms, state.lacks_hole) = (alarms, record.segments_of == epoch);
         }
@@ -352,7 +353,8 @@ impl PgDatabase {
             if self.archive_mode(session).await? == ArchiveMode::Off {
                 return Ok(());
             }
-            let progress = lock(&self.state).archive.progress().map(|progress| progress.histories);
+            let progress =
+                self.state.lock_unpoisoned().archive.progress().map(|progress| progress.histories);
             let (wal, user) = (self.settings.layout.wal_dir(), self.user.clone());
             let offer = move || {
                 for timeline in

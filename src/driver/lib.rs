@@ -39,7 +39,7 @@ mod virtual_ip;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
@@ -76,6 +76,7 @@ use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::LocalTarget;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::rewind;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 
 use error::Result;
@@ -235,27 +236,25 @@ fn awake() -> MonotonicTime {
     BEGUN.elapsed()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Code that runs under these locks never leaves data half-changed, so poisoning can be ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SessionSlot {
     fn take(&self, target: impl FnOnce() -> LocalTarget) -> SqlSession {
-        lock(&self.0).take().unwrap_or_else(|| SqlSession::new(target(), STATEMENT_TIMEOUT))
+        self.0
+            .lock_unpoisoned()
+            .take()
+            .unwrap_or_else(|| SqlSession::new(target(), STATEMENT_TIMEOUT))
     }
 
     fn put(&self, session: SqlSession) {
-        *lock(&self.0) = Some(session);
+        *self.0.lock_unpoisoned() = Some(session);
     }
 
     fn close(&self) {
-        *lock(&self.0) = None;
+        *self.0.lock_unpoisoned() = None;
     }
 
     /// Takes the session only if its connection is open.
     fn take_open(&self) -> Option<SqlSession> {
-        lock(&self.0).take_if(|session| session.is_open())
+        self.0.lock_unpoisoned().take_if(|session| session.is_open())
     }
 }
 
@@ -281,7 +280,7 @@ impl WriteSequencer {
         let number = self.newest.fetch_add(1, Ordering::SeqCst) + 1;
         let sequencer = self.clone();
         let result = blocking(move || {
-            let _writing = lock(&sequencer.writing);
+            let _writing = sequencer.writing.lock_unpoisoned();
             (sequencer.newest.load(Ordering::SeqCst) == number).then(work)
         });
         result.await?.ok_or_else(|| Error::NotReady("a later write has overtaken this".to_owned()))
@@ -352,7 +351,7 @@ impl PgDatabase {
 
     /// See [`DriverState::queue_notice`].
     fn queue_notice(&self, code: NoticeCode, text: String) {
-        lock(&self.state).queue_notice(code, text);
+        self.state.lock_unpoisoned().queue_notice(code, text);
     }
 
     /// Takes the session used for changes. Put it back once its statement has completed.
@@ -366,7 +365,7 @@ impl PgDatabase {
             slot.close();
         }
         self.probes.reset();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock_unpoisoned();
         let exited = std::mem::take(&mut state.process);
         state.never_answered = exited.started && !exited.known_status.answered;
         state.archive.reset_for_restart();
@@ -492,7 +491,7 @@ impl PrimaryRole for PgDatabase {
     }
 
     fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
-        lock(&self.state).process.impostors.impersonated = members;
+        self.state.lock_unpoisoned().process.impostors.impersonated = members;
     }
 
     async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
@@ -634,7 +633,7 @@ impl Monitoring for PgDatabase {
     }
 
     fn server(&self) -> ServerDetails {
-        lock(&self.state).process.server.clone()
+        self.state.lock_unpoisoned().process.server.clone()
     }
 
     async fn standby_cluster_problems(&self) -> Result<Vec<String>> {
@@ -645,12 +644,13 @@ impl Monitoring for PgDatabase {
             self.prepare_dirs().await?;
         }
         self.prepare_tls().await;
-        let state = lock(&self.state);
+        let state = self.state.lock_unpoisoned();
         Ok(state.archive.backup.as_ref().map(|note| note.problems.clone()).unwrap_or_default())
     }
 
     fn backups(&self) -> Option<BackupCoverage> {
-        let note = lock(&self.state).archive.backup.as_ref().map(|note| note.coverage.clone());
+        let note =
+            self.state.lock_unpoisoned().archive.backup.as_ref().map(|note| note.coverage.clone());
         note.filter(BackupCoverage::is_known)
     }
 }
@@ -681,6 +681,6 @@ impl Maintenance for PgDatabase {
     }
 
     fn archived(&self) -> Option<ArchiveProgress> {
-        lock(&self.state).archive.progress()
+        self.state.lock_unpoisoned().archive.progress()
     }
 }

@@ -13,12 +13,13 @@ use quorate_postgres::config::conf::{SLOT_SYNC_MAJOR, syncs_slots};
 use quorate_postgres::sql::connection::{self, Row};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
+use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ConfigFiles;
 use crate::parameters::hazards;
 use crate::parameters::report::blocked_setting_alarms;
-use crate::{PgDatabase, awake, lock};
+use crate::{PgDatabase, awake};
 
 /// Interval between checks for weak `synchronous_commit` settings.
 const WEAK_COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -86,7 +87,7 @@ impl PgDatabase {
         let standby_paused = standby.as_ref().is_some_and(|s| s.replay_paused);
         let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
         let steady_files = {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             let past_eager_phase =
                 memory.process.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
             // Rapid retries against a primary that is down would flood the server log.
@@ -107,7 +108,7 @@ impl PgDatabase {
         };
         if let Some(files) = steady_files {
             self.reconfigure(&mut session, &files).await?;
-            lock(&self.state).process.conf_once_streaming = None;
+            self.state.lock_unpoisoned().process.conf_once_streaming = None;
         }
         result.alarms.extend(self.repair_settings(&mut session, &status, duty).await?);
         if !status.in_recovery {
@@ -134,7 +135,7 @@ impl PgDatabase {
         if status.in_recovery && standby_paused {
             result.restart = self.insufficient_setting(&mut session).await?;
         } else if status.in_recovery && !streams {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             result.restart =
                 memory.process.following.as_ref().and_then(|f| f.restart_reason(awake()));
         }
@@ -155,7 +156,7 @@ impl PgDatabase {
         result.alarms.extend(self.virtual_ip_alarm());
         result.alarms.extend(self.restart_alarm(&mut session).await?);
         self.worker_session.put(session);
-        result.notices = lock(&self.state).notices.drain(..).collect();
+        result.notices = self.state.lock_unpoisoned().notices.drain(..).collect();
         Ok(result)
     }
 
@@ -206,7 +207,7 @@ impl PgDatabase {
             return Ok(Vec::new());
         }
         {
-            let cached = &lock(&self.state).process.weakened;
+            let cached = &self.state.lock_unpoisoned().process.weakened;
             if cached.checked_at.is_some_and(|at| at.elapsed() < WEAK_COMMIT_CHECK_INTERVAL) {
                 return Ok(cached.alarms.clone());
             }
@@ -221,7 +222,7 @@ impl PgDatabase {
             let text = format!("{more} more roles and databases weaken their commits");
             alarms.push(Alarm::with_subject(AlarmCode::WeakenedCommits, "others", text));
         }
-        lock(&self.state).process.weakened =
+        self.state.lock_unpoisoned().process.weakened =
             WeakCommitCache { checked_at: Some(Instant::now()), alarms: alarms.clone() };
         Ok(alarms)
     }
@@ -230,7 +231,7 @@ impl PgDatabase {
 /// Quotes a SQL identifier for display on one line.
 pub(super) fn quoted(name: &str) -> String {
     let plain: String = name.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
-    format!("\"{}\"", plain.replace('"', "\"\""))
+    quorate_pgwire::quote::identifier(&plain)
 }
 
 fn weak_commit_alarm(row: &Row) -> std::result::Result<Alarm, connection::Error> {

@@ -12,12 +12,14 @@ use quorate_agent::driver::MaintenanceInput;
 use quorate_domain::spec::preload_libraries::split_library_list;
 use quorate_domain::spec::{DatabaseSpec, RoleSpec, SettingsReport};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_pgwire::quote;
 use quorate_postgres::auth::credentials::Password;
-use quorate_postgres::sql::connection::{Error, LocalTarget, quote_literal};
+use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 use tracing::info;
 
-use crate::{PgDatabase, lock};
+use crate::PgDatabase;
 
 /// Timeout of one statement. A new database is a copy of a small template.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +61,7 @@ impl PgDatabase {
             databases: duty.spec.databases.clone(),
             waiting: waiting(duty, own),
         };
-        let memory = &mut *lock(&self.state);
+        let memory = &mut *self.state.lock_unpoisoned();
         let state = &mut memory.objects;
         if wanted.roles.is_empty() && wanted.databases.is_empty() {
             state.problems.clear();
@@ -88,7 +90,7 @@ impl PgDatabase {
         tokio::spawn(async move {
             let mut problems = create_objects(&target, &wanted).await;
             problems.truncate(PROBLEMS_MAX);
-            let state = &mut lock(&memory).objects;
+            let state = &mut memory.lock_unpoisoned().objects;
             state.problems = problems;
             state.running = false;
         });
@@ -167,7 +169,7 @@ async fn create_objects(target: &LocalTarget, wanted: &DesiredObjects) -> Vec<St
 /// one, so that it owns the new objects.
 async fn prepare_session(session: &mut SqlSession, extra_sql: &str) -> Result<(), Error> {
     let (limit, owner) =
-        (STATEMENT_TIMEOUT.as_millis(), quote_literal(session.target().login.user()));
+        (STATEMENT_TIMEOUT.as_millis(), quote::literal(session.target().login.user()));
     let sql = format!(
         "SET statement_timeout = {limit}; SELECT set_config('role', rolname, false) \
          FROM pg_roles WHERE rolname = {owner} AND rolsuper; {extra_sql}"
@@ -175,13 +177,8 @@ async fn prepare_session(session: &mut SqlSession, extra_sql: &str) -> Result<()
     session.query(&sql).await.map(drop)
 }
 
-/// Quotes an arbitrary SQL identifier.
-fn quote_identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('\0', "").replace('"', "\"\""))
-}
-
 async fn exists(session: &mut SqlSession, sql: &str, name: &str) -> Result<bool, Error> {
-    let rows = session.query(&format!("{sql} = {}", quote_literal(name))).await?;
+    let rows = session.query(&format!("{sql} = {}", quote::literal(name))).await?;
     Ok(!rows.is_empty())
 }
 
@@ -194,7 +191,7 @@ async fn create_role(session: &mut SqlSession, role: &RoleSpec) -> Result<(), St
     if exists(session, ROLE, &role.name).await.map_err(sql)? {
         return Ok(());
     }
-    let mut statement = format!("CREATE ROLE {}", quote_identifier(&role.name));
+    let mut statement = format!("CREATE ROLE {}", quote::identifier(&role.name));
     statement.push_str(if role.login { " LOGIN" } else { " NOLOGIN" });
     if let Some(path) = &role.password_file {
         let path = PathBuf::from(path);
@@ -202,7 +199,7 @@ async fn create_role(session: &mut SqlSession, role: &RoleSpec) -> Result<(), St
         // the server log.
         let read = tokio::task::spawn_blocking(move || Password::load(&path)).await;
         let password = read.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-        statement.push_str(&format!(" PASSWORD {}", quote_literal(&password.verifier())));
+        statement.push_str(&format!(" PASSWORD {}", quote::literal(&password.verifier())));
     }
     match session.query(&statement).await {
         Ok(_) => info!(role = %role.name, "a role was made"),
@@ -219,12 +216,12 @@ async fn grant_memberships(session: &mut SqlSession, role: &RoleSpec) -> Result<
         let sql = format!(
             "SELECT FROM pg_auth_members m JOIN pg_roles g ON g.oid = m.roleid \
              JOIN pg_roles r ON r.oid = m.member WHERE g.rolname = {} AND r.rolname = {}",
-            quote_literal(group),
-            quote_literal(&role.name)
+            quote::literal(group),
+            quote::literal(&role.name)
         );
         if session.query(&sql).await?.is_empty() {
             let grant =
-                format!("GRANT {} TO {}", quote_identifier(group), quote_identifier(&role.name));
+                format!("GRANT {} TO {}", quote::identifier(group), quote::identifier(&role.name));
             session.query(&grant).await?;
             info!(role = %role.name, %group, "a role became a member of another");
         }
@@ -236,9 +233,9 @@ async fn create_database(session: &mut SqlSession, database: &DatabaseSpec) -> R
     if exists(session, DATABASE, &database.name).await? {
         return Ok(());
     }
-    let mut statement = format!("CREATE DATABASE {}", quote_identifier(&database.name));
+    let mut statement = format!("CREATE DATABASE {}", quote::identifier(&database.name));
     if let Some(owner) = &database.owner {
-        statement.push_str(&format!(" OWNER {}", quote_identifier(owner)));
+        statement.push_str(&format!(" OWNER {}", quote::identifier(owner)));
     }
     match session.query(&statement).await {
         // duplicate_database: it was created concurrently.
@@ -256,7 +253,7 @@ async fn create_extension(session: &mut SqlSession, extension: &str) -> Result<(
         return Ok(());
     }
     let statement =
-        format!("CREATE EXTENSION IF NOT EXISTS {} CASCADE", quote_identifier(extension));
+        format!("CREATE EXTENSION IF NOT EXISTS {} CASCADE", quote::identifier(extension));
     session.query(&statement).await?;
     info!(%extension, "an extension was made");
     Ok(())
@@ -308,6 +305,6 @@ mod tests {
 
     #[test]
     fn identifiers_are_escaped() {
-        assert_eq!(quote_identifier("a\"; DROP"), "\"a\"\"; DROP\"");
+        assert_eq!(quote::identifier("a\"; DROP"), "\"a\"\"; DROP\"");
     }
 }

@@ -17,6 +17,7 @@ use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::wal;
 use quorate_postgres::wal::timeline_history;
+use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::{PrimaryStatus, StandbyStatus};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 use tracing::warn;
@@ -24,7 +25,7 @@ use tracing::warn;
 use crate::error::{self, Result};
 use crate::parameters::conf::{ReplicationRole, synchronous};
 use crate::slots::member::SlotPurpose;
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// A session with the server, plus access to its WAL files.
 pub struct PgServer<'a> {
@@ -189,7 +190,7 @@ impl<'a> steps::Driver for StepDriver<'a> {
     }
 
     fn walsenders<T>(&self, f: impl FnOnce(&mut WalsenderState) -> T) -> T {
-        f(&mut lock(&self.database.state).process.walsenders)
+        f(&mut self.database.state.lock_unpoisoned().process.walsenders)
     }
 
     async fn write_sealed(&self, server: &mut PgServer<'a>, promise: Epoch) -> Result<()> {

@@ -16,11 +16,12 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::{PrimaryStatus, ReplicationSlot};
 use quorate_postgres::sql::{connection, slot_xmin};
+use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, MemberName};
 
 use crate::archive::WalRetention;
 use crate::slots::member::SlotPurpose;
-use crate::{PgDatabase, awake, lock};
+use crate::{PgDatabase, awake};
 
 /// Timeout for releasing a slot's `xmin`.
 const RELEASE_XMIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,7 +73,7 @@ impl slots::SlotOps for SessionSlots<'_> {
     }
 
     fn with_state<T>(&self, f: impl FnOnce(&mut SlotState) -> T) -> T {
-        f(&mut lock(&self.database.state).process.slots)
+        f(&mut self.database.state.lock_unpoisoned().process.slots)
     }
 
     fn note(&self, code: NoticeCode, text: String) {
@@ -141,7 +142,7 @@ impl PgDatabase {
             // last check.
             self.read_backup_status().await;
         }
-        let retention = lock(&self.state).archive.retention(end.unwrap_or_default());
+        let retention = self.state.lock_unpoisoned().archive.retention(end.unwrap_or_default());
         match archive_slot_action(slot, retention, duty.out_of_space, end) {
             SlotAction::Drop => {
                 session.drop_slot(ARCHIVE_SLOT).await?;

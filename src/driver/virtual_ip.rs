@@ -14,6 +14,7 @@ use quorate_config::VirtualAddress;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_types::BootTime;
+use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use crate::PgDatabase;
@@ -54,7 +55,7 @@ impl VirtualIp {
 
     fn change(&self, change: impl FnOnce(&mut VirtualIpState)) {
         let (wanted, wakeup) = &*self.0;
-        let mut wanted = wanted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wanted = wanted.lock_unpoisoned();
         change(&mut wanted);
         wanted.changed = true;
         wakeup.notify_one();
@@ -71,7 +72,7 @@ impl VirtualIp {
     }
 
     fn problem(&self) -> Option<String> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).problem.clone()
+        self.0.0.lock_unpoisoned().problem.clone()
     }
 }
 
@@ -86,7 +87,7 @@ fn run(link: &VirtualAddress, (wanted, wakeup): &(Mutex<VirtualIpState>, Condvar
     let mut announcements = 0;
     loop {
         let (open, until) = {
-            let mut now = wanted.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut now = wanted.lock_unpoisoned();
             while !now.changed {
                 now = wakeup.wait(now).unwrap_or_else(PoisonError::into_inner);
             }
@@ -116,7 +117,7 @@ fn run(link: &VirtualAddress, (wanted, wakeup): &(Mutex<VirtualIpState>, Condvar
             false => Ok(()),
         };
         let problem = done.err().map(|error| error.to_string());
-        let mut now = wanted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = wanted.lock_unpoisoned();
         if problem.is_some() && now.problem != problem {
             warn!(address = %link.address, interface = link.interface, ?problem, "an address");
         }

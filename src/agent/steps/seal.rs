@@ -12,6 +12,7 @@ use std::time::Duration;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_host::runtime::Runtime;
+use quorate_types::backoff;
 use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{BootTime, Epoch, Lsn};
 
@@ -95,14 +96,14 @@ pub async fn seal<RT: Runtime, D: Driver>(
 /// Waits until the server accepts connections.
 async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     let end = server.now().plus(READY_TIMEOUT);
-    let mut backoff = READY_BACKOFF_MIN;
+    let mut retries = 0;
     loop {
         match server.is_in_recovery().await {
             Err(Error::NotReady(_)) if server.now() < end => {}
             done => return done.map(drop),
         }
-        RT::sleep(backoff).await;
-        backoff = (backoff * 2).min(READY_BACKOFF_MAX);
+        RT::sleep(backoff::exponential(READY_BACKOFF_MIN, READY_BACKOFF_MAX, retries)).await;
+        retries += 1;
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_types::backoff;
 use quorate_types::{BootTime, Epoch, MemberName};
 
 const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(10);
@@ -50,10 +51,11 @@ impl CopyFailures {
         failures.attempts += 1;
         if strip_digits(&failures.error) == strip_digits(error) || failures.attempts >= ATTEMPTS_MAX
         {
-            let backoff = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.repeats.min(8));
+            let delay =
+                backoff::exponential(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX, failures.repeats);
             // A long attempt has put load on the source, so wait longer.
             let cooldown = took.saturating_mul(4).min(LONG_ATTEMPT_BACKOFF_MAX);
-            failures.retry_at = now.plus(backoff.min(RETRY_BACKOFF_MAX).max(cooldown));
+            failures.retry_at = now.plus(delay.max(cooldown));
             failures.repeats += 1;
         }
         (failures.error, failures.failed_at) = (error.to_owned(), now);

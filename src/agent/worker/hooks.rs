@@ -6,6 +6,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
+use quorate_types::backoff;
 use tracing::warn;
 
 use super::{DECLINED_BACKOFF_MAX, DECLINED_BACKOFF_MIN, Worker};
@@ -58,9 +59,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Refuses epochs for a while. A hook that declines immediately would otherwise use up epochs
     /// in a tight loop.
     pub(super) fn back_off_after_decline(&mut self) {
-        let wait = DECLINED_BACKOFF_MIN
-            .saturating_mul(1 << self.declined.min(8))
-            .min(DECLINED_BACKOFF_MAX);
+        let wait = backoff::exponential(DECLINED_BACKOFF_MIN, DECLINED_BACKOFF_MAX, self.declined);
         self.declined = self.declined.saturating_add(1);
         self.accept_at = self.shared.clock.now().plus(wait);
     }

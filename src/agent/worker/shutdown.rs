@@ -9,6 +9,7 @@ use quorate_domain::member::reconcile::{EndReason, ProcessState};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
+use quorate_types::backoff;
 use quorate_types::{Epoch, MemberName};
 use tracing::warn;
 
@@ -34,9 +35,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let startup_failures = self.shared.lock().findings.start_failures;
         match startup_failures.max(self.crashes.out_of_space).max(self.crashes.consecutive) {
             0 | 1 => StepDelay::None,
-            crashes => StepDelay::Backoff(
-                BACKOFF_MIN.saturating_mul(1 << crashes.min(8)).min(CRASH_BACKOFF_MAX),
-            ),
+            crashes => {
+                StepDelay::Backoff(backoff::exponential(BACKOFF_MIN, CRASH_BACKOFF_MAX, crashes))
+            }
         }
     }
 

@@ -8,9 +8,10 @@ use quorate_postgres::sql::connection::{self, Row};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::{PrimaryStatus, ReplicationSlot};
 use quorate_types::Lsn;
+use quorate_types::lock::MutexExt;
 
+use crate::PgDatabase;
 use crate::error::{self, Result};
-use crate::{PgDatabase, lock};
 
 /// Retained WAL size above which a slot raises an alarm.
 const SLOT_BYTES_MAX: u64 = 4 << 30;
@@ -40,7 +41,7 @@ impl PgDatabase {
         let slots = status.slots.values().filter(is_reported);
         let mut alarms: Vec<Alarm> = slots.filter_map(|s| slot_alarm(s, end)).collect();
         alarms.truncate(SLOTS_MAX);
-        alarms.extend(lock(&self.state).archive.alarms());
+        alarms.extend(self.state.lock_unpoisoned().archive.alarms());
         let rows = session.query(ARCHIVER_QUERY).await.map_err(error::sql)?;
         if let Some(row) = rows.first() {
             alarms.extend(archiver_alarm(row).map_err(error::sql)?);

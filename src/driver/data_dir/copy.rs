@@ -19,12 +19,13 @@ use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::sql::remote::{RemoteServer, RemoteSlot};
 use quorate_postgres::tools::basebackup::{self, CustomCommand};
 use quorate_types::SystemId;
+use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use crate::data_dir::disk_space;
 use crate::data_dir::replica::QUERY_TIMEOUT;
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Interval between liveness checks of the source while the clone makes no progress, and the
 /// maximum number of consecutive failed checks.
@@ -58,7 +59,7 @@ impl PgDatabase {
             let started = Instant::now();
             let copied = self.copy_member(duty, progress.clone(), true).await;
             if copied.is_ok() || started.elapsed() > BACKUP_IDLE_TIMEOUT {
-                lock(&self.state).restored_from_backup_at = Some(Instant::now());
+                self.state.lock_unpoisoned().restored_from_backup_at = Some(Instant::now());
             }
             match copied {
                 Ok(system_id) => {
@@ -82,7 +83,7 @@ impl PgDatabase {
     /// Checks whether to try the backups first. They are skipped soon after a clone from them
     /// (which evidently did not last) and after they timed out.
     fn may_use_backups(&self) -> bool {
-        let last = lock(&self.state).restored_from_backup_at;
+        let last = self.state.lock_unpoisoned().restored_from_backup_at;
         self.settings.backups.is_some() && last.is_none_or(|at| at.elapsed() > BACKUP_COPY_BACKOFF)
     }
 
@@ -155,7 +156,7 @@ impl PgDatabase {
             create_slot,
             tablespaces: created.tablespaces.clone(),
             wal_dir: created.wal.clone(),
-            keep_settings: !lock(&self.state).never_answered,
+            keep_settings: !self.state.lock_unpoisoned().never_answered,
             timeout: COPY_TIMEOUT,
             at: BootClock.wall(),
             reason: "replaced".to_owned(),
@@ -182,7 +183,7 @@ impl PgDatabase {
             }
             reason = await_stall(&remote, &progress_count) => return Err(Error::Failed(reason)),
         };
-        lock(&self.state).rewind_changed_data = false;
+        self.state.lock_unpoisoned().rewind_changed_data = false;
         layout.clear_wal_disk().map_err(error::file)?;
         self.settings.move_to(layout);
         if let Some(standby) = standby {
@@ -195,7 +196,7 @@ impl PgDatabase {
         }
         let (start, end, aside) = (copied.start, copied.end, copied.old_data_dir);
         info!(%start, %end, ?aside, from = address, "copied");
-        lock(&self.state).segment_bytes = 0;
+        self.state.lock_unpoisoned().segment_bytes = 0;
         self.prune_set_aside();
         Ok(copied.control.system_id)
     }
@@ -238,7 +239,7 @@ impl PgDatabase {
                     let text =
                         format!("{path}, of {} bytes, was kept aside, and is gone", aside.bytes);
                     info!("{text}");
-                    lock(&memory).notices.push_back((NoticeCode::AsideRemoved, text));
+                    memory.lock_unpoisoned().notices.push_back((NoticeCode::AsideRemoved, text));
                 }
             }
             Err(e) => warn!(error = %e, "what is kept aside was not pruned"),

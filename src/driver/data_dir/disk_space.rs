@@ -18,12 +18,13 @@ use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_types::disk_space::CRITICAL_BYTES_MIN;
+use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use crate::data_dir::disk_usage::nearest_existing;
 use crate::data_dir::replica::QUERY_TIMEOUT;
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Timeout for measuring the primary's data size.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
@@ -94,7 +95,7 @@ impl PgDatabase {
     /// Returns the size of the primary's data, or zero if it cannot be measured: an unknown size
     /// does not mean a lack of space.
     async fn source_size(&self, duty: &StandbyDuty) -> Result<SourceSize> {
-        let cached = lock(&self.state).copy_need.clone();
+        let cached = self.state.lock_unpoisoned().copy_need.clone();
         let is_new = |n: &SourceSize| n.address == duty.address && n.at.elapsed() < MEASUREMENT_TTL;
         if let Some(size) = cached.filter(is_new) {
             return Ok(size);
@@ -106,7 +107,7 @@ impl PgDatabase {
         Ok(match remote.data_bytes(MEASURE_TIMEOUT).await {
             Ok(bytes) => {
                 let size = SourceSize { address, at, bytes, tablespaces };
-                lock(&self.state).copy_need = Some(size.clone());
+                self.state.lock_unpoisoned().copy_need = Some(size.clone());
                 size
             }
             Err(error) => {

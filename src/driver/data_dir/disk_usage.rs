@@ -16,10 +16,11 @@ use quorate_postgres::data_dir::{disk_reserve, set_aside};
 use quorate_postgres::process::autostart::{Autostart, HostServices};
 use quorate_postgres::process::exit_reason::{self, FatalError};
 use quorate_types::disk_space::{Disks, SetAsideDir, SpaceLevel};
+use quorate_types::lock::MutexExt;
 use tracing::{debug, warn};
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Interval between scans for anything that would start a competing server. There may be hundreds
 /// of units to read.
@@ -81,7 +82,7 @@ impl AutostartScan {
 impl DiskScanner {
     /// Invalidates the autostart scan after Quorate has changed the units.
     pub(crate) fn invalidate_autostart(&self) {
-        let mut scan = lock(&self.autostart);
+        let mut scan = self.autostart.lock_unpoisoned();
         *scan = AutostartScan { round: scan.round + 1, ..AutostartScan::default() };
     }
 }
@@ -128,7 +129,7 @@ impl PgDatabase {
         let (starters, starters_unclear) =
             if has_data { self.autostart_findings() } else { Default::default() };
         let known_sizes: Option<Vec<u64>> = {
-            let sizes = lock(&self.disk_scanner.sizes);
+            let sizes = self.disk_scanner.sizes.lock_unpoisoned();
             aside.iter().map(|a| sizes.get(&a.path).copied()).collect()
         };
         if known_sizes.is_none() {
@@ -157,7 +158,7 @@ impl PgDatabase {
     /// others can create must not delay the disk space check.
     fn autostart_findings(&self) -> (Vec<String>, Option<String>) {
         let (due, round) = {
-            let scan = lock(&self.disk_scanner.autostart);
+            let scan = self.disk_scanner.autostart.lock_unpoisoned();
             (scan.is_due(), scan.round)
         };
         if due
@@ -167,11 +168,11 @@ impl PgDatabase {
             drop(tokio::task::spawn_blocking(move || {
                 let found = HostServices::default().find_autostarts(&pgdata, &user);
                 let steps = found.map(|all| all.iter().map(Autostart::disable_hint).collect());
-                lock(&guard.0.autostart).store(round, steps.map_err(|e| e.to_string()));
+                guard.0.autostart.lock_unpoisoned().store(round, steps.map_err(|e| e.to_string()));
                 drop(guard);
             }));
         }
-        let scan = lock(&self.disk_scanner.autostart);
+        let scan = self.disk_scanner.autostart.lock_unpoisoned();
         (scan.steps.clone(), scan.error.clone())
     }
 
@@ -188,7 +189,7 @@ impl PgDatabase {
             match layout.list_aside() {
                 Ok(all) => {
                     let sizes = all.into_iter().map(|a| (a.path, a.bytes)).collect();
-                    *lock(&guard.0.sizes) = sizes;
+                    *guard.0.sizes.lock_unpoisoned() = sizes;
                 }
                 Err(error) => warn!(%error, "what is kept aside cannot be counted"),
             }
@@ -200,13 +201,13 @@ impl PgDatabase {
     pub(crate) async fn record_log_offsets(&self) -> Result<()> {
         let dir = self.settings.layout.log_dir.clone();
         let offsets = blocking(move || log_sizes(&dir)).await?;
-        lock(&self.state).log_marks = offsets;
+        self.state.lock_unpoisoned().log_marks = offsets;
         Ok(())
     }
 
     pub(crate) async fn logged_disk_full(&self) -> Result<bool> {
         let dir = self.settings.layout.log_dir.clone();
-        let offsets = lock(&self.state).log_marks.clone();
+        let offsets = self.state.lock_unpoisoned().log_marks.clone();
         blocking(move || logged_disk_full(&dir, &offsets)).await
     }
 }
@@ -345,17 +346,17 @@ mod tests {
     fn autostart_findings_survive_failed_scan() {
         let scanner = DiskScanner::default();
         let state = || {
-            let scan = lock(&scanner.autostart);
+            let scan = scanner.autostart.lock_unpoisoned();
             (scan.steps.len(), scan.error.is_some(), scan.is_due())
         };
         assert_eq!(state(), (0, false, true));
-        lock(&scanner.autostart).store(0, Ok(vec!["a step".to_owned()]));
+        scanner.autostart.lock_unpoisoned().store(0, Ok(vec!["a step".to_owned()]));
         assert_eq!(state(), (1, false, false), "also a find is not looked for each time");
-        lock(&scanner.autostart).store(0, Err("denied".to_owned()));
+        scanner.autostart.lock_unpoisoned().store(0, Err("denied".to_owned()));
         assert_eq!(state(), (1, true, false));
         // Autostart was disabled while a scan was running.
         scanner.invalidate_autostart();
-        lock(&scanner.autostart).store(0, Ok(vec!["a step".to_owned()]));
+        scanner.autostart.lock_unpoisoned().store(0, Ok(vec!["a step".to_owned()]));
         assert_eq!(state(), (0, false, true));
     }
 

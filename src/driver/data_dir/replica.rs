@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{ControlInfo, Error};
 use quorate_agent::steps::following::FollowProgress;
+use quorate_types::lock::MutexExt;
 use tracing::info;
 
 use crate::error::{self, Result, timed_out};
 use crate::parameters::conf::{ReplicationRole, host_and_port};
-use crate::{PgDatabase, awake, blocking, lock};
+use crate::{PgDatabase, awake, blocking};
 pub(crate) use quorate_agent::steps::source::QUERY_TIMEOUT;
 use quorate_agent::steps::{MonotonicTime, source};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
@@ -46,7 +47,7 @@ impl PgDatabase {
             blocking(move || Ok::<_, Error>((dirs.incomplete_reason(), dirs.list_aside_names())))
                 .await??;
         let incomplete = incomplete.map_err(error::directory)?.is_some()
-            || lock(&self.state).rewind_changed_data;
+            || self.state.lock_unpoisoned().rewind_changed_data;
         let aside = !aside.map_err(error::directory)?.is_empty();
         if found == DataDirectory::Absent
             && !(incomplete || aside)
@@ -124,7 +125,7 @@ impl PgDatabase {
     pub(crate) async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         self.ensure_on_lineage(duty).await?;
-        lock(&self.state).process.only_sealed = false;
+        self.state.lock_unpoisoned().process.only_sealed = false;
         let eager = self.standby_role(duty, true).await?;
         let steady = eager.clone().without_fast_retry();
         let files = self.config_files_in_effect(eager, self.standby_sync(), spec).await?;
@@ -133,7 +134,7 @@ impl PgDatabase {
         self.reconfigure(&mut session, &files).await?;
         await_standby_settings(&mut session, duty.epoch).await?;
         self.worker_session.put(session);
-        let mut memory = lock(&self.state);
+        let mut memory = self.state.lock_unpoisoned();
         memory.process.following = Some(FollowProgress::new(duty.streams_from().1, awake()));
         memory.process.conf_once_streaming = Some(steady_files);
         Ok(())
@@ -271,7 +272,7 @@ impl source::RemoteQuery for PgDatabase {
     }
 
     fn following<T>(&self, f: impl FnOnce(&mut FollowProgress) -> T) -> Option<T> {
-        lock(&self.state).process.following.as_mut().map(f)
+        self.state.lock_unpoisoned().process.following.as_mut().map(f)
     }
 }
 

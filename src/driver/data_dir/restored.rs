@@ -4,9 +4,10 @@ use quorate_agent::driver::Error;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::data_dir::layout::{self, Layout};
 use quorate_postgres::process::os_user::OsUser;
+use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::DataImport::check_restored_data`].
@@ -61,7 +62,7 @@ impl PgDatabase {
         if done {
             self.settings.move_to(layout);
         }
-        let mut memory = lock(&self.state);
+        let mut memory = self.state.lock_unpoisoned();
         (memory.rewind_changed_data, memory.segment_bytes) = (false, 0);
         Ok(done)
     }

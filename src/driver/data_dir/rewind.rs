@@ -17,13 +17,14 @@ use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::tools::rewind::{self, PgRewindOutcome};
 use quorate_postgres::wal::timeline_history;
+use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Lsn};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::data_dir::disk_space;
 use crate::error::{self, Result, timed_out};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Timeout for crash recovery and for the rewind, each.
 const REWIND_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -72,7 +73,7 @@ impl PgDatabase {
     pub(crate) async fn may_rewind(&self, duty: &StandbyDuty) -> Result<()> {
         // Read this now, because the record changes once the rewind starts.
         let foreign = self.load_record().await?.is_some_and(|r| r.data == DataMark::Foreign);
-        lock(&self.state).foreign = foreign;
+        self.state.lock_unpoisoned().foreign = foreign;
         self.await_primary(duty, true).await.map(drop)
     }
 
@@ -90,8 +91,8 @@ impl PgDatabase {
             .map_err(error::control)?;
         let own = control.newest_timeline().epoch();
         let record = self.load_record().await?;
-        let foreign =
-            lock(&self.state).foreign || record.is_some_and(|r| r.data == DataMark::Foreign);
+        let foreign = self.state.lock_unpoisoned().foreign
+            || record.is_some_and(|r| r.data == DataMark::Foreign);
         if foreign && let Some(cause) = self.foreign_timeline_problem(duty, own).await? {
             return Ok(Some(cause));
         }
@@ -130,7 +131,7 @@ impl PgDatabase {
             .map_err(|e| Error::Failed(format!("the rewind was not prepared: {e}")))??;
         Ok(match ready {
             Ok(ready) => {
-                lock(&self.state).prepared_rewind = Some((duty.epoch, job, ready));
+                self.state.lock_unpoisoned().prepared_rewind = Some((duty.epoch, job, ready));
                 None
             }
             Err(cause) => Some(cause),
@@ -138,11 +139,11 @@ impl PgDatabase {
     }
 
     pub(crate) async fn rewind(&self, duty: &StandbyDuty) -> Result<RewindOutcome> {
-        let prepared = lock(&self.state).prepared_rewind.take();
+        let prepared = self.state.lock_unpoisoned().prepared_rewind.take();
         let prepared = match prepared.filter(|(epoch, ..)| *epoch == duty.epoch) {
             Some(prepared) => Some(prepared),
             None => match self.prepare_rewind(duty).await {
-                Ok(None) => lock(&self.state).prepared_rewind.take(),
+                Ok(None) => self.state.lock_unpoisoned().prepared_rewind.take(),
                 Ok(Some(cause)) => return Ok(RewindOutcome::Impossible { reason: cause }),
                 Err(Error::NotReady(cause)) => {
                     return Ok(RewindOutcome::Untouched { reason: cause });
@@ -171,7 +172,7 @@ impl PgDatabase {
                     | PgRewindOutcome::NotStarted { .. }
                     | PgRewindOutcome::Failed { modified: false, .. })
             );
-            lock(&memory).rewind_changed_data = !untouched;
+            memory.lock_unpoisoned().rewind_changed_data = !untouched;
             // Do this whatever the outcome: the member continues with this data or with a clone.
             restore_wal_disk(&layout, &user).await;
             outcome.map_err(error::rewind)
@@ -179,7 +180,7 @@ impl PgDatabase {
         let outcome = task
             .await
             .map_err(|e| Error::Failed(format!("the rewind was not finished: {e}")))??;
-        lock(&self.state).rewind_changed_data = false;
+        self.state.lock_unpoisoned().rewind_changed_data = false;
         Ok(match outcome {
             PgRewindOutcome::Rewound { diverged_at, timeline, saved } => {
                 info!(%diverged_at, %timeline, ?saved, "the data directory is rewound");

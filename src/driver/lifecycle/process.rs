@@ -21,13 +21,14 @@ use quorate_postgres::files;
 use quorate_postgres::process::shared_memory;
 use quorate_postgres::process::start::{self, ServerRunState, SignalFile};
 use quorate_postgres::tools::controldata;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, GuardId};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::error::{self, Result, timed_out};
 use crate::parameters::spec_settings::may_be_too_low;
-use crate::{PgDatabase, awake, blocking, lock};
+use crate::{PgDatabase, awake, blocking};
 
 /// Timeout for starting a new guard.
 const SPAWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +67,7 @@ impl GuardHandle {
 
 impl PgDatabase {
     fn guarded(&self) -> Option<GuardHandle> {
-        lock(&self.guarded).clone()
+        self.guarded.lock_unpoisoned().clone()
     }
 
     /// Returns the client of the current guard, if there is one.
@@ -86,7 +87,7 @@ impl PgDatabase {
         let changes = client.watch();
         let guarded = GuardHandle::new(client, fencing);
         let current = guarded.current.clone();
-        *lock(&self.guarded) = Some(guarded);
+        *self.guarded.lock_unpoisoned() = Some(guarded);
         self.tree.send_replace(ProcessTree::Running);
         let (tree, memory) = (self.tree.clone(), self.state.clone());
         let address = self.virtual_ip.clone();
@@ -94,7 +95,7 @@ impl PgDatabase {
         tokio::spawn(async move {
             let (how, killed) = await_exit(changes).await;
             if current.load(Ordering::SeqCst) {
-                lock(&memory).settings_validation.killed = killed;
+                memory.lock_unpoisoned().settings_validation.killed = killed;
                 if let Some(address) = address {
                     address.set_writable(false);
                 }
@@ -139,7 +140,7 @@ impl PgDatabase {
             let handle = GuardHandle::new(client, fencing);
             let attached = self.attached(&handle, status.deadline).await;
             if let Some(run) = &attached.run {
-                let mut memory = lock(&self.state);
+                let mut memory = self.state.lock_unpoisoned();
                 memory.process.following = FollowProgress::from_run_role(&run.role, awake());
                 memory.process.role_at_reattach = Some(run.role.clone());
             }
@@ -148,7 +149,7 @@ impl PgDatabase {
         }
         // Only leftovers remain. A tree that has started to exit is never resumed.
         let fencing = status.fencing.unwrap_or(FencingKind::BestEffort);
-        *lock(&self.guarded) = Some(GuardHandle::new(client, fencing));
+        *self.guarded.lock_unpoisoned() = Some(GuardHandle::new(client, fencing));
         self.kill().await?;
         Ok(Err(self.prove_empty().await?))
     }
@@ -190,7 +191,7 @@ impl PgDatabase {
         }
         self.record_final_archive_progress(control.segment_bytes).await;
         self.prepare_dirs().await?;
-        let last_start_failed = std::mem::take(&mut lock(&self.state).never_answered);
+        let last_start_failed = std::mem::take(&mut self.state.lock_unpoisoned().never_answered);
         if last_start_failed {
             self.record_start_failure().await?;
         }
@@ -219,7 +220,7 @@ impl PgDatabase {
         // ALTER SYSTEM has precedence over every file of ours.
         let set_by_alter_system =
             mentions_any(&auto.unwrap_or_default(), control.floor.keys().copied());
-        lock(&self.state).raised = Default::default();
+        self.state.lock_unpoisoned().raised = Default::default();
         let major = self.binaries.major();
         if last_start_failed
             || raised
@@ -234,14 +235,14 @@ impl PgDatabase {
             if !raised.is_empty() {
                 warn!(?raised, "settings are raised: a standby of this data needs as much");
             }
-            lock(&self.state).raised = raised;
+            self.state.lock_unpoisoned().raised = raised;
         }
 
         self.reset_process_cache();
         self.record_log_offsets().await?;
         self.record_start(wanted);
         {
-            let mut memory = lock(&self.state);
+            let mut memory = self.state.lock_unpoisoned();
             memory.segment_bytes = control.segment_bytes;
             memory.process.only_sealed = following.is_none();
             memory.process.following = following;
@@ -257,7 +258,7 @@ impl PgDatabase {
             Err(e) => {
                 // Store the guard anyway, so that the exit proof covers its leftovers.
                 let fencing = FencingKind::BestEffort;
-                *lock(&self.guarded) = Some(GuardHandle::new(client, fencing));
+                *self.guarded.lock_unpoisoned() = Some(GuardHandle::new(client, fencing));
                 self.tree.send_replace(ProcessTree::Exiting { how: e.to_string() });
                 if let Err(e) = self.kill().await {
                     warn!(error = %e, "a process tree that did not start could not be killed");
@@ -285,7 +286,7 @@ impl PgDatabase {
         for arg in &spec.args {
             argv.push(text(arg)?);
         }
-        for (name, value) in &lock(&self.state).raised {
+        for (name, value) in &self.state.lock_unpoisoned().raised {
             // Pass it on the command line, because postgresql.auto.conf would override the file of
             // minimum values.
             argv.extend(["-c".to_owned(), format!("{name}={value}")]);
@@ -393,7 +394,7 @@ impl PgDatabase {
         if let Err(e) = self.retire_backup_label(&guard).await {
             warn!(error = %e, "what a backup has left was not looked for");
         }
-        if let Some(gone) = lock(&self.guarded).take() {
+        if let Some(gone) = self.guarded.lock_unpoisoned().take() {
             gone.current.store(false, Ordering::SeqCst);
         }
         self.reset_process_cache();
@@ -457,7 +458,7 @@ impl PgDatabase {
         }
         // Nothing waits for a standby. A primary's clients are disconnected from here on, and a
         // failover starts only after it has exited.
-        let is_primary = lock(&self.state).process.known_status.primary;
+        let is_primary = self.state.lock_unpoisoned().process.known_status.primary;
         let limit = if is_primary { PRIMARY_STOP_TIMEOUT } else { STANDBY_STOP_TIMEOUT };
         stop::stop(self, limit).await
     }
@@ -474,14 +475,14 @@ impl PgDatabase {
 
     /// Returns the WAL segment size of the data directory, in bytes.
     pub(crate) async fn segment_bytes(&self) -> Result<u64> {
-        let cached = lock(&self.state).segment_bytes;
+        let cached = self.state.lock_unpoisoned().segment_bytes;
         if cached != 0 {
             return Ok(cached);
         }
         let pgdata = &self.settings.layout.pgdata;
         let control =
             controldata::read(&self.binaries, &self.user, pgdata).await.map_err(error::control)?;
-        lock(&self.state).segment_bytes = control.segment_bytes;
+        self.state.lock_unpoisoned().segment_bytes = control.segment_bytes;
         Ok(control.segment_bytes)
     }
 }

@@ -9,11 +9,12 @@ use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::error::Result;
 use crate::server::{PgServer, StepDriver};
-use crate::{PgDatabase, STATEMENT_TIMEOUT, lock};
+use crate::{PgDatabase, STATEMENT_TIMEOUT};
 
 /// Timeout of the first checkpoint after activation.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -30,7 +31,7 @@ impl PgDatabase {
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
         self.worker_session.put(session);
-        let mut memory = lock(&self.state);
+        let mut memory = self.state.lock_unpoisoned();
         (memory.process.following, memory.process.conf_once_streaming) = (None, None);
         memory.process.known_status.primary = true;
         Ok(lineage)
@@ -69,7 +70,7 @@ impl PgDatabase {
         self.worker_session.put(session);
         self.set_virtual_ip_active(true);
         // The external slots that it mirrored are now the originals.
-        lock(&self.state).process.external_slots.reset_after_promotion();
+        self.state.lock_unpoisoned().process.external_slots.reset_after_promotion();
         self.checkpoint_once();
         Ok(())
     }
@@ -77,7 +78,7 @@ impl PgDatabase {
     /// Starts a primary's first checkpoint, which `pg_rewind` on a diverged member requires. It
     /// runs in the background and ends with the server.
     pub(crate) fn checkpoint_once(&self) {
-        if std::mem::replace(&mut lock(&self.state).process.checkpointed, true) {
+        if std::mem::replace(&mut self.state.lock_unpoisoned().process.checkpointed, true) {
             return;
         }
         let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
@@ -85,7 +86,7 @@ impl PgDatabase {
         tokio::spawn(async move {
             if let Err(e) = session.checkpoint(CHECKPOINT_TIMEOUT).await {
                 warn!(error = %e, "the checkpoint after the promotion was not done");
-                lock(&memory).process.checkpointed = false;
+                memory.lock_unpoisoned().process.checkpointed = false;
             }
         });
     }

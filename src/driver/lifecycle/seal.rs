@@ -11,13 +11,14 @@ use quorate_postgres::process::proc_stats::BlockDevice;
 use quorate_postgres::wal::replay_progress;
 use quorate_postgres::wal::tail::{self, WalTail};
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
+use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{Epoch, Lsn, Timeline};
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ReplicationRole;
 use crate::server::{PgServer, StepDriver};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Sampling period for deciding whether a standby that is still replaying makes progress.
 const PROGRESS_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,16 +32,16 @@ impl PgDatabase {
     pub(crate) async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.running()?;
         // Pending follower settings must not overwrite those of the seal.
-        lock(&self.state).process.conf_once_streaming = None;
+        self.state.lock_unpoisoned().process.conf_once_streaming = None;
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
         let mut server = PgServer::for_database(&mut session, self);
         let sealed = steps::seal::seal::<BootRuntime, _>(&driver, &mut server, promise).await;
         self.worker_session.put(session);
         let position = sealed?;
-        lock(&self.state).process.following = None;
+        self.state.lock_unpoisoned().process.following = None;
         // A restart would lose the evidence, so the worker has to record it first. Such a member is not promoted.
-        if !lock(&self.state).process.only_sealed && position.unreadable.is_none() {
+        if !self.state.lock_unpoisoned().process.only_sealed && position.unreadable.is_none() {
             self.ensure_no_partial_timeline_switch(position.wal_epoch.timeline()).await?;
         }
         Ok(position)

@@ -10,11 +10,12 @@ use quorate_host::runtime::BootRuntime;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_types::MemberName;
+use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::Walsender;
 
 use crate::error::{self, Result};
 use crate::server::{CheckpointSession, PgServer};
-use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking, lock};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::PrimaryRole::prepare_shutdown`].
@@ -67,7 +68,7 @@ impl Postmaster for PgDatabase {
     }
 
     fn with_pre_checkpoint<T>(&self, f: impl FnOnce(&mut Option<PreCheckpoint>) -> T) -> T {
-        f(&mut lock(&self.state).process.pre_checkpoint)
+        f(&mut self.state.lock_unpoisoned().process.pre_checkpoint)
     }
 
     async fn sample_checkpoint(&self) -> CheckpointSample {

@@ -8,9 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_postgres::process::proc_stats;
+use quorate_types::lock::MutexExt;
 
 use crate::data_dir::disk_usage::{LogOffsets, new_log_heads, new_log_tails};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Time without progress after which a start counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,18 +90,18 @@ impl PgDatabase {
     /// Describes the start if it has stalled.
     pub(crate) async fn stuck_start(&self) -> Option<String> {
         let now = Instant::now();
-        let elapsed = lock(&self.state).process.starting.elapsed(now);
+        let elapsed = self.state.lock_unpoisoned().process.starting.elapsed(now);
         let Some(elapsed) = elapsed else {
-            lock(&self.state).process.starting = StartProgress::default();
+            self.state.lock_unpoisoned().process.starting = StartProgress::default();
             return None;
         };
         let load = load(self.postmaster_pid().await?)?;
-        let stalled_for = lock(&self.state).process.starting.record_sample(load, now);
+        let stalled_for = self.state.lock_unpoisoned().process.starting.record_sample(load, now);
         if stalled_for < STALL_TIMEOUT {
             return None;
         }
         let dir = self.settings.layout.log_dir.clone();
-        let marks = lock(&self.state).log_marks.clone();
+        let marks = self.state.lock_unpoisoned().log_marks.clone();
         let last_message = blocking(move || last_line(&dir, &marks)).await.ok().flatten();
         let last_message = last_message.unwrap_or_else(|| "nothing".to_owned());
         Some(format!(

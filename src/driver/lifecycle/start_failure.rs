@@ -6,24 +6,25 @@
 use std::os::unix::fs::MetadataExt;
 
 use quorate_postgres::process::exit_reason::{self, FatalError};
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::data_dir::disk_usage;
 use crate::error::Result;
 use crate::parameters::validation::ServerSettings;
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
     /// Records the settings that the server is started with.
     pub(crate) fn record_start(&self, settings: ServerSettings) {
-        lock(&self.state).settings_validation.record_start(settings);
+        self.state.lock_unpoisoned().settings_validation.record_start(settings);
     }
 
     /// Returns the last server's fatal error, if it logged one since it was started.
     pub(crate) async fn read_fatal_error(&self) -> Result<Option<FatalError>> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             if memory.settings_validation.killed {
                 return Ok(None);
             }
@@ -43,7 +44,7 @@ impl PgDatabase {
         if self.blame_alter_system(&fatal).await? {
             return Ok(());
         }
-        lock(&self.state).settings_validation.record_start_failure(fatal.text);
+        self.state.lock_unpoisoned().settings_validation.record_start_failure(fatal.text);
         Ok(())
     }
 
@@ -58,7 +59,7 @@ impl PgDatabase {
         let global = self.settings.layout.pgdata.join("global");
         let data = blocking(move || std::fs::metadata(global).map(|m| m.ino()).ok()).await?;
         let discarded = {
-            let validation = &lock(&self.state).settings_validation;
+            let validation = &self.state.lock_unpoisoned().settings_validation;
             if data.is_none() || validation.may_cause_start_failure() {
                 return Ok(false);
             }

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::process::server_log::ServerLogReader;
+use quorate_types::lock::MutexExt;
 use tracing::debug;
 
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// How long the alarm stays raised after the last interrupted wait: long enough for alert rules to fire.
 const ALARM_TTL: Duration = Duration::from_secs(5 * 60);
@@ -31,12 +32,12 @@ pub(crate) struct CanceledCommitState {
 impl PgDatabase {
     /// Reads the lines logged since the last call. The first call only finds the end of the log.
     pub(crate) async fn canceled_commits(&self) -> Option<Alarm> {
-        let log = lock(&self.state).process.canceled_commits.log.take();
+        let log = self.state.lock_unpoisoned().process.canceled_commits.log.take();
         let mut log =
             log.unwrap_or_else(|| ServerLogReader::new(self.settings.layout.log_dir.clone(), 0, 0));
         let read = blocking(move || (log.read(), log)).await;
 
-        let mut memory = lock(&self.state);
+        let mut memory = self.state.lock_unpoisoned();
         let state = &mut memory.process.canceled_commits;
         if let Ok((lines, log)) = read {
             state.log = Some(log);

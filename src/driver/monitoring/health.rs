@@ -16,8 +16,9 @@ use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::probe::{self, ProbeOutcome};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::BootTime;
+use quorate_types::lock::MutexExt;
 
-use crate::{PgDatabase, SessionSlot, lock};
+use crate::{PgDatabase, SessionSlot};
 
 /// Interval between checks for an overdue checkpoint.
 const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,7 +59,7 @@ impl HealthProbes {
     pub(crate) fn reset(&self) {
         self.held.close();
         self.writer.close();
-        *lock(&self.memory) = ProbeCache::default();
+        *self.memory.lock_unpoisoned() = ProbeCache::default();
     }
 }
 
@@ -94,10 +95,10 @@ impl PgDatabase {
             Ok(answer) => answer,
             Err(e) => return to_probe_result(e.into()),
         };
-        if lock(&probes.memory).checkpointer.is_none() {
+        if probes.memory.lock_unpoisoned().checkpointer.is_none() {
             // If its PID stays unknown, the checkpointer is not evaluated.
             if let Ok(pid) = probe::checkpointer_pid(&mut session, AUXILIARY_QUERY_TIMEOUT).await {
-                lock(&probes.memory).checkpointer = Some(pid);
+                probes.memory.lock_unpoisoned().checkpointer = Some(pid);
             }
         }
         probes.held.put(session);
@@ -111,7 +112,7 @@ impl PgDatabase {
         if !session.is_open() {
             // Get the writer's PID before it can hang.
             match probe::backend_pid(&mut session, timeout).await {
-                Ok(pid) => lock(&probes.memory).writer = Some(pid),
+                Ok(pid) => probes.memory.lock_unpoisoned().writer = Some(pid),
                 Err(e) => return to_probe_result(e.into()),
             }
         }
@@ -122,12 +123,12 @@ impl PgDatabase {
             }
             return to_probe_result(outcome);
         }
-        let checked_at = lock(&probes.memory).overdue_checked_at;
+        let checked_at = probes.memory.lock_unpoisoned().overdue_checked_at;
         if checked_at.is_none_or(|at| at.elapsed() >= CHECKPOINT_CHECK_INTERVAL) {
             let overdue = probe::checkpoint_overdue(&mut session, AUXILIARY_QUERY_TIMEOUT)
                 .await
                 .unwrap_or(false);
-            let mut memory = lock(&probes.memory);
+            let mut memory = probes.memory.lock_unpoisoned();
             memory.overdue = overdue;
             memory.overdue_checked_at = Some(Instant::now());
         }
@@ -138,30 +139,30 @@ impl PgDatabase {
     /// Finds the WAL device once, while the server is healthy, because the lookup can block on the
     /// disk.
     async fn find_device(&self) {
-        if lock(&self.probes.memory).device.is_none() {
+        if self.probes.memory.lock_unpoisoned().device.is_none() {
             let wal = self.settings.layout.wal_dir();
             let device = crate::blocking(move || BlockDevice::for_path(&wal)).await;
             let device = device.ok().and_then(std::result::Result::ok).flatten();
-            lock(&self.probes.memory).device = Some(device);
+            self.probes.memory.lock_unpoisoned().device = Some(device);
         }
     }
 
     /// Returns the postmaster's host PID from the guard, which holds a descriptor of the process.
     pub(crate) async fn postmaster_pid(&self) -> Option<i32> {
-        let cached = lock(&self.probes.memory).postmaster;
+        let cached = self.probes.memory.lock_unpoisoned().postmaster;
         if cached.is_some() {
             return cached;
         }
         let client = self.running().ok()?;
         let pid = client.status().await.ok()?.postmaster_pid.filter(|pid| *pid > 0);
-        lock(&self.probes.memory).postmaster = pid;
+        self.probes.memory.lock_unpoisoned().postmaster = pid;
         pid
     }
 
     pub(crate) async fn vitals(&self, since: Option<BootTime>) -> ProcessSnapshot {
         let Some(postmaster) = self.postmaster_pid().await else { return ProcessSnapshot::UNKNOWN };
         let (held, writer, device) = {
-            let memory = lock(&self.probes.memory);
+            let memory = self.probes.memory.lock_unpoisoned();
             (memory.held, memory.writer, memory.device.flatten())
         };
         ProcessSnapshot {
@@ -175,7 +176,7 @@ impl PgDatabase {
 
     pub(crate) async fn checkpointer(&self) -> (ProcessActivity, bool) {
         let (pid, overdue) = {
-            let memory = lock(&self.probes.memory);
+            let memory = self.probes.memory.lock_unpoisoned();
             (memory.checkpointer, memory.overdue)
         };
         match (pid, self.postmaster_pid().await) {
@@ -186,7 +187,7 @@ impl PgDatabase {
 
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
     pub(crate) async fn sample_checkpoint(&self) -> CheckpointSample {
-        let device = lock(&self.probes.memory).device.flatten();
+        let device = self.probes.memory.lock_unpoisoned().device.flatten();
         CheckpointSample {
             activity: self.checkpointer().await.0,
             writes: device.and_then(BlockDevice::completed_writes),
@@ -196,7 +197,7 @@ impl PgDatabase {
     /// Returns the activity of the postmaster's child with this namespace PID.
     fn child_activity(&self, postmaster: i32, namespace_pid: Option<i32>) -> ProcessActivity {
         let Some(namespace_pid) = namespace_pid else { return ProcessActivity::Unknown };
-        let cached = lock(&self.probes.memory).host_pids.get(&namespace_pid).copied();
+        let cached = self.probes.memory.lock_unpoisoned().host_pids.get(&namespace_pid).copied();
         if let Some(pid) = cached {
             match proc_stats::sample_process(pid) {
                 Ok(Some(p)) if p.inner_pid == namespace_pid => return to_activity(Ok(Some(p))),
@@ -211,11 +212,11 @@ impl PgDatabase {
             if let Ok(Some(process)) = proc_stats::sample_process(pid)
                 && process.inner_pid == namespace_pid
             {
-                lock(&self.probes.memory).host_pids.insert(namespace_pid, pid);
+                self.probes.memory.lock_unpoisoned().host_pids.insert(namespace_pid, pid);
                 return to_activity(Ok(Some(process)));
             }
         }
-        lock(&self.probes.memory).host_pids.remove(&namespace_pid);
+        self.probes.memory.lock_unpoisoned().host_pids.remove(&namespace_pid);
         ProcessActivity::Gone
     }
 }
@@ -228,9 +229,9 @@ async fn held(
 ) -> std::result::Result<HealthProbeResult, Error> {
     if !session.is_open() {
         // Until the connection is open, the postmaster is the process that must make progress.
-        lock(&probes.memory).held = None;
+        probes.memory.lock_unpoisoned().held = None;
         let pid = probe::backend_pid(session, timeout).await?;
-        lock(&probes.memory).held = Some(pid);
+        probes.memory.lock_unpoisoned().held = Some(pid);
     }
     let flushed = probe::existing_connection(session, timeout).await?;
     Ok(HealthProbeResult::Ok { flushed })

@@ -13,10 +13,11 @@ use quorate_postgres::config::standby_names::{self, StandbyNames};
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_types::lock::MutexExt;
 use quorate_types::{MemberName, OpenTransaction};
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, awake, lock};
+use crate::{PgDatabase, awake};
 
 /// Wait events of a startup process that has replayed all local WAL (PostgreSQL manual, table
 /// 28.11).
@@ -34,7 +35,7 @@ pub(crate) struct LastObservation {
 impl PgDatabase {
     pub(crate) async fn observe(&self) -> Result<ServerStatus> {
         self.running()?;
-        let last = lock(&self.state).process.known_status;
+        let last = self.state.lock_unpoisoned().process.known_status;
         let mut session = self.observer_session.take(|| self.target());
         let mut result = query_status(&mut session, last.primary).await;
         if matches!(result, Err(connection::Error::ConnectionLost(_))) && last.answered {
@@ -55,14 +56,14 @@ impl PgDatabase {
         self.observer_session.put(session);
         let primary = matches!(role_status, RoleStatus::Primary(..));
         {
-            let mut memory = lock(&self.state);
+            let mut memory = self.state.lock_unpoisoned();
             memory.process.known_status = LastObservation { answered: true, primary };
             memory.process.server = role_status.server();
         }
         match role_status {
             RoleStatus::Primary(status, _) => {
                 let (confirmed, doubted) = {
-                    let last = &lock(&self.state).process.walsenders;
+                    let last = &self.state.lock_unpoisoned().process.walsenders;
                     (last.names().map(str::to_owned), last.invalid_reason().map(str::to_owned))
                 };
                 let names = &self.settings.keyring.names;
@@ -75,8 +76,13 @@ impl PgDatabase {
     /// Finds out which password the primary accepts. A starting standby may need WAL from the
     /// primary, and the passwords cannot be tested locally yet.
     async fn probe_primary_password(&self) {
-        let address =
-            lock(&self.state).process.following.as_mut().and_then(|f| f.address_to_query(awake()));
+        let address = self
+            .state
+            .lock_unpoisoned()
+            .process
+            .following
+            .as_mut()
+            .and_then(|f| f.address_to_query(awake()));
         if let Some(address) = address
             && let Ok(remote) = self.remote(&address)
         {
@@ -88,7 +94,7 @@ impl PgDatabase {
     }
 
     fn starting_status(&self) -> ServerStatus {
-        lock(&self.state).process.starting.record_starting();
+        self.state.lock_unpoisoned().process.starting.record_starting();
         ServerStatus::Starting
     }
 

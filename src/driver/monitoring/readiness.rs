@@ -21,9 +21,10 @@ use quorate_postgres::process::replaced_binaries::{
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::readiness::{self, Library, WRITE_CHECK_FILE, persistent_error};
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRIAL_START_INTERVAL: Duration = Duration::from_secs(60);
@@ -52,7 +53,7 @@ impl PgDatabase {
         let on_disk = blocking(read).await?;
         let mut replaced: BTreeSet<PathBuf> = running.unlinked;
         {
-            let cache = &mut lock(&self.state).process.readiness;
+            let cache = &mut self.state.lock_unpoisoned().process.readiness;
             cache.libdir = Some(running.libdir);
             for (found, path) in on_disk {
                 let Ok(found) = found else { continue };
@@ -74,7 +75,8 @@ impl PgDatabase {
         let is_recent = |(files, at): &(BTreeSet<PathBuf>, Instant)| {
             *files == replaced && at.elapsed() < TRIAL_START_INTERVAL
         };
-        let passed = lock(&self.state).process.readiness.started.as_ref().is_some_and(is_recent);
+        let passed =
+            self.state.lock_unpoisoned().process.readiness.started.as_ref().is_some_and(is_recent);
         let try_start = standby && has_no_passphrase_command && !passed;
         drop(session);
         let defect = match &receiver_error {
@@ -86,7 +88,8 @@ impl PgDatabase {
             _ => self.installed_server_error(try_start).await?,
         };
         if try_start && defect.is_none() {
-            lock(&self.state).process.readiness.started = Some((replaced.clone(), Instant::now()));
+            self.state.lock_unpoisoned().process.readiness.started =
+                Some((replaced.clone(), Instant::now()));
         }
         let replaced = replaced.iter().map(|path| path.display().to_string()).collect();
         Ok(Installation { replaced, receiver_error, defect, databases })
@@ -118,7 +121,7 @@ impl PgDatabase {
         state: &ClusterState,
     ) -> CheckResult {
         match check {
-            ReadinessCheck::Replay if lock(&self.state).process.server.paused => {
+            ReadinessCheck::Replay if self.state.lock_unpoisoned().process.server.paused => {
                 CheckResult::Failed(
                     "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()".to_owned(),
                 )
@@ -189,7 +192,7 @@ impl PgDatabase {
     }
 
     async fn library_defect(&self, session: &mut SqlSession, library: Library) -> Defect {
-        let Some(libdir) = lock(&self.state).process.readiness.libdir.clone() else {
+        let Some(libdir) = self.state.lock_unpoisoned().process.readiness.libdir.clone() else {
             return Err(connection::Error::ConnectionLost("the server was restarted".to_owned()));
         };
         let (pgdata, wanted) = (self.settings.layout.pgdata.clone(), library.clone());
@@ -200,7 +203,7 @@ impl PgDatabase {
         let found =
             blocking(find).await.map_err(|e| connection::Error::ConnectionLost(e.to_string()))?;
         if let Some((fingerprint, file)) = &found {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             // Loading runs the library's code, which is not worth the risk on a primary.
             let is_primary = memory.process.known_status.primary;
             if is_primary || memory.process.readiness.loaded.get(file) == Some(fingerprint) {
@@ -209,7 +212,7 @@ impl PgDatabase {
         }
         let defect = readiness::load(session, &library).await?;
         if let (None, Some((fingerprint, file))) = (&defect, found) {
-            lock(&self.state).process.readiness.loaded.insert(file, fingerprint);
+            self.state.lock_unpoisoned().process.readiness.loaded.insert(file, fingerprint);
         }
         Ok(defect)
     }

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 
+use crate::PgDatabase;
 use crate::error::{self, Result};
-use crate::{PgDatabase, lock};
 
 /// Maximum number of names that are reported.
 const NAMES_MAX: usize = 10;
@@ -63,7 +64,7 @@ impl PgDatabase {
             let changes: i64 = row.parse("changes").map_err(error::sql)?;
             databases.insert(row.text("datname").map_err(error::sql)?.to_owned(), changes);
         }
-        let mut scans = lock(&self.state).process.unlogged.clone();
+        let mut scans = self.state.lock_unpoisoned().process.unlogged.clone();
         scans.retain(|name, _| databases.contains_key(name));
         let mut stale: Vec<(String, i64)> = databases.into_iter().collect();
         stale.retain(|(name, changes)| scans.get(name).is_none_or(|scan| scan.is_stale(*changes)));
@@ -82,7 +83,7 @@ impl PgDatabase {
         if total > names.len() {
             names.push(format!("and {} more", total - names.len()));
         }
-        lock(&self.state).process.unlogged = scans;
+        self.state.lock_unpoisoned().process.unlogged = scans;
         Ok(names)
     }
 }

@@ -14,11 +14,12 @@ use quorate_postgres::config::conf;
 use quorate_postgres::config::manual_edits::AUTO_CONF_FILE;
 use quorate_postgres::files;
 use quorate_postgres::process::exit_reason::FatalError;
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::parse_parameters;
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Consecutive failed starts after which the server is started without these settings.
 const START_FAILURES_MAX: u32 = 2;
@@ -56,7 +57,7 @@ impl PgDatabase {
         let path = self.auto_conf_file();
         let content = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         let content = content.unwrap_or_default();
-        let removed = lock(&self.state).alter_system.removed.take();
+        let removed = self.state.lock_unpoisoned().alter_system.removed.take();
         if let Some((saved, before)) = removed {
             if !sets_anything(&content) {
                 self.write_auto_conf(saved.clone()).await?;
@@ -67,11 +68,11 @@ impl PgDatabase {
                 None => files::remove_if_exists(&aside).map(drop),
             };
             blocking(restore).await?.map_err(error::file)?;
-            lock(&self.state).alter_system.ruled_out = Some(saved);
+            self.state.lock_unpoisoned().alter_system.ruled_out = Some(saved);
             return Ok(false);
         }
         {
-            let state = &mut lock(&self.state).alter_system;
+            let state = &mut self.state.lock_unpoisoned().alter_system;
             if !sets_anything(&content) || state.ruled_out.as_ref() == Some(&content) {
                 return Ok(false);
             }
@@ -99,7 +100,7 @@ impl PgDatabase {
                 self.saved_auto_conf_file().display()
             ),
         );
-        lock(&self.state).alter_system.removed = Some((content, before));
+        self.state.lock_unpoisoned().alter_system.removed = Some((content, before));
         Ok(true)
     }
 
@@ -119,7 +120,7 @@ impl PgDatabase {
         let (now, aside) = read.map_err(error::file)?;
         {
             // The server has started successfully.
-            let state = &mut lock(&self.state).alter_system;
+            let state = &mut self.state.lock_unpoisoned().alter_system;
             (state.failures, state.removed) = (0, None);
         }
         let differs = |content: Option<Vec<u8>>| {

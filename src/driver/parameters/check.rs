@@ -8,12 +8,13 @@ use quorate_postgres::config::conf;
 use quorate_postgres::config::pg_settings::{self, ConfigFileError};
 use quorate_postgres::sql::connection::{self, Connection};
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ConfigFiles;
 use crate::parameters::validation::{ServerSettings, SettingsRejection};
-use crate::{PgDatabase, STATEMENT_TIMEOUT, lock};
+use crate::{PgDatabase, STATEMENT_TIMEOUT};
 
 impl PgDatabase {
     /// Checks newly loaded settings for file errors, and that the server still accepts connections.
@@ -23,17 +24,18 @@ impl PgDatabase {
         session: &mut SqlSession,
         running: &ServerSettings,
     ) -> Result<()> {
-        if lock(&self.state).settings_validation.is_checked(running) {
+        if self.state.lock_unpoisoned().settings_validation.is_checked(running) {
             return Ok(());
         }
         let found = self.config_file_errors(session).await?;
         let locked_out = self.detect_lockout(running).await?;
-        let rejection = lock(&self.state).settings_validation.check(running, found, locked_out);
+        let rejection =
+            self.state.lock_unpoisoned().settings_validation.check(running, found, locked_out);
         let Some(rejection) = rejection else { return Ok(()) };
         self.roll_back_settings(running, rejection).await?;
         // Reload again to get a timestamp, which the next check waits for.
         let requested_us = session.reload_with_timestamp().await.map_err(error::sql)?;
-        lock(&self.state).process.reloaded_us = requested_us;
+        self.state.lock_unpoisoned().process.reloaded_us = requested_us;
         Ok(())
     }
 
@@ -48,7 +50,7 @@ impl PgDatabase {
         let guard = self.running()?;
         warn!(why = %rejection.reason, "PostgreSQL refuses settings: the last good ones stay");
         let files = {
-            let memory = &mut *lock(&self.state);
+            let memory = &mut *self.state.lock_unpoisoned();
             let fallback = memory.settings_validation.reject(running, rejection);
             match (memory.process.installed.clone(), fallback) {
                 (Some(files), Some(fallback)) => {
@@ -61,7 +63,7 @@ impl PgDatabase {
         let work = async move {
             write.await?;
             guard.signal(libc::SIGHUP).await.map_err(error::guard)?;
-            let mut memory = lock(&memory);
+            let mut memory = memory.lock_unpoisoned();
             memory.process.reload_due &= memory.process.installed.as_ref() != Some(&files);
             Ok(())
         };
@@ -73,7 +75,7 @@ impl PgDatabase {
     /// checked them was lost before it finished.
     pub(crate) async fn recover_from_lockout(&self) -> Result<()> {
         let running = {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             let running = memory.process.installed.as_ref().map(ConfigFiles::server_settings);
             running.filter(|running| memory.settings_validation.may_lock_out(running))
         };
@@ -110,7 +112,7 @@ impl PgDatabase {
     /// settings are not blamed for them.
     pub(crate) async fn record_existing_file_errors(&self, session: &mut SqlSession) -> Result<()> {
         let found = self.config_file_errors(session).await?;
-        lock(&self.state).settings_validation.record_existing_errors(&found);
+        self.state.lock_unpoisoned().settings_validation.record_existing_errors(&found);
         Ok(())
     }
 

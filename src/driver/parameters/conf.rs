@@ -14,10 +14,11 @@ use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::{disk, resolver};
+use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
 use crate::parameters::validation::ServerSettings;
-use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking, lock};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 pub(crate) use quorate_postgres::config::conf::{ReplicationRole, SyncStandbyNames};
 use quorate_postgres::config::standby_names::StandbyNames;
 use quorate_postgres::config::{conf, hba, manual_edits, tls};
@@ -166,7 +167,7 @@ impl PgDatabase {
     /// member has never followed, and the DNS server may fail together with the primary.
     pub(crate) fn prefetch_addresses(&self, others: &[String]) {
         {
-            let memory = &mut lock(&self.state);
+            let memory = &mut self.state.lock_unpoisoned();
             if memory.addresses_resolved_at.is_some_and(|at| at.elapsed() < DNS_REFRESH_INTERVAL) {
                 return;
             }
@@ -228,9 +229,11 @@ impl PgDatabase {
         let credentials = own.keyring.logins.active();
         let ServerSettings { parameters: operator, hba, ident } = server_settings;
         let major = self.binaries.major();
-        let encryption = lock(&self.state).encryption.files();
+        let encryption = self.state.lock_unpoisoned().encryption.files();
         let waits_for_logical = conf::syncs_slots(major, &operator)
-            && lock(&self.state)
+            && self
+                .state
+                .lock_unpoisoned()
                 .settings_validation
                 .running_wal_level()
                 .is_some_and(|level| level != "logical");
@@ -292,7 +295,7 @@ impl PgDatabase {
         // Reload even if nothing changed: an earlier call may have been canceled between the write
         // and the reload.
         let requested_us = session.reload_with_timestamp().await.map_err(error::sql)?;
-        let mut memory = lock(&self.state);
+        let mut memory = self.state.lock_unpoisoned();
         (memory.process.reloaded_us, memory.process.reload_due) = (requested_us, false);
         Ok(())
     }
@@ -306,20 +309,20 @@ impl PgDatabase {
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let (memory, new) = (self.state.clone(), files.clone());
         let write = move || {
-            let before = lock(&memory).process.installed.clone();
+            let before = memory.lock_unpoisoned().process.installed.clone();
             // Any difference from the last write is a manual edit.
             let changed = match &before {
                 Some(last) => manual_edits::detect(&layout, &last.settings, &last.rules)?,
                 None => manual_edits::ManualEdits::default(),
             };
             if changed.synchronous {
-                lock(&memory).process.walsenders.invalidate(NAMES_CHANGED);
+                memory.lock_unpoisoned().process.walsenders.invalidate(NAMES_CHANGED);
             }
             let edited = changed.files;
             manual_edits::save_edited_files(&layout, &user, &edited)?;
             let running = ServerRunState::Running;
             let done = start::install(&layout, &user, &new.settings, &new.rules, running)?;
-            let mut memory = lock(&memory);
+            let mut memory = memory.lock_unpoisoned();
             // Record it here, not in the caller. If the caller is canceled, this write must not be
             // mistaken for a manual edit.
             memory.process.installed = Some(new);

@@ -10,11 +10,12 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::config::manual_edits;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
+use quorate_types::lock::MutexExt;
 use tracing::info;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ReplicationRole;
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
     /// Restores the running server's configuration files. Returns an alarm if that fails.
@@ -43,7 +44,7 @@ impl PgDatabase {
         duty: &MaintenanceInput,
     ) -> Result<()> {
         let (installed, reattached) = {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             (memory.process.installed.clone(), memory.process.role_at_reattach.clone())
         };
         let was_installed = installed.is_some();
@@ -72,11 +73,11 @@ impl PgDatabase {
                 return Ok(());
             }
             if changed.synchronous {
-                lock(&self.state).process.walsenders.invalidate(NAMES_CHANGED);
+                self.state.lock_unpoisoned().process.walsenders.invalidate(NAMES_CHANGED);
                 return Ok(());
             }
         }
-        if !changed.is_empty() || lock(&self.state).process.reload_due {
+        if !changed.is_empty() || self.state.lock_unpoisoned().process.reload_due {
             self.reconfigure(session, &last).await?;
         }
         // The cluster configuration may have changed legitimately.
@@ -87,7 +88,9 @@ impl PgDatabase {
             *name = names.application_name(member, *name != member.as_str());
         }
         if let ReplicationRole::Standby { host, addresses, .. } = &mut role
-            && !lock(&self.state)
+            && !self
+                .state
+                .lock_unpoisoned()
                 .process
                 .following
                 .as_ref()

@@ -11,12 +11,13 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::config::{conf, libraries, pg_settings};
 use quorate_postgres::files;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 use tracing::info;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ConfigFiles;
 use crate::parameters::validation::{KnownGoodSettings, ServerSettings};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// The command that changes a setting on a single member.
 const ALTER_SYSTEM: &str = "ALTER SYSTEM";
@@ -35,14 +36,15 @@ impl PgDatabase {
         let wanted = KnownGoodSettings::new(duty.revision, ServerSettings::from_spec(&duty.spec));
         let mut report = SettingsReport { major: self.binaries.major(), ..Default::default() };
         let running = {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             // Settings that were written but not reloaded are not in effect.
             let read = memory.process.installed.as_ref().filter(|_| !memory.process.reload_due);
             read.map(ConfigFiles::server_settings)
         };
         let Some(running) = running else { return Ok(report) };
         self.load_settings_record().await?;
-        let changed = lock(&self.state).settings_validation.record_response(&wanted, &running);
+        let changed =
+            self.state.lock_unpoisoned().settings_validation.record_response(&wanted, &running);
         if changed {
             // The server has started from this data.
             self.update_settings_record(|kept| kept.given_up = None).await?;
@@ -61,7 +63,7 @@ impl PgDatabase {
         report.pending.truncate(PENDING_SETTINGS_MAX);
         self.check_loaded_settings(session, &running).await?;
         let good = {
-            let memory = lock(&self.state);
+            let memory = self.state.lock_unpoisoned();
             // A setting that a restart would not change is not pending.
             let is_pending =
                 report.pending.iter().any(|p| p.first.is_empty()) || memory.process.reload_due;
@@ -80,7 +82,7 @@ impl PgDatabase {
     /// Waits until this session has loaded the latest files, because each session tracks pending
     /// restarts separately.
     async fn await_loaded(&self, session: &mut SqlSession) -> Result<()> {
-        let requested_us = lock(&self.state).process.reloaded_us;
+        let requested_us = self.state.lock_unpoisoned().process.reloaded_us;
         let started = Instant::now();
         while pg_settings::conf_load_time_us(session).await.map_err(error::sql)? < requested_us {
             if started.elapsed() >= RELOAD_TIMEOUT {
@@ -115,7 +117,8 @@ impl PgDatabase {
 
     /// Returns why the operator's settings could not be validated, for display.
     pub(crate) fn settings_validation_error(&self, duty: &MaintenanceInput) -> Option<String> {
-        lock(&self.state)
+        self.state
+            .lock_unpoisoned()
             .settings_validation
             .validation_error(&ServerSettings::from_spec(&duty.spec))
             .map(str::to_owned)
@@ -123,7 +126,8 @@ impl PgDatabase {
 
     /// Returns why PostgreSQL rejected the operator's settings, for display.
     pub(crate) fn settings_rejection(&self, duty: &MaintenanceInput) -> Option<String> {
-        lock(&self.state)
+        self.state
+            .lock_unpoisoned()
             .settings_validation
             .rejection(&ServerSettings::from_spec(&duty.spec))
             .map(|v| v.reason)

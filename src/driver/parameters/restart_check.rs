@@ -11,12 +11,13 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::config::dry_start;
 use quorate_postgres::process::start;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt;
 use tracing::debug;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ConfigFiles;
 use crate::parameters::validation::ServerSettings;
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Interval between checks after a success.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
@@ -65,7 +66,7 @@ impl PgDatabase {
     /// Returns an alarm if PostgreSQL would not start again.
     pub(crate) async fn restart_alarm(&self, session: &mut SqlSession) -> Result<Option<Alarm>> {
         let due = {
-            let memory = &mut *lock(&self.state);
+            let memory = &mut *self.state.lock_unpoisoned();
             let Some(settings) =
                 memory.process.installed.as_ref().map(ConfigFiles::server_settings)
             else {
@@ -85,7 +86,7 @@ impl PgDatabase {
                     tokio::time::timeout(CHECK_TIMEOUT, work).await.unwrap_or(Err(timeout_error()))
                 }
             };
-            let check = &mut lock(&self.state).process.restart_check;
+            let check = &mut self.state.lock_unpoisoned().process.restart_check;
             match failure {
                 Ok(failure) => (check.checked, check.error) = (true, failure),
                 // Keep the last result, and retry at the usual interval.
@@ -95,7 +96,7 @@ impl PgDatabase {
                 *at = Instant::now();
             }
         }
-        Ok(lock(&self.state).process.restart_check.error.as_deref().map(alarm))
+        Ok(self.state.lock_unpoisoned().process.restart_check.error.as_deref().map(alarm))
     }
 }
 
@@ -108,14 +109,14 @@ impl PgDatabase {
         let absent = tokio::time::timeout(RESOLVE_TIMEOUT, lookup)
             .await
             .unwrap_or_else(|_| Ok(Vec::new()))?;
-        lock(&self.state).absent_addresses = absent;
+        self.state.lock_unpoisoned().absent_addresses = absent;
         Ok(())
     }
 
     /// Returns an alarm if PostgreSQL is not listening on every configured address. It binds them
     /// only at startup.
     pub(crate) fn listen_address_alarm(&self) -> Option<Alarm> {
-        let absent = lock(&self.state).absent_addresses.join(", ");
+        let absent = self.state.lock_unpoisoned().absent_addresses.join(", ");
         let text = format!(
             "PostgreSQL does not listen at {absent}, which this machine did not have when it was \
              started: where an address moves, write listen_addresses = \"*\" in the [[member]]"

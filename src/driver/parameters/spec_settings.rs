@@ -12,12 +12,13 @@ use quorate_domain::state::ClusterSpec;
 use quorate_postgres::config::{conf, dry_start, hba};
 use quorate_postgres::files;
 use quorate_postgres::process::start;
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::{ConfigFiles, WAL_SENDERS_MAX, parse_parameters};
 use crate::parameters::validation::{ServerSettings, SettingsRecord, SettingsRejection};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Validation timeouts. A maintenance round has less than twice the first. At startup the timeout
 /// is shorter, so that the wait does not cause a failover.
@@ -36,7 +37,7 @@ impl PgDatabase {
         let wanted = ServerSettings::from_spec(spec);
         self.load_settings_record().await?;
         let due = {
-            let validator = &lock(&self.state).settings_validation;
+            let validator = &self.state.lock_unpoisoned().settings_validation;
             validator.rejection(&wanted).is_none() || validator.is_stale(&wanted, Instant::now())
         };
         self.choose_settings(wanted, due, VALIDATION_TIMEOUT).await
@@ -50,7 +51,7 @@ impl PgDatabase {
     ) -> Result<ServerSettings> {
         let wanted = ServerSettings::from_spec(spec);
         self.load_settings_record().await?;
-        let due = lock(&self.state).settings_validation.rejection(&wanted).is_none();
+        let due = self.state.lock_unpoisoned().settings_validation.rejection(&wanted).is_none();
         self.choose_settings(wanted, due, START_VALIDATION_TIMEOUT).await
     }
 
@@ -68,7 +69,7 @@ impl PgDatabase {
             false => Ok(()),
         };
         let chosen = {
-            let memory = &mut *lock(&self.state);
+            let memory = &mut *self.state.lock_unpoisoned();
             if let Err(reason) = &validation
                 && !memory.settings_validation.is_validated(&wanted)
             {
@@ -89,7 +90,7 @@ impl PgDatabase {
         &self,
         spec: &ClusterSpec,
     ) -> Result<ServerSettings> {
-        if let Some(files) = &lock(&self.state).process.installed {
+        if let Some(files) = &self.state.lock_unpoisoned().process.installed {
             return Ok(files.server_settings());
         }
         // After a reattach, the file shows which settings are in effect.
@@ -99,7 +100,7 @@ impl PgDatabase {
         let is_written = |o: &ServerSettings| {
             conf::render_operator(&o.parameters).is_ok_and(|rendered| rendered.as_bytes() == text)
         };
-        let memory = lock(&self.state);
+        let memory = self.state.lock_unpoisoned();
         let known = memory
             .settings_validation
             .alternatives(&wanted)
@@ -130,7 +131,7 @@ impl PgDatabase {
     /// in the files.
     async fn validate_settings(&self, wanted: &ServerSettings) -> Result<()> {
         {
-            let validator = &lock(&self.state).settings_validation;
+            let validator = &self.state.lock_unpoisoned().settings_validation;
             if validator.is_validated(wanted) && !validator.is_stale(wanted, Instant::now()) {
                 return Ok(());
             }
@@ -148,7 +149,7 @@ impl PgDatabase {
                 rejection = self.validate_with_postgres(wanted, &current).await?;
             }
         }
-        if let Some(reason) = lock(&self.state).settings_validation.record_validation(
+        if let Some(reason) = self.state.lock_unpoisoned().settings_validation.record_validation(
             wanted,
             rejection,
             Instant::now(),
@@ -177,14 +178,14 @@ impl PgDatabase {
     }
 
     pub(crate) async fn load_settings_record(&self) -> Result<()> {
-        if lock(&self.state).settings_validation.record.is_some() {
+        if self.state.lock_unpoisoned().settings_validation.record.is_some() {
             return Ok(());
         }
         let path = self.settings_record_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         // An invalid file is treated as absent, and is written again.
         let record = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        lock(&self.state).settings_validation.record = Some(record.unwrap_or_default());
+        self.state.lock_unpoisoned().settings_validation.record = Some(record.unwrap_or_default());
         Ok(())
     }
 
@@ -192,7 +193,8 @@ impl PgDatabase {
         &self,
         change: impl FnOnce(&mut SettingsRecord),
     ) -> Result<()> {
-        let mut record = lock(&self.state).settings_validation.record.clone().unwrap_or_default();
+        let mut record =
+            self.state.lock_unpoisoned().settings_validation.record.clone().unwrap_or_default();
         change(&mut record);
         let bytes = serde_json::to_vec_pretty(&record).map_err(|e| Error::Failed(e.to_string()))?;
         let (path, owner) = (self.settings_record_file(), self.owner.clone());
@@ -200,7 +202,7 @@ impl PgDatabase {
         blocking(move || files::write_atomic(&path, &bytes, 0o600, &owner))
             .await?
             .map_err(error::file)?;
-        lock(&self.state).settings_validation.record = Some(record);
+        self.state.lock_unpoisoned().settings_validation.record = Some(record);
         Ok(())
     }
 }

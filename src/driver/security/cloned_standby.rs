@@ -18,8 +18,9 @@ use quorate_postgres::config::standby_names::{self, StandbyNames};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
 use quorate_types::MemberName;
+use quorate_types::lock::MutexExt;
 
-use crate::{PgDatabase, lock};
+use crate::PgDatabase;
 
 /// How long the alarm stays raised after an impostor's last connection was terminated.
 const ALARM_TTL: Duration = Duration::from_secs(60);
@@ -73,7 +74,7 @@ impl PgDatabase {
     ) {
         let names = &self.settings.keyring.names;
         let mut found = suspects(status, names);
-        let impersonated = lock(&self.state).process.impostors.impersonated.clone();
+        let impersonated = self.state.lock_unpoisoned().process.impostors.impersonated.clone();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let clones = status.walsenders.iter().filter_map(|walsender| {
             let started = Duration::from_micros(u64::try_from(walsender.backend_start_us).ok()?);
@@ -87,7 +88,7 @@ impl PgDatabase {
         let clones: BTreeMap<i32, String> = clones.collect();
         found.extend(clones.clone());
         let before = {
-            let state = &mut lock(&self.state).process.impostors;
+            let state = &mut self.state.lock_unpoisoned().process.impostors;
             std::mem::replace(&mut state.suspects, found.keys().copied().collect())
         };
         let is_certain = |pid: &i32| before.contains(pid) || clones.contains_key(pid);
@@ -115,7 +116,7 @@ impl PgDatabase {
             ),
         };
         let already_reported = {
-            let terminated = &mut lock(&self.state).process.impostors.terminated;
+            let terminated = &mut self.state.lock_unpoisoned().process.impostors.terminated;
             let new = TerminatedImpostor {
                 last: Instant::now(),
                 count: 0,
@@ -136,7 +137,7 @@ impl PgDatabase {
 
     /// Returns alarms for recently terminated impostors.
     pub(crate) fn impostor_alarms(&self) -> Vec<Alarm> {
-        let terminated = &mut lock(&self.state).process.impostors.terminated;
+        let terminated = &mut self.state.lock_unpoisoned().process.impostors.terminated;
         terminated.retain(|_, e| e.last.elapsed() < ALARM_TTL);
         let alarm = |(name, e): (&String, &TerminatedImpostor)| {
             let (count, client) = (e.count, &e.client);

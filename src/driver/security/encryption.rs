@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use quorate_domain::state::ClusterSpec;
 use quorate_postgres::config::{manual_edits, tls};
 use quorate_postgres::files;
+use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking, lock};
+use crate::{PgDatabase, blocking};
 
 /// Interval between checks for the operator's own TLS settings.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,11 +58,17 @@ impl PgDatabase {
     /// Ensures that the certificate exists before the settings refer to it. A failure is logged and
     /// the server runs without TLS: it never keeps a member down.
     pub(crate) async fn prepare_tls(&self) {
-        if lock(&self.state).encryption.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
+        if self
+            .state
+            .lock_unpoisoned()
+            .encryption
+            .checked_at
+            .is_some_and(|at| at.elapsed() < CHECK_INTERVAL)
+        {
             return;
         }
         let found = tokio::time::timeout(CHECK_TIMEOUT, self.ensure_certificate()).await;
-        let state = &mut lock(&self.state).encryption;
+        let state = &mut self.state.lock_unpoisoned().encryption;
         state.checked_at = Some(Instant::now());
         match found {
             Ok(Ok(files)) => state.files = files,
@@ -79,7 +86,7 @@ impl PgDatabase {
         let found =
             tokio::time::timeout(REATTACH_TIMEOUT, blocking(move || certificate.exists())).await;
         if matches!(found, Ok(Ok(true))) {
-            let state = &mut lock(&self.state).encryption;
+            let state = &mut self.state.lock_unpoisoned().encryption;
             (state.files, state.built_in) = (Some(files), Some(true));
         }
     }
@@ -87,7 +94,7 @@ impl PgDatabase {
     /// Checks whether PostgreSQL was built with TLS. If not, it would fail to start with the TLS
     /// settings.
     async fn supports_tls(&self) -> Result<bool> {
-        let cached = lock(&self.state).encryption.built_in;
+        let cached = self.state.lock_unpoisoned().encryption.built_in;
         if let Some(cached) = cached {
             return Ok(cached);
         }
@@ -95,7 +102,7 @@ impl PgDatabase {
         let result = tls::is_supported(&self.binaries, &self.user, Path::new("/")).await;
         let built_in = result.map_err(error::run)?;
         info!(built_in, "whether PostgreSQL can encrypt");
-        lock(&self.state).encryption.built_in = Some(built_in);
+        self.state.lock_unpoisoned().encryption.built_in = Some(built_in);
         Ok(built_in)
     }
 
@@ -120,7 +127,7 @@ impl PgDatabase {
         let written = blocking(work).await?.map_err(error::file)?;
         if written == Some(true) {
             // PostgreSQL loads a new certificate on reload.
-            lock(&self.state).process.reload_due = true;
+            self.state.lock_unpoisoned().process.reload_due = true;
         }
         Ok(written.map(|_| files))
     }

@@ -4,7 +4,7 @@
 //! The writable primary sets the new role passwords. Other members learn of the new secret at
 //! different times, so each keeps both the old and the new passwords and uses whichever set works.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
@@ -16,6 +16,7 @@ use quorate_postgres::config::tls::Certificate;
 use quorate_postgres::sql::remote::RemoteServer;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::{connection, remote};
+use quorate_types::lock::RwLockExt;
 use tracing::info;
 
 use crate::error::{self, Result};
@@ -55,11 +56,11 @@ impl RolePasswords {
 
     /// Returns the passwords in use.
     pub fn active(&self) -> Arc<Credentials> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).active.clone()
+        self.0.read_unpoisoned().active.clone()
     }
 
     fn update(&self, credentials: Credentials, previous: Option<Credentials>) {
-        let mut sets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut sets = self.0.write_unpoisoned();
         if *sets.target != credentials {
             sets.target = Arc::new(credentials);
         }
@@ -71,30 +72,30 @@ impl RolePasswords {
 
     /// Returns the passwords of the current secret, which a primary must set on its roles.
     pub(crate) fn target(&self) -> Arc<Credentials> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).target.clone()
+        self.0.read_unpoisoned().target.clone()
     }
 
     /// Returns the passwords of the previous secret while a primary's roles may still have them.
     fn previous_if_rotating(&self) -> Option<Arc<Credentials>> {
-        let sets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let sets = self.0.read_unpoisoned();
         sets.previous.clone().filter(|_| !sets.rotated)
     }
 
     /// Records that the roles have the passwords of the current secret.
     fn finish_rotation(&self) {
-        let mut sets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut sets = self.0.write_unpoisoned();
         (sets.active, sets.rotated) = (sets.target.clone(), true);
     }
 
     /// Returns the passwords of the current secret if they are not in use yet.
     fn pending(&self) -> Option<Arc<Credentials>> {
-        let sets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let sets = self.0.read_unpoisoned();
         (!Arc::ptr_eq(&sets.active, &sets.target)).then(|| sets.target.clone())
     }
 
     /// Switches to the other set of passwords. Returns `false` if there is none.
     fn swap(&self) -> bool {
-        let mut sets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut sets = self.0.write_unpoisoned();
         let other = match Arc::ptr_eq(&sets.active, &sets.target) {
             true => sets.previous.clone(),
             false => Some(sets.target.clone()),
@@ -130,12 +131,11 @@ impl Keyring {
     ) {
         self.logins.update(credentials, previous);
         self.names.set_secret(names);
-        *self.certificate.write().unwrap_or_else(PoisonError::into_inner) =
-            certificate.map(Arc::new);
+        *self.certificate.write_unpoisoned() = certificate.map(Arc::new);
     }
 
     pub(crate) fn certificate(&self) -> Option<Arc<Certificate>> {
-        self.certificate.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.certificate.read_unpoisoned().clone()
     }
 }
 

@@ -17,10 +17,11 @@ use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::{remote, slot_xmin};
 use quorate_types::MemberName;
+use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
-use crate::{DriverState, PgDatabase, lock};
+use crate::{DriverState, PgDatabase};
 
 /// Interval between login tests, and between retries after a failure.
 const TEST_INTERVAL: Duration = Duration::from_secs(60);
@@ -66,7 +67,7 @@ impl PgDatabase {
         let fingerprint = internal_roles::password_fingerprint(session, &credentials)
             .await
             .map_err(error::sql)?;
-        let state = &mut lock(&self.state).process.logins;
+        let state = &mut self.state.lock_unpoisoned().process.logins;
         let interval = if state.alarms.is_empty() { TEST_INTERVAL } else { RETRY_INTERVAL };
         let tried = state.last_test.as_ref();
         let due = tried.is_none_or(|(at, of)| *of != fingerprint || at.elapsed() >= interval);
@@ -82,7 +83,7 @@ impl PgDatabase {
     /// Repairs the standbys' login in the background while the primary is not writable yet. Without
     /// standbys it would never become writable, so the regular check would never run.
     pub(crate) fn repair_standby_logins(&self) {
-        let state = &mut lock(&self.state).process.logins;
+        let state = &mut self.state.lock_unpoisoned().process.logins;
         let early =
             state.last_test.as_ref().is_some_and(|(at, _)| at.elapsed() < URGENT_RETRY_INTERVAL);
         if !state.running && !early {
@@ -102,7 +103,7 @@ impl PgDatabase {
         };
         let (credentials, major) = (self.settings.keyring.logins.target(), self.binaries.major());
         match repair_roles(&mut session, &credentials, major, &self.state).await {
-            Ok(alarms) => lock(&self.state).process.logins.alarms = alarms,
+            Ok(alarms) => self.state.lock_unpoisoned().process.logins.alarms = alarms,
             Err(error) => warn!(%error, "our own roles were not looked at"),
         }
     }
@@ -131,7 +132,7 @@ impl PgDatabase {
                     tried.err().and_then(|e| diagnose_login_failure(login, &member, what, &e)),
                 );
             }
-            let state = &mut lock(&memory).process.logins;
+            let state = &mut memory.lock_unpoisoned().process.logins;
             state.alarms = alarms;
             state.running = false;
         });
@@ -166,7 +167,7 @@ async fn repair_roles(
                 continue;
             }
         };
-        lock(memory).queue_notice(NoticeCode::SettingsRepaired, text);
+        memory.lock_unpoisoned().queue_notice(NoticeCode::SettingsRepaired, text);
     }
     Ok(alarms)
 }
@@ -202,7 +203,7 @@ async fn ensure_internal_database(
             "the database {DEFAULT_DATABASE} was {was}: rewinds and copies need it, so it is there again, \
              for superusers and for them alone"
         );
-        lock(memory).queue_notice(NoticeCode::SettingsRepaired, text);
+        memory.lock_unpoisoned().queue_notice(NoticeCode::SettingsRepaired, text);
     }
     // The first session may be connected to another database.
     let mut session = SqlSession::new(target.with_database(DEFAULT_DATABASE), LOGIN_TIMEOUT);
@@ -234,7 +235,7 @@ async fn try_login(
         "the password of role {} was not the one that members log in with: it was set to that again",
         login.user()
     );
-    lock(memory).queue_notice(NoticeCode::SettingsRepaired, text);
+    memory.lock_unpoisoned().queue_notice(NoticeCode::SettingsRepaired, text);
     attempt().await
 }
 

@@ -19,11 +19,12 @@ use quorate_postgres::files;
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::{PrimaryStatus, SlotEntry};
+use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, SystemId};
 use serde::{Deserialize, Serialize};
 
+use crate::PgDatabase;
 use crate::error::{self, Result};
-use crate::{PgDatabase, lock};
 
 /// Interval between queries for the primary's slots, and the timeout of each query.
 const SYNC_INTERVAL: Duration = Duration::from_secs(20);
@@ -236,7 +237,7 @@ impl PgDatabase {
         result: &mut MaintenanceResult,
     ) -> Result<()> {
         let address = {
-            let memory = &mut *lock(&self.state);
+            let memory = &mut *self.state.lock_unpoisoned();
             let due = memory
                 .process
                 .external_slots
@@ -274,7 +275,9 @@ impl PgDatabase {
             free_slots: places(max_slots, &own, &wanted),
         };
         let now = crate::awake();
-        let steps = plan_actions(&view, |name| lock(&self.state).process.slots.idle_for(name, now));
+        let steps = plan_actions(&view, |name| {
+            self.state.lock_unpoisoned().process.slots.idle_for(name, now)
+        });
         // Record the slots before creating them: an unrecorded one would never be dropped.
         let created = steps.iter().filter(|(_, step)| *step == MirrorAction::Create);
         managed.slots.extend(created.map(|(name, _)| (name.clone(), SlotOrigin::Copy)));
@@ -301,11 +304,11 @@ impl PgDatabase {
             let from = self.remote(&address)?.upstream_info(QUERY_TIMEOUT).await;
             uncopied.retain(|_| from.as_ref().is_ok_and(|from| !from.in_recovery));
             // A new slot is synchronized within half a minute.
-            let before = &lock(&self.state).process.external_slots.unsynced;
+            let before = &self.state.lock_unpoisoned().process.external_slots.unsynced;
             alarms.extend(uncopied.intersection(before).map(|name| unsynced_alarm(name)));
         }
         result.alarms.extend(alarms.iter().cloned());
-        let state = &mut lock(&self.state).process.external_slots;
+        let state = &mut self.state.lock_unpoisoned().process.external_slots;
         (state.checked_at, state.alarms, state.unsynced) = (Some(Instant::now()), alarms, uncopied);
         Ok(())
     }
@@ -328,7 +331,7 @@ impl PgDatabase {
     }
 
     async fn managed_slots(&self) -> Result<ManagedSlots> {
-        if let Some(managed) = &lock(&self.state).process.external_slots.managed {
+        if let Some(managed) = &self.state.lock_unpoisoned().process.external_slots.managed {
             return Ok(managed.clone());
         }
         let system_id_of = |managed: &ManagedSlots| managed.system_id;
@@ -336,19 +339,19 @@ impl PgDatabase {
             self.read_state_file(self.managed_slots_file(), system_id_of).await?;
         let managed =
             managed.unwrap_or_else(|| ManagedSlots { system_id, ..ManagedSlots::default() });
-        lock(&self.state).process.external_slots.managed = Some(managed.clone());
+        self.state.lock_unpoisoned().process.external_slots.managed = Some(managed.clone());
         Ok(managed)
     }
 
     async fn save_managed_slots(&self, managed: &ManagedSlots) -> Result<()> {
-        if lock(&self.state).process.external_slots.managed.as_ref() == Some(managed) {
+        if self.state.lock_unpoisoned().process.external_slots.managed.as_ref() == Some(managed) {
             return Ok(());
         }
         let (path, owner) = (self.managed_slots_file(), self.owner.clone());
         let bytes = serde_json::to_vec_pretty(managed).unwrap_or_default();
         let write = move || files::write_atomic(&path, &bytes, 0o600, &owner);
         self.managed_slots_writes.write(write).await?.map_err(error::file)?;
-        lock(&self.state).process.external_slots.managed = Some(managed.clone());
+        self.state.lock_unpoisoned().process.external_slots.managed = Some(managed.clone());
         Ok(())
     }
 

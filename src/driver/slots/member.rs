@@ -10,8 +10,9 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_postgres::sql::connection::Error;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::SlotEntry;
+use quorate_types::lock::MutexExt;
 
-use crate::{PgDatabase, lock};
+use crate::PgDatabase;
 
 /// SQLSTATE `configuration_limit_exceeded`: all slots are in use.
 const NO_SLOT_LEFT: &str = "53400";
@@ -53,7 +54,7 @@ impl PgDatabase {
             done => return done,
         };
         let slots = session.slot_entries().await?;
-        let copies = lock(&self.state).process.external_slots.copies();
+        let copies = self.state.lock_unpoisoned().process.external_slots.copies();
         let Some(other) = choose_slot_to_evict(&slots, &copies, purpose) else { return Err(full) };
         session.drop_slot(&other.name).await?;
         let text = format!(

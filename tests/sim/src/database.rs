@@ -25,7 +25,7 @@ mod step_driver;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_agent::ManagedMember;
@@ -48,6 +48,7 @@ use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::DataDirState;
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 use quorate_world::exec;
 use quorate_world::pg::{Settings, SurvivingTail};
@@ -60,11 +61,6 @@ use crate::world::Observer;
 pub use machine::Machine;
 
 type Result<T> = std::result::Result<T, Error>;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Code that runs under these locks never leaves the data half-updated.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// State cached between calls, for one run of the daemon. None of it is needed for safety.
 #[derive(Default)]
@@ -110,7 +106,7 @@ impl SimDatabase {
     }
 
     fn memory(&self) -> MutexGuard<'_, DriverCache> {
-        lock(&self.memory)
+        self.memory.lock_unpoisoned()
     }
 
     fn shared_memory(&self) -> Arc<Mutex<DriverCache>> {

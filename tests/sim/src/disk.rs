@@ -14,7 +14,7 @@
 //! reporting a sync without doing it ([`Disk::set_fake_sync`]) and keeping part of a batch ([`Disk::set_torn_writes`]).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_raft::AsyncRuntime as _;
@@ -22,6 +22,7 @@ use quorate_raft::storage::kv::{
     Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
 };
 use quorate_raft::storage::kv_mem::{last_pair, pairs};
+use quorate_types::lock::MutexExt;
 use quorate_world::exec::RngStream;
 use tokio::sync::Notify;
 
@@ -120,7 +121,7 @@ impl Disk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock_unpoisoned()
     }
 
     // ---- faults ----
@@ -319,7 +320,7 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, EngineState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

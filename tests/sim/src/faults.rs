@@ -13,8 +13,9 @@ mod operations;
 mod roles;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_types::lock::MutexExt;
 use quorate_world::exec::{self, MachineId, Nanos};
 use quorate_world::net::LinkQuality;
 use quorate_world::schedule::{
@@ -84,11 +85,11 @@ impl FaultInjector {
     }
 
     fn state(&self) -> MutexGuard<'_, FaultState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock_unpoisoned()
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<PendingTrigger>> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.waiting.lock_unpoisoned()
     }
 
     fn horizon(&self) -> Nanos {

@@ -8,11 +8,12 @@ pub mod daemon;
 pub mod services;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_agent::ManagedMember;
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 use quorate_types::{NodeName, Tags};
 use quorate_world::exec::{self, MachineClock, MachineId, ScopeId};
 use quorate_world::{net, schedule};
@@ -105,7 +106,7 @@ impl SimNode {
     }
 
     fn lock(&self) -> MutexGuard<'_, NodeState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock_unpoisoned()
     }
 
     pub fn location(&self) -> &NodeLocation {

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_agent::ManagedMember;
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, ClusterName};
 use quorate_world::check::RunChecker;
 use quorate_world::exec::{self, MachineId, World};
@@ -85,13 +86,13 @@ impl Observer {
 
     /// Registers a callback for events. The callback must not access the observations.
     pub fn listen(&self, listener: impl Fn(TriggerEvent) + Send + Sync + 'static) {
-        let mut slot = self.listener.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.listener.lock_unpoisoned();
         *slot = Some(Arc::new(listener));
     }
 
     /// Reports an event that may trigger faults.
     pub fn emit_trigger(&self, event: TriggerEvent) {
-        let listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let listener = self.listener.lock_unpoisoned().clone();
         crate::trace(|| format!("event: {event}"));
         if let Some(listener) = listener {
             listener(event);
@@ -125,7 +126,7 @@ impl Observer {
 
     /// Locks and returns the observations.
     pub fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observed.lock_unpoisoned()
     }
 
     /// Records that this node's controller process has exited.

@@ -1,7 +1,7 @@
 //! Tests of a data directory that changes while no server runs on it.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_domain::fixture::{Bench, SYSTEM, cluster, m, sealed, standby_duty};
 use quorate_domain::member::data_identity::ExternalVolume;
@@ -12,6 +12,7 @@ use quorate_domain::state::command::Change;
 use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode};
 use quorate_host::clock::BootClock;
 use quorate_host::watch;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, GuardId, Lsn, MemberName};
 
 use super::*;
@@ -43,7 +44,7 @@ struct MockDatabase(Mutex<MockDisk>, watch::Sender<ProcessTree>);
 
 impl MockDatabase {
     fn lock(&self) -> MutexGuard<'_, MockDisk> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

@@ -1,5 +1,5 @@
 use std::future::pending;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use quorate_domain::fixture::{Bench, SYSTEM, cluster, guard, m, standby_duty};
 use quorate_domain::member::member_record::MemberRecord;
@@ -11,6 +11,7 @@ use quorate_domain::state::observation::{ConfirmedSync, DataDirState};
 use quorate_domain::state::{CloseReason, ClusterSpec, ClusterState};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
+use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, GuardId, Lsn, SystemId};
 
 use super::*;
@@ -45,11 +46,11 @@ impl Drop for DropRecorder<'_> {
 
 impl HangingDatabase {
     fn record_call(&self, what: &'static str) {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(what);
+        self.calls.lock_unpoisoned().push(what);
     }
 
     fn calls(&self) -> Vec<&'static str> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.calls.lock_unpoisoned().clone()
     }
 
     async fn hang<V>(&self) -> V {

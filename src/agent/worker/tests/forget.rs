@@ -1,6 +1,6 @@
 //! Tests that state about one server, data directory or cluster does not carry over to the next.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::{LeaseClaim, Renewal};
@@ -18,6 +18,7 @@ use quorate_domain::state::observation::{Fencing, MemberCondition, ReloadResult}
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_types::disk_space::{DiskSpace, Disks};
+use quorate_types::lock::MutexExt;
 
 use crate::driver::{
     AttachedTree, CopySpace, DataImport, DataStorage, DiskUsage, ExitProof, Maintenance,
@@ -45,7 +46,7 @@ struct MockDatabase(Mutex<MockState>, watch::Sender<ProcessTree>);
 
 impl MockDatabase {
     fn lock(&self) -> MutexGuard<'_, MockState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 
     fn exit(&self) {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lineage::WalRelation;
+use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Lsn};
 
 use super::bounds::{Bounds, MEMBERS_MAX, MemberMutant, SyncChoice};
@@ -157,7 +158,7 @@ impl DataModel {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, InternTables> {
-        self.tables.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.tables.lock_unpoisoned()
     }
 
     /// Checks whether the holder of the active epoch is a primary that is open for writes.

@@ -5,7 +5,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
+
+use quorate_types::lock::RwLockExt;
 
 /// Thread-safe memoization cache.
 #[derive(Debug)]
@@ -20,11 +22,11 @@ impl<K, V> Default for Memo<K, V> {
 impl<K: Eq + Hash + Copy, V: Copy> Memo<K, V> {
     /// Returns the cached value for `key`, computing it on first use.
     pub fn get(&self, key: K, compute: impl FnOnce() -> V) -> V {
-        if let Some(value) = self.0.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
+        if let Some(value) = self.0.read_unpoisoned().get(&key) {
             return *value;
         }
         let value = compute();
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(key, value);
+        self.0.write_unpoisoned().insert(key, value);
         value
     }
 }

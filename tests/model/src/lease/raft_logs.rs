@@ -3,7 +3,7 @@
 //! A log is referred to by index, which keeps model states small. The logs form a tree: each is its
 //! parent plus one entry.
 
-use std::sync::{Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Mutex, OnceLock, RwLock};
 
 use quorate_domain::apply::{RaftPosition, apply};
 use quorate_domain::member::desired::{DesiredState, desired};
@@ -14,6 +14,7 @@ use quorate_domain::state::observation::SealedState;
 use quorate_domain::state::{
     CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags, invariants,
 };
+use quorate_types::lock::{MutexExt, RwLockExt};
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -192,12 +193,12 @@ impl RaftLogs {
         let find_child = |children: &[(Entry, LogId)]| {
             children.iter().find(|(e, _)| *e == entry).map(|(_, id)| *id)
         };
-        let children = parent.children.read().unwrap_or_else(PoisonError::into_inner);
+        let children = parent.children.read_unpoisoned();
         if let Some(child) = find_child(&children) {
             return child;
         }
         drop(children);
-        let mut children = parent.children.write().unwrap_or_else(PoisonError::into_inner);
+        let mut children = parent.children.write_unpoisoned();
         // Another thread may have been faster.
         if let Some(child) = find_child(&children) {
             return child;
@@ -207,7 +208,7 @@ impl RaftLogs {
             apply_change(&mut state, entry.term, change);
         }
         let child = {
-            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = self.next.lock_unpoisoned();
             *next += 1;
             *next - 1
         };

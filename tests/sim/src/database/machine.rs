@@ -5,11 +5,12 @@
 //! which lives as long as the machine has power.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_host::{runtime, watch};
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, MemberName};
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::net;
@@ -174,7 +175,7 @@ impl Machine {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, MachineState> {
         // Code that runs under this lock never leaves the data half-updated.
-        self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.inner.lock_unpoisoned()
     }
 
     /// Returns the timeline on which PostgreSQL accepts writes, if it does. That requires a running

@@ -6,6 +6,7 @@ use quorate_agent::driver::Error;
 use quorate_agent::steps::{confirm, open, promote};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Lsn};
 use quorate_world::pg::{Pid, RequestOutcome, Server, ServerError};
 
@@ -74,7 +75,7 @@ impl SimDatabase {
         let (machine, memory) = (self.machine.clone(), self.shared_memory());
         drop(Rt::spawn(async move {
             if checkpoint(&machine).await.is_err() {
-                super::lock(&memory).checkpointed = false;
+                memory.lock_unpoisoned().checkpointed = false;
             }
         }));
     }

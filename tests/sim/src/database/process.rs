@@ -6,6 +6,7 @@ use quorate_agent::driver::{AttachedTree, Error, ExitProof, ProcessTree, StartMo
 use quorate_agent::steps::following::FollowProgress;
 use quorate_domain::state::observation::Fencing;
 use quorate_host::runtime;
+use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, GuardId, Timeline};
 use quorate_world::exec;
 use quorate_world::pg::DataDir;
@@ -71,7 +72,7 @@ impl SimDatabase {
                 _ => "the guard is lost".to_owned(),
             };
             tree.send_if_modified(|now| {
-                let current = super::lock(&memory).guard.as_ref() == Some(&guard);
+                let current = memory.lock_unpoisoned().guard.as_ref() == Some(&guard);
                 let running = *now == ProcessTree::Running && current;
                 if running {
                     *now = ProcessTree::Exiting { how };

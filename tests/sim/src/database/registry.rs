@@ -5,8 +5,9 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use quorate_types::lock::MutexExt;
 use quorate_world::exec::MachineId;
 use quorate_world::pg::ConnId;
 use quorate_world::pg::replication_protocol::{ReplicationHello, ReplicationMessage};
@@ -38,7 +39,7 @@ pub(super) struct Registry(Arc<Mutex<Inner>>);
 
 impl Registry {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 
     /// Maps a host name to a machine.

@@ -3,9 +3,10 @@
 //! As in production, the slots are filled once the store is open and cleared when it fails. The
 //! server keeps responding throughout.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_controller::LeaderMemory;
+use quorate_types::lock::MutexExt;
 
 use crate::raft::{self, RaftHandle};
 use crate::{Rt, SimClock};
@@ -39,7 +40,7 @@ pub struct ServiceUnavailable;
 
 impl NodeServices {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.controller.lock().unwrap_or_else(PoisonError::into_inner)
+        self.controller.lock_unpoisoned()
     }
 
     /// Registers the peer service. A controller handles handshakes before it joins the group.
@@ -60,7 +61,7 @@ impl NodeServices {
 
     /// Registers the handler with which this node's agent answers promise requests.
     pub fn register_promises(&self, promises: quorate_agent_rpc::PromiseHandler) {
-        *self.promises.lock().unwrap_or_else(PoisonError::into_inner) = Some(promises);
+        *self.promises.lock_unpoisoned() = Some(promises);
     }
 
     /// Unregisters the controller's services.
@@ -96,7 +97,7 @@ impl NodeServices {
         body: &[u8],
     ) -> Result<Vec<u8>, ServiceUnavailable> {
         if method == quorate_agent_rpc::Method::Promise {
-            let promises = self.promises.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let promises = self.promises.lock_unpoisoned().clone();
             let request = quorate_agent_rpc::wire::decode(body).map_err(|_| ServiceUnavailable)?;
             let reply = promises.ok_or(ServiceUnavailable)?(&request);
             return quorate_agent_rpc::wire::encode(&reply).map_err(|_| ServiceUnavailable);

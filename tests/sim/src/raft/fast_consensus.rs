@@ -13,7 +13,7 @@ mod elections;
 mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use quorate_domain::CommandReply;
 use quorate_host::clock::Clock as _;
@@ -21,6 +21,7 @@ use quorate_host::watch;
 use quorate_raft::transport::wire::StoreId;
 use quorate_raft::types::Proposal;
 use quorate_raft::{AppliedState, LeaderFitness, LeaderInfo, Peer, Role};
+use quorate_types::lock::MutexExt;
 use quorate_world::exec::{self, MachineClock, MachineId, Nanos, RngStream, ScopeId};
 use quorate_world::net;
 use tokio::sync::oneshot;
@@ -142,7 +143,7 @@ impl FastConsensus {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, ConsensusState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 
@@ -174,7 +175,7 @@ impl ConsensusState {
         let weak_self = self.weak_self.clone();
         exec::at(exec::now() + delay, move || {
             if let Some(weak_self) = weak_self.upgrade() {
-                callback(&mut weak_self.lock().unwrap_or_else(PoisonError::into_inner));
+                callback(&mut weak_self.lock_unpoisoned());
             }
         });
     }
@@ -249,7 +250,7 @@ impl ConsensusState {
         let weak_self = self.weak_self.clone();
         exec::on_exit(scope, move || {
             if let Some(weak_self) = weak_self.upgrade() {
-                weak_self.lock().unwrap_or_else(PoisonError::into_inner).leave(id, process_id);
+                weak_self.lock_unpoisoned().leave(id, process_id);
             }
         });
         (process_id, (role_rx, applied_rx, fitness_rx))

@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_domain::mutant::disable_rule;
+use quorate_types::lock::MutexExt;
 use quorate_world::schedule::{self, FaultPlan, Profile};
 use serde::{Deserialize, Serialize};
 
@@ -165,7 +166,7 @@ pub fn search_all(
             threads.spawn(|| {
                 while let Some(case) = chosen.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let result = search_in_subprocess(case, limits);
-                    let mut verdict = verdict.lock().unwrap_or_else(|e| e.into_inner());
+                    let mut verdict = verdict.lock_unpoisoned();
                     match result {
                         Ok(search_result) => {
                             each(case, &search_result);

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use pin_project_lite::pin_project;
+use quorate_types::lock::MutexExt;
 
 use super::core::Core;
 use super::task::TaskId;
@@ -25,10 +26,6 @@ pub enum JoinError {
 struct Shared<T> {
     outcome: Option<Result<T, JoinError>>,
     waker: Option<Waker>,
-}
-
-fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Future for a task's result. Dropping it detaches the task.
@@ -66,7 +63,7 @@ impl<T> Future for JoinHandle<T> {
     type Output = Result<T, JoinError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut shared = lock(&self.shared);
+        let mut shared = self.shared.lock_unpoisoned();
         if let Some(outcome) = shared.outcome.take() {
             return Poll::Ready(outcome);
         }
@@ -82,7 +79,7 @@ impl<T> ResultSender<T> {
     fn complete(&mut self, outcome: Result<T, JoinError>) {
         let Some(shared) = self.0.take() else { return };
         let waker = {
-            let mut shared = lock(&shared);
+            let mut shared = shared.lock_unpoisoned();
             shared.outcome = Some(outcome);
             shared.waker.take()
         };

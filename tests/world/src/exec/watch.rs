@@ -5,11 +5,12 @@
 
 use std::future::poll_fn;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::task::{Poll, Waker};
 
 use openraft_rt::watch::{RecvError, SendError, Watch};
 use openraft_rt::{OptionalSend, OptionalSync};
+use quorate_types::lock::{MutexExt, RwLockExt};
 
 #[derive(Debug, Default)]
 struct ChannelState {
@@ -30,11 +31,11 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn state(&self) -> MutexGuard<'_, ChannelState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     fn borrow(&self) -> SimWatchRef<'_, T> {
-        SimWatchRef(self.value.read().unwrap_or_else(PoisonError::into_inner))
+        SimWatchRef(self.value.read_unpoisoned())
     }
 
     /// Wakes all waiters. None is polled until the caller yields.

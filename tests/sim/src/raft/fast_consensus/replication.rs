@@ -3,12 +3,13 @@
 //! An entry is committed and applied once a majority has it on disk.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use quorate_domain::CommandReply;
 use quorate_domain::apply::RaftPosition;
 use quorate_raft::storage::kv::{Batch, Error, KvEngine as _};
 use quorate_raft::{AppliedState, FatalReason};
+use quorate_types::lock::MutexExt;
 use quorate_world::exec;
 use tokio::sync::oneshot;
 
@@ -104,7 +105,7 @@ impl ConsensusState {
         let (weak_self, process_id) = (self.weak_self.clone(), process.process_id);
         let done = move |written: Result<(), Error>| {
             if let Some(weak_self) = weak_self.upgrade() {
-                let mut state = weak_self.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = weak_self.lock_unpoisoned();
                 state.on_persisted((id, process_id), log, written);
             }
         };
