@@ -12,9 +12,9 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Module paths of the production code in this crate.
+/// Production crates that the simulator runs. Events in a crate root have the bare name as target.
 const PRODUCTION_TARGETS: [&str; 4] =
-    ["quorate_agent::", "quorate_controller::", "quorate_raft::", "quorate_agent_rpc::"];
+    ["quorate_agent", "quorate_controller", "quorate_raft", "quorate_agent_rpc"];
 /// Module paths of the simulated node and database.
 const SIMULATED_TARGETS: [&str; 2] = ["quorate_sim::node", "quorate_sim::database"];
 
@@ -73,7 +73,7 @@ impl Subscriber for TraceSubscriber {
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
-        // Never called: `wanted` disables all spans.
+        // Never called: `is_traced` disables all spans.
         Id::from_u64(1)
     }
 
