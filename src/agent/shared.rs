@@ -202,8 +202,12 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
-    /// Replaces all alarms with these codes by `wanted`.
+    /// Replaces all alarms with these codes by `wanted`, which must have no other codes.
     pub fn set_alarms(&self, codes: &[AlarmCode], wanted: Vec<Alarm>) {
+        debug_assert!(
+            wanted.iter().all(|alarm| codes.contains(&alarm.code)),
+            "an alarm outside {codes:?} would never be cleared: {wanted:?}"
+        );
         let gone: Vec<(AlarmCode, String)> = {
             let inner = self.lock();
             let is_wanted = |key: &(AlarmCode, String)| {

@@ -320,7 +320,35 @@ fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+    use std::path::PathBuf;
+
+    use quorate_agent::driver::MAINTENANCE_ALARMS;
+
     use super::*;
+
+    /// The driver reports alarms only through a maintenance round, and the agent clears only the
+    /// listed codes. Many alarms need a fault that no test provokes, so this searches the source.
+    #[test]
+    fn every_alarm_code_of_the_driver_is_listed() {
+        // In two parts, so that the search does not find this line.
+        let prefix = concat!("AlarmCode", "::");
+        let mut used = BTreeSet::<String>::new();
+        let mut paths = vec![PathBuf::from(env!("CARGO_MANIFEST_DIR"))];
+        while let Some(path) = paths.pop() {
+            if path.is_dir() {
+                paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                for rest in fs::read_to_string(&path).unwrap().split(prefix).skip(1) {
+                    used.insert(rest.chars().take_while(char::is_ascii_alphanumeric).collect());
+                }
+            }
+        }
+        let listed: BTreeSet<String> =
+            MAINTENANCE_ALARMS.iter().map(|code| format!("{code:?}")).collect();
+        assert_eq!(used, listed);
+    }
 
     #[test]
     fn alarm_text_is_bounded() {

@@ -66,7 +66,7 @@ pub struct MaintenanceResult {
     pub restart: Option<String>,
 }
 
-/// Alarm codes that [`Maintenance::maintain`] raises.
+/// Alarm codes that [`Maintenance::maintain`] raises. A code that is missing here is never cleared.
 pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::CopyFailing,
@@ -81,6 +81,7 @@ pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
     AlarmCode::ArchiveFailing,
     AlarmCode::Backup,
     AlarmCode::ObjectsMissing,
+    AlarmCode::AddressMissing,
 ];
 
 /// Keeps the slots, settings and WAL archive of a running server in order.

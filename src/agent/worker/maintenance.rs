@@ -31,6 +31,7 @@ const PRIMARY_ALARMS: &[AlarmCode] = &[
     AlarmCode::SlotHoldsWal,
     AlarmCode::ArchiveFailing,
     AlarmCode::ObjectsMissing,
+    AlarmCode::AddressMissing,
 ];
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {

@@ -13,7 +13,7 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::AdoptedData;
-use quorate_domain::state::alarm::AlarmCode;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::observation::{Fencing, MemberCondition, ReloadResult};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
@@ -293,6 +293,20 @@ async fn ineffective_restart_backs_off() {
     assert!(matches!(inner.process, ProcessState::Following { .. }), "{:?}", inner.process);
     let restarts = inner.notices.iter().filter(|n| n.code == NoticeCode::SettingsRepaired);
     assert_eq!(restarts.count(), 1);
+}
+
+#[tokio::test]
+async fn maintenance_clears_virtual_ip_alarm() {
+    let (harness, mut worker) = Harness::new();
+    for _ in 0..20 {
+        worker.step().await;
+    }
+    harness.shared.raise_alarm(Alarm::new(AlarmCode::AddressMissing, "a test"));
+    worker.running.maintenance_inputs = None;
+    worker.step().await;
+    assert!(worker.running.maintenance_inputs.is_some(), "no maintenance round ran");
+    let alarms = harness.shared.lock().alarms.clone();
+    assert!(alarms.keys().all(|(code, _)| *code != AlarmCode::AddressMissing), "{alarms:?}");
 }
 
 #[tokio::test]
