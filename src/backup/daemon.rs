@@ -1,31 +1,20 @@
-//! The `hanode backup` process, and the backup operations that `hactl` runs on the local host.
+//! The `hanode backup` process.
 //!
-//! This module builds the backup crate's inputs from the configuration. Its submodules implement
-//! recovery, test restores, cloning from backups and standby clusters. Nothing that a node needs to
-//! renew a lease or to fence runs in this process. It does not depend on the control plane: it gets
-//! the state it needs from the member's server.
+//! This module builds the backup crate's inputs from the configuration. Its submodules run test
+//! restores and keep the members of standby clusters replaying. Nothing that a node needs to renew a
+//! lease or to fence runs in this process. It does not depend on the control plane: it gets the
+//! state it needs from the member's server.
 
 // This module only uses real servers and files, so it is not simulated.
 #![allow(clippy::disallowed_methods)]
 
 mod command;
 pub mod configuration;
-pub mod copy;
-mod external_restore;
-pub mod fetch;
-mod hot_standby;
-mod limits;
-pub mod paused;
 mod polling;
-pub mod promotion;
-pub mod recover;
-mod replay_state;
 pub mod signals;
-pub mod spool;
 pub mod standby_cluster;
 mod streaming;
 pub mod test_restore;
-mod work_dir;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,13 +30,14 @@ use quorate_postgres::process::os_user::{self, OsUser};
 use quorate_postgres::sql::connection::LocalTarget;
 
 use crate::Repositories;
+pub use crate::operations::{copy, fetch};
 use crate::retention::RetentionCounts;
 use crate::scheduler::{self, BackupMember, BackupPolicy};
 use command::CommandJob;
 use standby_cluster::StandbyClusterTask;
 
 /// Fallback user for connecting to members if the passwordless login is rejected.
-const SUPERUSER: &str = "postgres";
+pub(crate) const SUPERUSER: &str = "postgres";
 /// OOM score adjustment, so that the kernel kills this process before any that a lease depends on.
 const OOM_SCORE: &str = "500";
 

@@ -36,6 +36,7 @@ pub mod files;
 mod keys;
 mod member_state;
 mod mutant;
+pub mod operations;
 mod repositories;
 pub mod restore;
 pub mod retention;

@@ -13,15 +13,15 @@ mod retention;
 mod timelines;
 mod verify;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_backup::scheduler::{self, OpenRepository};
-use quorate_backup::{Repositories, daemon};
-use quorate_config::{BackupConfig, Config, RestoreHostConfig, Secret};
+use quorate_backup::operations::{BackupContext, ProgressReporter, Step};
+use quorate_backup::{daemon, scheduler};
+use quorate_config::{Config, RestoreHostConfig, Secret};
 use quorate_host::atomic_file;
 
 use crate::failure::Failure;
@@ -121,22 +121,6 @@ impl BackupCommand {
     }
 }
 
-/// The backup configuration, repositories and credentials on this machine.
-#[derive(Clone)]
-pub(super) struct BackupContext {
-    pub(super) backup: BackupConfig,
-    /// All repositories, or only the one that `--repository` selects (read-only then).
-    pub(super) repositories: Repositories,
-    /// The index of that repository in the configuration.
-    pub(super) repository: Option<usize>,
-    /// The node's configuration, if this machine is a node.
-    pub(super) node: Option<Config>,
-    pub(super) secrets: Vec<String>,
-    pub(super) key: Option<String>,
-    /// Whether `--key-file` was given: that key is then used alone, which lets an operator test it.
-    is_key_explicit: bool,
-}
-
 pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::refused(error.to_string(), "")
 }
@@ -212,69 +196,8 @@ impl BackupConfigArgs {
             secrets,
             key,
             is_key_explicit: self.key_file.is_some(),
+            on_note: output::write_note,
         })
-    }
-}
-
-impl BackupContext {
-    /// Lists the clusters in the repositories, as pairs of name and system identifier.
-    pub(super) async fn list_clusters(
-        &self,
-        cluster: Option<&str>,
-    ) -> Result<Vec<(String, String)>, Failure> {
-        // After the loss of one repository, another is enough.
-        let (repositories, unreachable) = self.repositories.reachable().await.map_err(failed)?;
-        for error in unreachable {
-            output::note(&error.to_string())?;
-        }
-        let mut clusters = Vec::new();
-        for name in repositories.folders("").await.map_err(failed)? {
-            let name = name.rsplit('/').next().unwrap_or_default().to_owned();
-            if cluster.is_some_and(|wanted| wanted != name) {
-                continue;
-            }
-            for system in repositories.folders(&name).await.map_err(failed)? {
-                clusters
-                    .push((name.clone(), system.rsplit('/').next().unwrap_or_default().to_owned()));
-            }
-        }
-        // A location that has lost its backups is an error, which `open` reports, and not an empty list.
-        for member in self.members().filter(|m| cluster.is_none_or(|name| name == m.cluster)) {
-            if clusters.iter().all(|(name, _)| *name != member.cluster) {
-                clusters.extend(member.known_system().map(|system| (member.cluster, system)));
-            }
-        }
-        Ok(clusters)
-    }
-
-    /// Returns the members of this node, or none if its secret is lost.
-    fn members(&self) -> impl Iterator<Item = scheduler::BackupMember> {
-        self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
-    }
-
-    /// Opens the backups of one cluster, read-only.
-    pub(super) async fn open(
-        &self,
-        cluster: &str,
-        system: &str,
-    ) -> Result<OpenRepository, Failure> {
-        let (repositories, _) = self.repositories.reachable().await.map_err(failed)?;
-        let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
-        let secrets = if self.is_key_explicit { &[] } else { &self.secrets[..] };
-        let key = self.key.as_deref();
-        let opened = match self.members().find(|member| member.cluster == cluster) {
-            Some(member) => {
-                OpenRepository::read_on_node(&member, system, &repositories, key, secrets).await
-            }
-            None => OpenRepository::read(&repositories, key, secrets)
-                .await
-                .map(|repository| (repository, Vec::new())),
-        };
-        let (repository, warnings) = opened.map_err(failed)?;
-        for warning in warnings.into_iter().chain(repository.keys.require_newest().err()) {
-            output::note(&format!("warning: {warning}"))?;
-        }
-        Ok(repository)
     }
 }
 
@@ -409,6 +332,34 @@ pub(super) async fn with_progress<T>(
     }
 }
 
+impl ProgressReporter for Format {
+    async fn track<T>(&self, work: impl Future<Output = T>, step: Step<'_>) -> T {
+        with_progress(work, *self, || step_text(step)).await
+    }
+}
+
+fn step_text(step: Step<'_>) -> String {
+    match step {
+        Step::RestoreFiles(progress) => file_progress_text(progress),
+        Step::ReplayToTarget { replay, total_segments } => {
+            // The cluster may archive more WAL in the meantime.
+            let done = replay.segments.load(Ordering::Relaxed);
+            format!("WAL: segment {done} of at most {}", total_segments.max(done))
+        }
+        Step::FinishRestore => "the data is restored".to_owned(),
+        Step::PauseFollower => "the standby stops".to_owned(),
+        Step::StopServer => "PostgreSQL stops".to_owned(),
+        Step::RestoreNewestBackup => "the newest backup is restored".to_owned(),
+        Step::Rehearse(replay) => {
+            format!("test start: {} WAL files replayed", replay.segments.load(Ordering::Relaxed))
+        }
+        Step::AlignWithRepository => "data and sites are compared".to_owned(),
+        Step::ReplayToEnd(replay) => {
+            format!("log: {} files", replay.segments.load(Ordering::Relaxed))
+        }
+    }
+}
+
 /// Formats the progress of copying the files of a backup.
 pub(super) fn file_progress_text(progress: &quorate_backup::base::Progress) -> String {
     let done = progress.done.load(Ordering::Relaxed);
@@ -416,14 +367,4 @@ pub(super) fn file_progress_text(progress: &quorate_backup::base::Progress) -> S
         0 => "PostgreSQL begins".to_owned(),
         total => format!("files: {}% of {}", done * 100 / total, bytes(total)),
     }
-}
-
-/// Returns the name of the local member whose data directory is `path`, if any.
-pub(super) fn member_with_data_dir(backup_context: &BackupContext, path: &Path) -> Option<String> {
-    let members = backup_context.node.iter().flat_map(|node| &node.members);
-    let same = |data: &Path| match (data.canonicalize(), path.canonicalize()) {
-        (Ok(one), Ok(other)) => one == other,
-        _ => data == path,
-    };
-    members.into_iter().find(|member| same(&member.data_dir)).map(|member| member.name.to_string())
 }

@@ -2,6 +2,9 @@
 
 use std::io;
 
+use quorate_backup::operations;
+use quorate_pb::v1;
+
 use crate::render::output;
 
 /// Why a command did not succeed.
@@ -71,6 +74,13 @@ pub(super) fn exit_codes() -> String {
 impl Failure {
     pub(super) fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Failure::Refused { message: message.into(), hint: hint.into() }
+    }
+
+    /// The refusal for failed checks of the control plane. Its hint names the first one's rule.
+    pub(super) fn from_checks(problems: &[v1::Check]) -> Self {
+        let all: Vec<&str> = problems.iter().map(|p| p.message.as_str()).collect();
+        let hint = problems.first().map(|first| format!("rule {}; see `hactl status`", first.rule));
+        Failure::refused(all.join("; "), hint.unwrap_or_default())
     }
 
     /// The exit code, as `hactl --help` lists them.
@@ -215,6 +225,29 @@ impl From<quorate_client::Error> for Failure {
     }
 }
 
+impl From<operations::Error> for Failure {
+    fn from(error: operations::Error) -> Self {
+        use operations::Error;
+        match error {
+            Error::InvalidInput(message) => Failure::Usage(message),
+            Error::Refused(refusal) => Failure::refused(refusal.to_string(), refusal.hint()),
+            Error::ChecksFailed(problems) => Failure::from_checks(&problems),
+            Error::InsufficientSpace { needed, free, dir } => Failure::refused(
+                format!(
+                    "the restored data takes {}, and {} are free in {}",
+                    output::bytes(needed),
+                    output::bytes(free),
+                    dir.display()
+                ),
+                "make room there; `hactl aside` lists old data directories",
+            ),
+            Error::ControlPlane(error) => Failure::Client(error),
+            Error::Io(error) => Failure::Io(error),
+            Error::Failed(message) => Failure::refused(message, ""),
+        }
+    }
+}
+
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Failure::Io(error)
@@ -246,6 +279,19 @@ mod tests {
         let want =
             ["error: the cluster is at epoch 4", "  rule: epoch.current", "  hint: look again"];
         assert_eq!(failure.lines(), want);
+    }
+
+    #[test]
+    fn operation_errors_keep_their_exit_codes_and_hints() {
+        use operations::{Error, Refusal};
+        let code = |error: Error| Failure::from(error).exit_code();
+        assert_eq!(code(Error::InvalidInput(String::new())), USAGE);
+        assert_eq!(code(Error::Failed(String::new())), REFUSED);
+        assert_eq!(code(quorate_client::Error::Unreachable(vec![]).into()), UNREACHABLE);
+        assert_eq!(code(io::Error::from(io::ErrorKind::BrokenPipe).into()), SUCCESS);
+        let refusal = Refusal::NoPrimary;
+        let want = [format!("error: {refusal}"), format!("  hint: {}", refusal.hint())];
+        assert_eq!(Failure::from(Error::Refused(refusal)).lines(), want);
     }
 
     #[test]

@@ -253,7 +253,7 @@ impl CommandContext {
 /// Runs `hactl` with the arguments of this process.
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    if let Some(code) = quorate_backup::daemon::fetch::run_if_requested(&arguments) {
+    if let Some(code) = quorate_backup::operations::fetch::run_if_requested(&arguments) {
         return code;
     }
     let cli = Cli::parse();

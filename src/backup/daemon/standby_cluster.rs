@@ -9,7 +9,7 @@ mod monitor;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_client::Client;
@@ -23,19 +23,20 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{self, ControlData, DataDirectory, DbState};
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
+use quorate_types::lock::MutexExt as _;
 use quorate_types::{Epoch, Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use self::monitor::{ArchiveEnd, SpecSources, StandbyMonitor};
 use super::configuration::{self, CurrentSpec};
-use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
-use super::promotion;
-use super::recover::{self, RecoveryJob, RecoveryProgress};
-use super::spool::is_in_use;
 use super::streaming::RemoteStreaming;
 use crate::Repositories;
 use crate::base::{BackupList, BackupSummary};
+use crate::operations::hot_standby::{HotStandby, StandbyMode, raise_limits};
+use crate::operations::promotion;
+use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
+use crate::operations::spool::is_in_use;
 use crate::restore::{self, RecoveryTarget, select_backup, select_backup_in_ranges};
 use crate::scheduler::{BackupMember, OnDeposedFn, OpenRepository};
 use crate::wal::{WalRange, now};
@@ -93,10 +94,6 @@ struct SettingsFallback {
     /// When to retry the settings. The next field is the length of that delay.
     retry_at: Instant,
     backoff: Duration,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The primary cluster to follow, and the WAL and backups that its repository has.
@@ -261,11 +258,11 @@ impl StandbyClusterTask {
                 .local_configuration()
                 .map(|local| (local.revision, local.spec.bootstrap_members.len()));
             match cluster.map(|cluster| (cluster.spec_revision, cluster.members.len())) {
-                None => *lock(&self.state.configuration) = None,
+                None => *self.state.configuration.lock_unpoisoned() = None,
                 current if current == cached => {}
                 Some(_) => {
                     if let Ok(local) = CurrentSpec::fetch(&mut client, name).await {
-                        *lock(&self.state.configuration) = Some(local);
+                        *self.state.configuration.lock_unpoisoned() = Some(local);
                     }
                 }
             }
@@ -274,12 +271,12 @@ impl StandbyClusterTask {
     }
 
     fn local_configuration(&self) -> Option<CurrentSpec> {
-        lock(&self.state.configuration).clone()
+        self.state.configuration.lock_unpoisoned().clone()
     }
 
     /// Decides whether a replay-only server should restart with the cluster's settings.
     fn retries_reads(&self, has_changed: bool, is_known: bool) -> bool {
-        match lock(&self.state.fallback).as_mut() {
+        match self.state.fallback.lock_unpoisoned().as_mut() {
             Some(fallback) if is_known && (has_changed || fallback.retry_at <= Instant::now()) => {
                 fallback.mode = StandbyMode::Reads;
                 true
@@ -290,7 +287,7 @@ impl StandbyClusterTask {
     }
 
     fn reads_problem(&self) -> Option<String> {
-        let fallback = lock(&self.state.fallback);
+        let fallback = self.state.fallback.lock_unpoisoned();
         let reason =
             &fallback.as_ref().filter(|fallback| fallback.mode != StandbyMode::Reads)?.reason;
         Some(format!(
@@ -306,7 +303,7 @@ impl StandbyClusterTask {
             StandbyMode::ReplayOnly => StandbyMode::NoLibraries,
             StandbyMode::NoLibraries => return false,
         };
-        let mut fallback = lock(&self.state.fallback);
+        let mut fallback = self.state.fallback.lock_unpoisoned();
         let backoff = fallback
             .as_ref()
             .map_or(READS_BACKOFF_MIN, |old| (old.backoff * 2).min(READS_BACKOFF_MAX));
@@ -394,15 +391,18 @@ impl StandbyClusterTask {
             configuration::read_newest(&primary.repository).await.map_err(error_text)?;
         let sources = SpecSources { local: self.local_configuration(), stored };
         let spec = sources.merged();
-        let mode = lock(&self.state.fallback)
+        let mode = self
+            .state
+            .fallback
+            .lock_unpoisoned()
             .as_ref()
             .map_or(StandbyMode::Reads, |fallback| fallback.mode);
         let mode = if spec.is_some() { mode } else { mode.max(StandbyMode::ReplayOnly) };
         let spec = spec.unwrap_or_else(|| ClusterSpec::new(Vec::new()));
         let server =
             HotStandby { member: &self.settings, state_dir: &self.state_dir, user: &user, mode };
-        raise_limits(&mut lock(&self.state.required_limits), &control.floor);
-        let floor = lock(&self.state.required_limits).clone();
+        raise_limits(&mut self.state.required_limits.lock_unpoisoned(), &control.floor);
+        let floor = self.state.required_limits.lock_unpoisoned().clone();
         let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
             server.adjust_options(spool, &spec, &floor, options);
             server.write_files(spool, &spec, self.archive_interval).map(drop)
@@ -433,7 +433,7 @@ impl StandbyClusterTask {
                 .await;
         let (failures, responded) = (&self.state.failures, responded.load(Ordering::Relaxed));
         if responded && server.serves_reads() {
-            *lock(&self.state.fallback) = None;
+            *self.state.fallback.lock_unpoisoned() = None;
         }
         match &result {
             Ok(()) => failures.store(0, Ordering::Relaxed),
@@ -565,7 +565,7 @@ impl StandbyClusterTask {
             .await
             .map_err(error_text)?;
         self.state.failures.store(0, Ordering::Relaxed);
-        *lock(&self.state.fallback) = None;
+        *self.state.fallback.lock_unpoisoned() = None;
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use quorate_types::SystemId;
 use quorate_types::pg_status::STANDBY_CLUSTER_APPLICATION_NAME;
 use tracing::info;
 
-use super::recover::{CONNINFO_FILE, RecoveryJob};
+use crate::operations::recover::{CONNINFO_FILE, RecoveryJob};
 
 /// Timeout for querying a member in the other data center.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -25,10 +25,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
-use super::work_dir;
 use crate::base::{BackupList, BackupSummary, Progress};
 use crate::check::{CheckReport, Options};
+use crate::operations::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
+use crate::operations::work_dir;
 use crate::restore::{self, RecoveryTarget, select_backup};
 use crate::scheduler::{BackupMember, OpenRepository, TestRestoreFn, WorkKind};
 use crate::test_restore::{

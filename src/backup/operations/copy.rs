@@ -70,7 +70,7 @@ pub fn parse_tablespace_mapping(text: &str) -> Result<(u32, PathBuf), String> {
 pub enum Error {
     /// The configuration is invalid.
     #[error(transparent)]
-    Settings(#[from] super::Error),
+    Settings(#[from] crate::daemon::Error),
     /// The backups are not suitable for this copy.
     #[error("{0}")]
     Unusable(String),
@@ -110,7 +110,7 @@ pub async fn copy(config: &Config, job: &CopyJob) -> Result<(), Error> {
     let Some(backup) = &config.backup else {
         return unusable("there is no section [backup]");
     };
-    let mut members = super::members(config)?.into_iter().zip(&config.members);
+    let mut members = crate::daemon::members(config)?.into_iter().zip(&config.members);
     let is_target = |m: &BackupMember| m.cluster == job.cluster && m.name == job.member;
     let Some((member, settings)) = members.find(|(member, _)| is_target(member)) else {
         return unusable("this node has no such member");
@@ -121,7 +121,7 @@ pub async fn copy(config: &Config, job: &CopyJob) -> Result<(), Error> {
     }
     crate::tune_allocator();
     let (repositories, progress) =
-        (super::open_repositories(backup)?, Arc::new(Progress::default()));
+        (crate::daemon::open_repositories(backup)?, Arc::new(Progress::default()));
     let copied = async {
         let repository = OpenRepository::read_for(&member, &job.system, &repositories).await?;
         copy_from_repository(

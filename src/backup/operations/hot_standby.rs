@@ -48,7 +48,7 @@ const RECOVERY_OPTIONS: [&str; 15] = [
 
 /// How much of the cluster's configuration the server runs with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum StandbyMode {
+pub(crate) enum StandbyMode {
     /// The full configuration, listening at the member's address.
     Reads,
     /// The full configuration, with the server log on standard error so that `hactl` can show why a
@@ -61,22 +61,22 @@ pub(super) enum StandbyMode {
 }
 
 /// Settings for one run of the server.
-pub(super) struct HotStandby<'a> {
-    pub(super) member: &'a quorate_config::MemberConfig,
+pub(crate) struct HotStandby<'a> {
+    pub(crate) member: &'a quorate_config::MemberConfig,
     /// The member's state directory, where its agent keeps the certificate.
-    pub(super) state_dir: &'a Path,
-    pub(super) user: &'a OsUser,
-    pub(super) mode: StandbyMode,
+    pub(crate) state_dir: &'a Path,
+    pub(crate) user: &'a OsUser,
+    pub(crate) mode: StandbyMode,
 }
 
 impl HotStandby<'_> {
     /// Whether clients can connect.
-    pub(super) fn serves_reads(&self) -> bool {
+    pub(crate) fn serves_reads(&self) -> bool {
         self.mode <= StandbyMode::Rehearsal
     }
 
     /// Returns the connection target for the server's private socket.
-    pub(super) fn target(&self, spool: PathBuf) -> LocalTarget {
+    pub(crate) fn target(&self, spool: PathBuf) -> LocalTarget {
         let private = connection_target(spool);
         match self.serves_reads() {
             true => LocalTarget { port: self.member.address.port(), ..private },
@@ -86,7 +86,7 @@ impl HotStandby<'_> {
 
     /// Turns the command-line options of a plain recovery into this server's. `floor` has the limits that the WAL
     /// requires.
-    pub(super) fn adjust_options(
+    pub(crate) fn adjust_options(
         &self,
         spool: &Path,
         spec: &ClusterSpec,
@@ -143,7 +143,7 @@ impl HotStandby<'_> {
     }
 
     /// Writes the configuration files. Returns whether any changed, which requires a reload.
-    pub(super) fn write_files(
+    pub(crate) fn write_files(
         &self,
         spool: &Path,
         spec: &ClusterSpec,
@@ -191,7 +191,7 @@ impl HotStandby<'_> {
 
 /// Raises `floor` to the limits in a control file. A restart replays older, lower values again, so none is lowered.
 /// Returns whether one rose.
-pub(super) fn raise_limits(
+pub(crate) fn raise_limits(
     floor: &mut BTreeMap<&'static str, u64>,
     required: &BTreeMap<&'static str, u64>,
 ) -> bool {

@@ -91,12 +91,12 @@ async fn lock_within(path: &Path, timeout: Duration) -> io::Result<Option<File>>
 }
 
 /// Checks whether a promotion has requested the member's data directory.
-pub(super) fn is_requested(state_dir: &Path) -> bool {
+pub(crate) fn is_requested(state_dir: &Path) -> bool {
     matches!(try_lock(&state_dir.join(PROMOTION_LOCK)), Ok(None))
 }
 
 /// The lock that the follower holds while it works on the data; `None` during a promotion.
-pub(super) fn lock_for_follower(state_dir: &Path) -> io::Result<Option<File>> {
+pub(crate) fn lock_for_follower(state_dir: &Path) -> io::Result<Option<File>> {
     if is_requested(state_dir) { Ok(None) } else { try_lock(&state_dir.join(FOLLOWER_LOCK)) }
 }
 

@@ -9,8 +9,8 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -25,14 +25,16 @@ use quorate_postgres::sql::connection::LocalTarget as Server;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::wal_truncate::{truncate_ancestors, truncate_wal};
-use quorate_types::{Lsn, Timeline};
+use quorate_types::lock::MutexExt as _;
+use quorate_types::{Lsn, Timeline, shell};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::limits::ReplayLimits;
 use super::paused::PausedRestore;
-use super::{SUPERUSER, fetch, spool, work_dir};
+use super::{fetch, spool, work_dir};
+use crate::daemon::SUPERUSER;
 use crate::restore::{
     RecoverySettings, RecoveryTarget, TargetAction, running_data_dirs, server_in,
 };
@@ -55,9 +57,9 @@ const WAL_SOCKET: &str = "log.sock";
 const HBA_FILE: &str = "pg_hba.conf";
 /// File with the `primary_conninfo` of a standby cluster's server. Unlike a command-line option, it
 /// is reread on reload.
-pub(super) const CONNINFO_FILE: &str = "source.conf";
+pub(crate) const CONNINFO_FILE: &str = "source.conf";
 /// Port number in the name of the server's socket.
-pub(super) const PORT: &str = standalone::PORT;
+pub(crate) const PORT: &str = standalone::PORT;
 /// A target that no WAL reaches.
 const UNREACHABLE_LSN: Lsn = Lsn(u64::MAX >> 1);
 
@@ -125,7 +127,7 @@ impl RecoveryProgress {
     }
 
     /// Counts a segment, unless a restarted replay asks for it again.
-    pub(super) fn count_segment(&self, number: u64) {
+    pub(crate) fn count_segment(&self, number: u64) {
         if self.next_segment.fetch_max(number + 1, Ordering::Relaxed) <= number {
             self.segments.fetch_add(1, Ordering::Relaxed);
         }
@@ -133,18 +135,18 @@ impl RecoveryProgress {
 
     /// Takes the last error, so that it is reported only once.
     pub(crate) fn take_error(&self) -> Option<String> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.problem.lock_unpoisoned().take()
     }
 
-    pub(super) fn record_error(&self, problem: &crate::Error) {
+    pub(crate) fn record_error(&self, problem: &crate::Error) {
         let unreachable = matches!(problem, crate::Error::Repository { .. });
         self.repository_unreachable.store(unreachable, Ordering::Relaxed);
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(problem.to_string());
+        *self.problem.lock_unpoisoned() = Some(problem.to_string());
     }
 
     /// Returns whether the last error was an unreachable repository, which says nothing about the
     /// state of the WAL.
-    pub(super) fn was_repository_unreachable(&self) -> bool {
+    pub(crate) fn was_repository_unreachable(&self) -> bool {
         self.repository_unreachable.load(Ordering::Relaxed)
     }
 }
@@ -218,7 +220,7 @@ fn job_to_last_record<'a>(
     progress: &RecoveryProgress,
     end: Option<Lsn>,
 ) -> Option<RecoveryJob<'a>> {
-    let last = progress.last_record.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+    let last = progress.last_record.lock_unpoisoned().take()?;
     // Damaged WAL may have had commits before that time.
     let is_damaged = progress.damage.as_ref().is_some_and(|stop| stop.get().is_some());
     if is_damaged && matches!(job.target, RecoveryTarget::Time(_)) {
@@ -451,7 +453,7 @@ async fn replay_once<'a, T>(
         ReplayMode::Isolated(wal_dir) => Some(wal_dir),
         ReplayMode::Promote | ReplayMode::Pause | ReplayMode::Standby(_) => None,
     };
-    *progress.last_record.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *progress.last_record.lock_unpoisoned() = None;
     let spool = spool::path_for(job.data);
     let follows = matches!(mode, ReplayMode::Standby(_));
     let _lock = spool::acquire(job.user, &spool).await.map_err(file_error(&spool))?;
@@ -550,8 +552,7 @@ async fn replay_once<'a, T>(
     };
     let mut hint = progress.take_error();
     if hint.is_none() {
-        *progress.last_record.lock().unwrap_or_else(PoisonError::into_inner) =
-            ended_before_target(&log);
+        *progress.last_record.lock_unpoisoned() = ended_before_target(&log);
         if let Some((gap, last)) = job.cut.zip(ended_before_target(&log)) {
             hint = Some(format!(
                 "the log at the sites has a gap from {gap} on, and the target may lie in it: `--lsn {last}` has all \
@@ -718,7 +719,7 @@ fn server_options(
     mode: ReplayMode<'_>,
 ) -> Vec<(&'static str, String)> {
     // PostgreSQL substitutes `%` placeholders, and a shell runs the command.
-    let quoted = |path: &Path| shell_quote(&path.to_string_lossy()).replace('%', "%%");
+    let quoted = |path: &Path| shell::quote(&path.to_string_lossy()).replace('%', "%%");
     let (program, socket) = (quoted(program), quoted(&spool.join(WAL_SOCKET)));
     let recovery = RecoverySettings {
         target: job.target.clone(),
@@ -781,11 +782,6 @@ fn server_options(
     all
 }
 
-/// Quotes text as one word for a shell.
-pub fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -804,7 +800,7 @@ mod tests {
     #[test]
     fn shell_quote_keeps_one_word() {
         let word = "it's %f; $(x)";
-        let line = format!("printf %s {}", shell_quote(word));
+        let line = format!("printf %s {}", shell::quote(word));
         let out = std::process::Command::new("sh").args(["-c", &line]).output();
         assert_eq!(String::from_utf8(out.unwrap().stdout).unwrap(), word);
     }

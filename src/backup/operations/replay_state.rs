@@ -17,22 +17,22 @@ const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0
 
 /// The state of replay at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ReplaySample {
+pub(crate) struct ReplaySample {
     /// False if the server was promoted manually.
-    pub(super) in_recovery: bool,
+    pub(crate) in_recovery: bool,
     /// PostgreSQL pauses when the WAL requires higher limits than it was started with.
-    pub(super) paused: bool,
-    pub(super) replayed: Lsn,
+    pub(crate) paused: bool,
+    pub(crate) replayed: Lsn,
     /// End of the primary's WAL, while the server streams.
-    pub(super) source_end: Option<Lsn>,
+    pub(crate) source_end: Option<Lsn>,
     /// Time of the last replayed commit.
-    pub(super) committed: Option<WallMillis>,
+    pub(crate) committed: Option<WallMillis>,
     /// Whether the startup process has replayed all that it could get.
-    pub(super) waits_for_wal: bool,
+    pub(crate) waits_for_wal: bool,
 }
 
 impl ReplaySample {
-    pub(super) async fn take(session: &mut SqlSession) -> Result<Self, connection::Error> {
+    pub(crate) async fn take(session: &mut SqlSession) -> Result<Self, connection::Error> {
         let row = session.row(QUERY).await?;
         Ok(Self {
             in_recovery: row.flag("recovery")?,
@@ -47,20 +47,20 @@ impl ReplaySample {
 
 /// Tracks whether replay advances.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ReplayProgress {
-    pub(super) replayed: Lsn,
-    pub(super) advanced_at: Instant,
+pub(crate) struct ReplayProgress {
+    pub(crate) replayed: Lsn,
+    pub(crate) advanced_at: Instant,
     /// Whether the server was observed waiting for WAL at this LSN.
     exhausted: bool,
 }
 
 impl ReplayProgress {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { replayed: Lsn(0), advanced_at: now, exhausted: false }
     }
 
     /// Returns whether replay has advanced since the last sample.
-    pub(super) fn record(&mut self, sample: &ReplaySample, now: Instant) -> bool {
+    pub(crate) fn record(&mut self, sample: &ReplaySample, now: Instant) -> bool {
         let advanced = sample.replayed != self.replayed;
         if advanced {
             *self = Self { replayed: sample.replayed, ..Self::new(now) };
@@ -71,7 +71,7 @@ impl ReplayProgress {
 
     /// Checks whether no WAL has been available for `time`. A recovery conflict or a slow download
     /// does not count.
-    pub(super) fn is_exhausted_for(&self, time: Duration, now: Instant) -> bool {
+    pub(crate) fn is_exhausted_for(&self, time: Duration, now: Instant) -> bool {
         self.exhausted && now.duration_since(self.advanced_at) >= time
     }
 }

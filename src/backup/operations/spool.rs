@@ -23,7 +23,7 @@ const LOCK_FILE: &str = "postmaster.pid";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the spool directory of a data directory. Its location has space for a few WAL files.
-pub(super) fn path_for(data: &Path) -> PathBuf {
+pub(crate) fn path_for(data: &Path) -> PathBuf {
     let mut name = data.file_name().unwrap_or_default().to_owned();
     name.push(".recovery");
     data.with_file_name(name)
@@ -38,7 +38,7 @@ fn open(spool: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// Another recovery holds the lock, or the directory cannot be created.
-pub(super) async fn acquire(user: &OsUser, spool: &Path) -> io::Result<File> {
+pub(crate) async fn acquire(user: &OsUser, spool: &Path) -> io::Result<File> {
     work_dir::create(user, spool)?;
     let (held, started) = (user.run_as(|| open(spool))??, Instant::now());
     loop {
@@ -69,7 +69,7 @@ fn belongs_to_other_server(lock: &str, data: &Path) -> bool {
 ///
 /// # Errors
 /// The file cannot be read or removed.
-pub(super) fn clear_stale_lock_file(user: &OsUser, data: &Path) -> io::Result<String> {
+pub(crate) fn clear_stale_lock_file(user: &OsUser, data: &Path) -> io::Result<String> {
     let file = data.join(LOCK_FILE);
     let is_unused = server_in(data).is_none();
     user.run_as(|| match read_lock_file(&file) {

@@ -13,7 +13,7 @@ use quorate_postgres::process::os_user::OsUser;
 ///
 /// # Errors
 /// The directory cannot be created.
-pub(super) fn create(user: &OsUser, dir: &Path) -> io::Result<()> {
+pub(crate) fn create(user: &OsUser, dir: &Path) -> io::Result<()> {
     let mkdir = || match fs::DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
@@ -31,7 +31,7 @@ pub(super) fn create(user: &OsUser, dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// An entry cannot be removed.
-pub(super) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result<()> {
+pub(crate) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result<()> {
     let clear = || {
         let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -54,7 +54,7 @@ pub(super) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result
 ///
 /// # Errors
 /// The directory or an entry cannot be removed.
-pub(super) fn remove(user: &OsUser, dir: &Path) -> io::Result<()> {
+pub(crate) fn remove(user: &OsUser, dir: &Path) -> io::Result<()> {
     clear(user, dir, None)?;
     // The parent may not be writable by the user, so use our own privileges. This call removes only
     // an empty directory.

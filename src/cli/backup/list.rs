@@ -2,11 +2,8 @@
 
 use quorate_backup::base::BackupSummary;
 use quorate_backup::check::{CheckReport, RepositoryReport, TimeRange};
-use quorate_backup::scheduler::{Catalog, OpenRepository, RangeEnd};
+use quorate_backup::scheduler::RangeEnd;
 use quorate_backup::test_restore::TestRestoreRecord;
-use quorate_domain::state::backup::BackupStatus;
-use quorate_host::atomic_file;
-use quorate_types::Timeline;
 use serde::Serialize;
 
 use super::timelines::{self, TimelineRow, TimelineState};
@@ -42,32 +39,6 @@ struct RepositoryRow {
     repository: String,
     /// Time of the last test restore that verified the repository.
     verified_unix_ms: Option<u64>,
-}
-
-impl BackupContext {
-    /// Reads the catalog of what can be restored. On a node it also detects WAL that was archived
-    /// and is now missing.
-    pub(crate) async fn catalog(
-        &self,
-        repository: &OpenRepository,
-        cluster: &str,
-        timeline: Option<Timeline>,
-    ) -> Result<Catalog, Failure> {
-        // Read the status files first. The repositories are listed later, so they must have at
-        // least this much WAL.
-        let statuses = self.node.iter().flat_map(|node| {
-            let members = node.members.iter().filter(|member| member.cluster.as_str() == cluster);
-            members.filter_map(|member| {
-                atomic_file::read(&node.backup_status_path(member)).ok().flatten()
-            })
-        });
-        let archived =
-            statuses.filter_map(|text| serde_json::from_str::<BackupStatus>(&text).ok()?.log_until);
-        let archived = archived.max();
-        let mut catalog = repository.catalog(timeline).await.map_err(failed)?;
-        archived.into_iter().for_each(|wal_end| catalog.expect_wal(wal_end));
-        Ok(catalog)
-    }
 }
 
 pub(super) async fn list(

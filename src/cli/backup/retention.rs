@@ -10,7 +10,6 @@ use serde::Serialize;
 use super::{BackupContext, failed};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::recovery::restore::select_cluster;
 use crate::render::output::{self, Format};
 use crate::render::table::{CellText, Column, Screen, render};
 
@@ -30,7 +29,7 @@ impl SystemIdArg {
         cluster: Option<&str>,
     ) -> Result<(String, OpenRepository), Failure> {
         let (cluster, system) =
-            select_cluster(backup_context, cluster, self.system.as_deref()).await?;
+            backup_context.select_cluster(cluster, self.system.as_deref()).await?;
         let repository = backup_context.open(&cluster, &system).await?;
         Ok((cluster, repository))
     }

@@ -225,7 +225,7 @@ fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
     text
 }
 
-pub(crate) async fn send_adoption(
+async fn send_adoption(
     context: &mut CommandContext,
     request: &v1::AdoptClusterRequest,
 ) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
@@ -265,7 +265,7 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     })
 }
 
-pub(crate) async fn send_removal(
+async fn send_removal(
     context: &mut CommandContext,
     request: &v1::RemoveClusterRequest,
 ) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {

@@ -237,7 +237,7 @@ fn new_secret() -> Result<String, Failure> {
     let mut bytes = [0; SECRET_BYTES];
     getrandom::fill(&mut bytes)
         .map_err(|e| Failure::refused(format!("no random bytes: {e}"), ""))?;
-    let mut text: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
+    let mut text = quorate_types::hex::encode(bytes);
     text.push('\n');
     Ok(text)
 }

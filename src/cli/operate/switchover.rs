@@ -244,16 +244,7 @@ pub(crate) fn print_checks<T: serde::Serialize>(
 }
 
 pub(crate) fn refuse_on_problems(problems: &[v1::Check]) -> Result<(), Failure> {
-    match problems {
-        [] => Ok(()),
-        [first, ..] => {
-            let all: Vec<&str> = problems.iter().map(|p| p.message.as_str()).collect();
-            Err(Failure::refused(
-                all.join("; "),
-                format!("rule {}; see `hactl status`", first.rule),
-            ))
-        }
-    }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::from_checks(problems)) }
 }
 
 /// Returns `user@host` for the event history, reduced to the characters and length that a request

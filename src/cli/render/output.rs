@@ -38,7 +38,12 @@ pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
 
 /// Writes a message for the operator to standard error.
 pub(crate) fn note(text: &str) -> Result<(), Failure> {
-    Ok(writeln!(io::stderr(), "{text}")?)
+    Ok(write_note(text)?)
+}
+
+/// Like [`note`], for callers outside this crate.
+pub(crate) fn write_note(text: &str) -> io::Result<()> {
+    writeln!(io::stderr(), "{text}")
 }
 
 /// Prints `value` in `format`. Calls `table` to produce the human-readable form.

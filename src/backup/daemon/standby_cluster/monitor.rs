@@ -5,8 +5,8 @@
 //! one does not delay the others.
 
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_domain::member::standby_cluster::StandbyClusterMember;
@@ -14,6 +14,7 @@ use quorate_domain::spec::StoredSpec;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt as _;
 use quorate_types::{Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -21,12 +22,12 @@ use tracing::warn;
 use super::{CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask};
 use crate::configuration;
 use crate::daemon::configuration::CurrentSpec;
-use crate::daemon::hot_standby::HotStandby;
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
-use crate::daemon::promotion;
-use crate::daemon::recover::RecoveryProgress;
-use crate::daemon::replay_state::{ReplayProgress, ReplaySample};
 use crate::daemon::streaming::RemoteStreaming;
+use crate::operations::hot_standby::HotStandby;
+use crate::operations::promotion;
+use crate::operations::recover::RecoveryProgress;
+use crate::operations::replay_state::{ReplayProgress, ReplaySample};
 use crate::wal::{IDLE_UPLOAD_INTERVAL, now, timelines};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,10 +80,6 @@ pub(super) struct StandbyMonitor<'a> {
     pub(super) responded: &'a AtomicBool,
 }
 
-fn lock(shared: &Mutex<MonitorState>) -> MutexGuard<'_, MonitorState> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl StandbyMonitor<'_> {
     pub(super) async fn run(&self, spool: PathBuf, stream: Option<RemoteStreaming<'_>>) {
         let shared = Mutex::new(MonitorState {
@@ -100,7 +97,7 @@ impl StandbyMonitor<'_> {
             () = self.watch_repository(&shared) => {}
         }
         // Health checks fail before the server stops.
-        let coverage = self.primary.coverage(&lock(&shared).owner);
+        let coverage = self.primary.coverage(&shared.lock_unpoisoned().owner);
         self.follower.write_status(BackupStatus { coverage, ..BackupStatus::default() }).await;
     }
 
@@ -123,7 +120,7 @@ impl StandbyMonitor<'_> {
                 if sample.paused || !sample.in_recovery {
                     return;
                 }
-                let state = &mut *lock(shared);
+                let state = &mut *shared.lock_unpoisoned();
                 let advanced = state.progress.record(&sample, at);
                 state.streaming = sample.source_end.is_some();
                 state.polling.record(advanced, state.streaming, at);
@@ -131,7 +128,7 @@ impl StandbyMonitor<'_> {
                 last = Some((sample, at));
             }
             let (spec, repository_owner, progress, interval, stream_problem) = {
-                let state = lock(shared);
+                let state = shared.lock_unpoisoned();
                 let interval = state.polling.wal_interval(at);
                 (
                     state.spec.clone(),
@@ -220,7 +217,7 @@ impl StandbyMonitor<'_> {
                 return;
             }
             let (repository_owner, streaming) = {
-                let state = &mut *lock(shared);
+                let state = &mut *shared.lock_unpoisoned();
                 state.sources.local = follower.local_configuration();
                 state.spec = state.sources.merged();
                 (state.owner.clone(), state.streaming)
@@ -231,7 +228,7 @@ impl StandbyMonitor<'_> {
                 let wanted = !repository_owner.is_empty()
                     && repository_owner != follower.member.control_plane;
                 stream.reconcile(&mut session, wanted, streaming).await;
-                lock(shared).stream_problem = stream.problem();
+                shared.lock_unpoisoned().stream_problem = stream.problem();
             }
         }
     }
@@ -242,13 +239,13 @@ impl StandbyMonitor<'_> {
         let mut version = None;
         loop {
             sleep(SAMPLE_INTERVAL).await;
-            if !lock(shared).polling.take_metadata_turn(Instant::now()) {
+            if !shared.lock_unpoisoned().polling.take_metadata_turn(Instant::now()) {
                 continue;
             }
             if let Ok(Some(owner)) = repository.repositories.owner().await {
-                lock(shared).owner = owner.control_plane;
+                shared.lock_unpoisoned().owner = owner.control_plane;
             }
-            if lock(shared).owner == self.follower.member.control_plane {
+            if shared.lock_unpoisoned().owner == self.follower.member.control_plane {
                 continue;
             }
             if timelines(&repository.repositories).await.ok().and_then(|mut all| all.pop_last())
@@ -266,11 +263,11 @@ impl StandbyMonitor<'_> {
                     configuration::read(&repository.repositories, &repository.cipher, &name).await
             {
                 version = Some(name);
-                let state = &mut *lock(shared);
+                let state = &mut *shared.lock_unpoisoned();
                 state.sources.stored = Some(stored);
                 state.spec = state.sources.merged();
             }
-            let progress = lock(shared).progress;
+            let progress = shared.lock_unpoisoned().progress;
             if progress.advanced_at.elapsed() > GAP_INTERVAL_MIN
                 && gap_searched_at.elapsed() > gap_interval
             {

@@ -2,9 +2,10 @@
 //! including a panic.
 
 use std::io::{self, Write as _};
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::{Mutex, Once};
 
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use quorate_types::lock::MutexExt as _;
 
 /// Switches to the alternate screen and hides the cursor.
 const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
@@ -40,7 +41,7 @@ impl AlternateScreen {
         let mut raw = original.clone();
         cfmakeraw(&mut raw);
         tcsetattr(io::stdin(), SetArg::TCSADRAIN, &raw)?;
-        *SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner) = Some(original);
+        *SAVED_TERMIOS.lock_unpoisoned() = Some(original);
         self.invalidate();
         write(ENTER_ALTERNATE_SCREEN)
     }
@@ -79,7 +80,7 @@ impl Drop for AlternateScreen {
 }
 
 fn restore() {
-    let original = SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let original = SAVED_TERMIOS.lock_unpoisoned().take();
     if let Some(original) = original {
         // There is nowhere to report a failure.
         let _ = write(LEAVE_ALTERNATE_SCREEN);

@@ -3,14 +3,10 @@
 //! promoted with the token.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_api::convert;
-use quorate_backup::daemon::configuration::{self, CurrentSpec};
-use quorate_backup::daemon::promotion::PromotionRehearsal;
-use quorate_backup::daemon::recover::{RecoveryJob, RecoveryProgress};
-use quorate_backup::wal::WalRange;
+use quorate_client::Client;
 use quorate_domain::spec::{MergedSpec, StoredSpec};
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
@@ -21,13 +17,15 @@ use quorate_postgres::process::autostart::HostServices;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::{LocalClusterMember, POLL_INTERVAL};
-use crate::CommandContext;
-use crate::backup::{failed, with_progress};
-use crate::failure::Failure;
-use crate::operate::clusters::send_adoption;
-use crate::operate::switchover::{refuse_on_problems, requested_by};
-use crate::render::output;
+use super::{
+    LocalClusterMember, POLL_INTERVAL, PromoteOptions, require_no_problems, send_adoption,
+};
+use crate::daemon::configuration::{self, CurrentSpec};
+use crate::operations::error::{Error, Refusal, failed};
+use crate::operations::promotion::PromotionRehearsal;
+use crate::operations::recover::{RecoveryJob, RecoveryProgress};
+use crate::operations::{BackupContext, ProgressReporter, Step};
+use crate::wal::WalRange;
 
 /// How long the agent may take to report the stopped data directory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,16 +40,19 @@ pub(super) struct PromotionConfig {
     set: BTreeMap<String, String>,
     /// Parameters in the data directory's files, once they have been read.
     in_files: BTreeMap<String, String>,
+    requested_by: String,
 }
 
 impl PromotionConfig {
     /// Reads the repository's configuration and this control plane's.
     pub(super) async fn load(
-        context: &mut CommandContext,
+        client: &mut Client,
+        context: &BackupContext,
         local: &LocalClusterMember<'_>,
-        set: &[String],
-    ) -> Result<Self, Failure> {
-        let usage = |error: standalone::Error| Failure::Usage(error.to_string());
+        options: &PromoteOptions,
+    ) -> Result<Self, Error> {
+        let (set, requested_by) = (&options.set, options.requested_by.clone());
+        let usage = |error: standalone::Error| Error::InvalidInput(error.to_string());
         SetOverrides::parse(set)
             .map_err(usage)?
             .check(&local.binaries, &local.user)
@@ -60,15 +61,14 @@ impl PromotionConfig {
         let set = set.iter().filter_map(|argument| argument.split_once('='));
         let set =
             set.map(|(name, value)| (name.trim().to_ascii_lowercase(), value.to_owned())).collect();
-        let current =
-            CurrentSpec::fetch(&mut context.client, &local.cluster).await.map_err(failed)?;
+        let current = CurrentSpec::fetch(client, &local.cluster).await.map_err(failed)?;
         let (stored, warnings) =
             configuration::read_newest(&local.repository).await.map_err(failed)?;
-        let loaded = Self { current, stored, set, in_files: BTreeMap::new() };
+        let loaded = Self { current, stored, set, in_files: BTreeMap::new(), requested_by };
         let left_out =
             loaded.merged().left_out.into_iter().map(|line| format!("not taken over: {line}"));
         for line in warnings.into_iter().chain(left_out) {
-            output::note(&line)?;
+            context.note(&line)?;
         }
         Ok(loaded)
     }
@@ -84,7 +84,7 @@ impl PromotionConfig {
     }
 
     /// Gives the stopped data directory the stored configuration, and overrides it where the cluster will differ.
-    pub(super) fn install(&mut self, local: &LocalClusterMember<'_>) -> Result<(), Failure> {
+    pub(super) fn install(&mut self, local: &LocalClusterMember<'_>) -> Result<(), Error> {
         let (data, user) = (&local.member.data_dir, &local.user);
         let stored = self.stored.as_ref().map(|stored| &stored.spec);
         configuration::install(stored, data, user).map_err(failed)?;
@@ -105,21 +105,21 @@ impl PromotionConfig {
     /// Submits the configuration to the control plane, or only has it validated.
     pub(super) async fn submit(
         &self,
-        context: &mut CommandContext,
+        client: &mut Client,
         cluster: &str,
         dry_run: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let request = v1::UpdateSpecRequest {
             cluster: cluster.to_owned(),
             expect_revision: self.current.revision,
             spec: Some(convert::spec(&self.merged().spec)),
             dry_run,
-            requested_by: requested_by(),
+            requested_by: self.requested_by.clone(),
             // No member has reported PostgreSQL's parameters to the leader yet. The test start
             // checks them.
             no_validate: true,
         };
-        context.client.update_spec(request).await?;
+        client.update_spec(request).await?;
         Ok(())
     }
 }
@@ -129,22 +129,16 @@ pub(super) fn check_members(
     cluster: &v1::Cluster,
     member: &str,
     configuration: &PromotionConfig,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     member_problem(cluster, member, &configuration.merged().spec)
-        .map_or(Ok(()), |(text, hint)| Err(Failure::refused(text, hint)))
+        .map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
-fn member_problem(
-    cluster: &v1::Cluster,
-    member: &str,
-    spec: &ClusterSpec,
-) -> Option<(String, &'static str)> {
+fn member_problem(cluster: &v1::Cluster, member: &str, spec: &ClusterSpec) -> Option<Refusal> {
     let tags = |m: &v1::Member| m.tags.clone().unwrap_or_default();
     let is_promotable = |m: &v1::Member| !m.nofailover && tags(m).delay_ms == 0;
     if !cluster.members.iter().any(|m| m.name == member && is_promotable(m)) {
-        let text =
-            format!("member {member} is not registered, or has the tag nofailover or delay_ms");
-        return Some((text, "promote another member, or remove the tag and restart hanode"));
+        return Some(Refusal::NotPromotable { member: member.to_owned() });
     }
     let is_up = |m: &v1::Member| {
         matches!(m.reachability(), v1::Reachability::Reporting | v1::Reachability::Awaited)
@@ -152,20 +146,18 @@ fn member_problem(
     let others = cluster.members.iter().filter(|m| m.name != member);
     let standbys = others.filter(|m| is_up(m) && is_promotable(m) && !tags(m).nosync).count();
     let needed = spec.write_quorum_min as usize;
-    (spec.synchronous != SynchronousMode::Async && standbys < needed).then(|| {
-        let text = format!("write_quorum_min is {needed}, but only {standbys} other members can be synchronous standbys");
-        (text, "start the other members, or lower it with `hactl config set write_quorum_min=0`")
-    })
+    (spec.synchronous != SynchronousMode::Async && standbys < needed)
+        .then_some(Refusal::TooFewStandbys { needed, standbys })
 }
 
 /// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the token's LSN.
 pub(super) async fn rehearse(
-    context: &CommandContext,
     local: &LocalClusterMember<'_>,
     configuration: &PromotionConfig,
     wal_range: &WalRange,
     required: Lsn,
-) -> Result<(), Failure> {
+    reporter: &impl ProgressReporter,
+) -> Result<(), Error> {
     let (program, spec) = (std::env::current_exe()?, configuration.merged().spec);
     let state_dir = local.node.member_state_dir(local.member);
     // Data on a later timeline came from a lost repository, and already has all WAL that exists.
@@ -183,36 +175,32 @@ pub(super) async fn rehearse(
         required,
     };
     let replay = RecoveryProgress::default();
-    let progress =
-        || format!("test start: {} WAL files replayed", replay.segments.load(Ordering::Relaxed));
-    with_progress(rehearsal.run(&job, &local.repository, &replay), context.format, progress)
-        .await
-        .map_err(|error| {
-            Failure::refused(
-                format!("member {} cannot become the primary: {error}", local.member.name),
-                "fix the cause, or override a parameter with --set NAME=VALUE, and promote again",
-            )
-        })
+    let rehearsed = rehearsal.run(&job, &local.repository, &replay);
+    reporter.track(rehearsed, Step::Rehearse(&replay)).await.map_err(|error| {
+        let member = local.member.name.to_string();
+        Error::Refused(Refusal::RehearsalFailed { member, reason: error.to_string() })
+    })
 }
 
 /// Runs the adoption's checks on the stopped standby.
 pub(super) async fn check_adoption(
-    context: &mut CommandContext,
+    client: &mut Client,
     local: &LocalClusterMember<'_>,
-) -> Result<(), Failure> {
+    requested_by: &str,
+) -> Result<(), Error> {
     let request = v1::AdoptClusterRequest {
         cluster: local.cluster.clone(),
         primary: local.member.name.to_string(),
-        requested_by: requested_by(),
+        requested_by: requested_by.to_owned(),
         dry_run: true,
         alone: true,
     };
     let started = Instant::now();
     loop {
-        let mut problems = send_adoption(context, &request).await?.problems;
+        let mut problems = send_adoption(client, &request).await?.problems;
         problems.retain(|problem| problem.rule != STANDBY_RULE);
         if problems.is_empty() || started.elapsed() > REPORT_TIMEOUT {
-            return refuse_on_problems(&problems);
+            return require_no_problems(problems);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -235,9 +223,15 @@ mod tests {
         let mut spec = ClusterSpec::new(["x", "y"].map(|name| name.parse().unwrap()).into());
         assert_eq!(member_problem(&cluster, "x", &spec), None);
         spec.write_quorum_min = 1;
-        assert!(member_problem(&cluster, "x", &spec).unwrap().0.contains("only 0 other"));
+        assert_eq!(
+            member_problem(&cluster, "x", &spec),
+            Some(Refusal::TooFewStandbys { needed: 1, standbys: 0 })
+        );
         assert_eq!(member_problem(&cluster, "y", &spec), None);
         cluster.members[1].nofailover = true;
-        assert!(member_problem(&cluster, "y", &spec).unwrap().0.contains("nofailover"));
+        assert_eq!(
+            member_problem(&cluster, "y", &spec),
+            Some(Refusal::NotPromotable { member: "y".to_owned() })
+        );
     }
 }

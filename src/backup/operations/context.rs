@@ -1,0 +1,183 @@
+//! The backup configuration of this host, and the selection of clusters and members from it.
+
+use std::io;
+use std::path::Path;
+
+use quorate_config::{BackupConfig, Config, MemberConfig};
+use quorate_domain::state::backup::BackupStatus;
+use quorate_host::atomic_file;
+use quorate_types::Timeline;
+
+use super::error::{Error, failed};
+use crate::scheduler::{self, Catalog, OpenRepository};
+use crate::{Repositories, daemon};
+
+/// The backup configuration, repositories and credentials on this machine.
+#[derive(Clone)]
+pub struct BackupContext {
+    pub backup: BackupConfig,
+    /// All repositories, or only the one that `--repository` selects (read-only then).
+    pub repositories: Repositories,
+    /// The index of that repository in the configuration.
+    pub repository: Option<usize>,
+    /// The node's configuration, if this machine is a node.
+    pub node: Option<Config>,
+    pub secrets: Vec<String>,
+    pub key: Option<String>,
+    /// Whether `--key-file` was given: that key is then used alone, which lets an operator test it.
+    pub is_key_explicit: bool,
+    /// Shows a note or a warning to the operator. If it fails, so does the operation.
+    pub on_note: fn(&str) -> io::Result<()>,
+}
+
+impl BackupContext {
+    pub(super) fn note(&self, text: &str) -> Result<(), Error> {
+        Ok((self.on_note)(text)?)
+    }
+
+    /// Lists the clusters in the repositories, as pairs of name and system identifier.
+    pub async fn list_clusters(
+        &self,
+        cluster: Option<&str>,
+    ) -> Result<Vec<(String, String)>, Error> {
+        // After the loss of one repository, another is enough.
+        let (repositories, unreachable) = self.repositories.reachable().await.map_err(failed)?;
+        for error in unreachable {
+            self.note(&error.to_string())?;
+        }
+        let mut clusters = Vec::new();
+        for name in repositories.folders("").await.map_err(failed)? {
+            let name = name.rsplit('/').next().unwrap_or_default().to_owned();
+            if cluster.is_some_and(|wanted| wanted != name) {
+                continue;
+            }
+            for system in repositories.folders(&name).await.map_err(failed)? {
+                clusters
+                    .push((name.clone(), system.rsplit('/').next().unwrap_or_default().to_owned()));
+            }
+        }
+        // A location that has lost its backups is an error, which `open` reports, and not an empty list.
+        for member in self.members().filter(|m| cluster.is_none_or(|name| name == m.cluster)) {
+            if clusters.iter().all(|(name, _)| *name != member.cluster) {
+                clusters.extend(member.known_system().map(|system| (member.cluster, system)));
+            }
+        }
+        Ok(clusters)
+    }
+
+    /// Returns the members of this node, or none if its secret is lost.
+    fn members(&self) -> impl Iterator<Item = scheduler::BackupMember> {
+        self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
+    }
+
+    /// Opens the backups of one cluster, read-only.
+    pub async fn open(&self, cluster: &str, system: &str) -> Result<OpenRepository, Error> {
+        let (repositories, _) = self.repositories.reachable().await.map_err(failed)?;
+        let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
+        let secrets = if self.is_key_explicit { &[] } else { &self.secrets[..] };
+        let key = self.key.as_deref();
+        let opened = match self.members().find(|member| member.cluster == cluster) {
+            Some(member) => {
+                OpenRepository::read_on_node(&member, system, &repositories, key, secrets).await
+            }
+            None => OpenRepository::read(&repositories, key, secrets)
+                .await
+                .map(|repository| (repository, Vec::new())),
+        };
+        let (repository, warnings) = opened.map_err(failed)?;
+        for warning in warnings.into_iter().chain(repository.keys.require_newest().err()) {
+            self.note(&format!("warning: {warning}"))?;
+        }
+        Ok(repository)
+    }
+
+    /// Reads the catalog of what can be restored. On a node it also detects WAL that was archived
+    /// and is now missing.
+    pub async fn catalog(
+        &self,
+        repository: &OpenRepository,
+        cluster: &str,
+        timeline: Option<Timeline>,
+    ) -> Result<Catalog, Error> {
+        // Read the status files first. The repositories are listed later, so they must have at
+        // least this much WAL.
+        let statuses = self.node.iter().flat_map(|node| {
+            let members = node.members.iter().filter(|member| member.cluster.as_str() == cluster);
+            members.filter_map(|member| {
+                atomic_file::read(&node.backup_status_path(member)).ok().flatten()
+            })
+        });
+        let archived =
+            statuses.filter_map(|text| serde_json::from_str::<BackupStatus>(&text).ok()?.log_until);
+        let archived = archived.max();
+        let mut catalog = repository.catalog(timeline).await.map_err(failed)?;
+        archived.into_iter().for_each(|wal_end| catalog.expect_wal(wal_end));
+        Ok(catalog)
+    }
+
+    /// Selects one cluster in the repositories. Returns its name and system identifier.
+    pub async fn select_cluster(
+        &self,
+        cluster: Option<&str>,
+        system: Option<&str>,
+    ) -> Result<(String, String), Error> {
+        let mut clusters = self.list_clusters(cluster).await?;
+        clusters.retain(|(_, system_id)| system.is_none_or(|system| system == system_id));
+        match clusters.as_slice() {
+            [one] => Ok(one.clone()),
+            [] => Err(failed("there are no backups of it")),
+            many => {
+                let list: Vec<_> = many
+                    .iter()
+                    .map(|(name, system_id)| format!("{name} (system {system_id})"))
+                    .collect();
+                let list = list.join(", ");
+                Err(Error::InvalidInput(format!("name one by --cluster and --system: {list}")))
+            }
+        }
+    }
+
+    /// Selects the member of this node that the command applies to.
+    pub fn select_local_member(
+        &self,
+        cluster: Option<&str>,
+        member: Option<&str>,
+    ) -> Result<&MemberConfig, Error> {
+        let Some(node) = &self.node else {
+            let message =
+                "this machine has no node: type it on that of the member that is to get the data";
+            return Err(Error::InvalidInput(message.to_owned()));
+        };
+        let is_selected = |local: &&MemberConfig| {
+            cluster.is_none_or(|name| local.cluster.as_str() == name)
+                && member.is_none_or(|name| local.name.as_str() == name)
+        };
+        let mut matching = node.members.iter().filter(is_selected);
+        let all: Vec<_> =
+            node.members.iter().map(|m| format!("{} of {}", m.name, m.cluster)).collect();
+        match (matching.next(), matching.next()) {
+            (Some(local), None) => Ok(local),
+            (None, _) => Err(Error::InvalidInput(format!(
+                "this node has no such member: type it on the node of the member. Here is {}",
+                all.join(", ")
+            ))),
+            _ => Err(Error::InvalidInput(format!(
+                "name one by --cluster and --member: {}",
+                all.join(", ")
+            ))),
+        }
+    }
+
+    /// Returns the name of the local member whose data directory is `path`, if any.
+    pub(super) fn member_with_data_dir(&self, path: &Path) -> Option<String> {
+        let members = self.node.iter().flat_map(|node| &node.members);
+        let same = |data: &Path| match (data.canonicalize(), path.canonicalize()) {
+            (Ok(one), Ok(other)) => one == other,
+            _ => data == path,
+        };
+        members
+            .into_iter()
+            .find(|member| same(&member.data_dir))
+            .map(|member| member.name.to_string())
+    }
+}

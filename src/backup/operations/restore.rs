@@ -1,0 +1,400 @@
+//! Point-in-time recovery (PITR) into a data directory on this machine.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_postgres::data_dir::restore_swap::ExternalDirs;
+use quorate_postgres::data_dir::standalone::{self, SetOverrides};
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::timeline_history;
+use quorate_types::{Timeline, WallMillis, shell};
+use serde::Serialize;
+
+use super::error::{Error, Refusal, failed};
+use super::paused::PausedRestore;
+use super::recover::{
+    RecoveryJob, RecoveryProgress, recover, recover_and_pause, recover_and_truncate,
+};
+use super::{BackupContext, ProgressReporter, Step};
+use crate::base::Progress;
+use crate::daemon::configuration;
+use crate::restore::{self, RecoveryTarget};
+use crate::scheduler::{self, Catalog, OpenRepository, RestorePlan};
+use crate::wal::{self, DamageStop, WalRange};
+
+/// Timeout for the control plane, which a restore does not require.
+const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const NO_WAL: &str = "there is no WAL that leads there";
+/// Number of timelines to skip if the repository cannot say which one is free.
+const TIMELINES_SKIPPED: u32 = 8;
+
+/// What to restore, and how to replay its WAL.
+#[derive(Debug)]
+pub struct RestoreOptions {
+    pub target: RecoveryTarget,
+    /// Whether to stop just after the target instead of just before it.
+    pub inclusive: bool,
+    /// The timeline to follow. Default: the newest.
+    pub timeline: Option<Timeline>,
+    /// The base backup to start from. Default: the nearest good one.
+    pub backup: Option<String>,
+    /// Parent directory for tablespaces. Default: their original locations.
+    pub tablespaces: Option<PathBuf>,
+    pub bin_dir: Option<PathBuf>,
+    /// PostgreSQL parameters for the replay: see [`parse_settings`].
+    pub settings: SetOverrides,
+}
+
+/// Parses `NAME=VALUE` arguments into PostgreSQL parameters.
+pub fn parse_settings(arguments: &[String]) -> Result<SetOverrides, Error> {
+    SetOverrides::parse(arguments).map_err(|error| Error::InvalidInput(error.to_string()))
+}
+
+/// Shell commands for the restored server.
+#[derive(Debug, Serialize)]
+pub struct ServerCommands {
+    pub start_command: String,
+    pub connect_command: String,
+    pub stop_command: String,
+}
+
+impl ServerCommands {
+    fn new(to: &RestoreDestination, binaries: &Binaries) -> Self {
+        let word = |text: &str| {
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+            if text.chars().all(is_plain) { text.to_owned() } else { shell::quote(text) }
+        };
+        let path = |path: &Path| word(&path.to_string_lossy());
+        let as_user = match to.user.needs_switch() {
+            true => format!("runuser -u {} -- ", word(to.user.name())),
+            false => String::new(),
+        };
+        let [pg_ctl, psql] = ["pg_ctl", "psql"].map(|name| path(&binaries.program(name)));
+        let (data, log) = (path(&to.data), path(&to.data.join("restored.log")));
+        let socket_dir =
+            to.settings.get("unix_socket_directories").and_then(|all| all.split(',').next());
+        let host = socket_dir.map_or_else(|| data.clone(), |dir| path(&to.data.join(dir.trim())));
+        let port = word(to.settings.get("port").unwrap_or(standalone::PORT));
+        Self {
+            start_command: format!("{as_user}{pg_ctl} start -D {data} -l {log}"),
+            connect_command: format!("{psql} -h {host} -p {port} -U {}", standalone::SUPERUSER),
+            stop_command: format!("{as_user}{pg_ctl} stop -D {data}"),
+        }
+    }
+}
+
+/// The state in which a restore leaves the data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RestoreEndState {
+    /// A standalone primary on a new timeline.
+    Promoted,
+    /// A standalone standby whose WAL ends at the target.
+    Paused,
+    /// The data of a member: its WAL ends at the target, and the cluster promotes it.
+    Member,
+}
+
+/// The destination of a restore and the state in which it is left.
+pub(super) struct RestoreDestination {
+    pub(super) data: PathBuf,
+    /// New locations of `pg_wal` and tablespaces, if they differ from the original ones.
+    pub(super) external_dirs: ExternalDirs,
+    pub(super) user: OsUser,
+    pub(super) bin_dir: Option<PathBuf>,
+    pub(super) end_state: RestoreEndState,
+    pub(super) settings: SetOverrides,
+}
+
+/// A directory that is restored as a standalone server.
+#[derive(Debug)]
+pub struct StandaloneDestination {
+    data: PathBuf,
+    run_as: Option<String>,
+    end_state: RestoreEndState,
+}
+
+/// The result of a restore as a standalone server.
+#[derive(Debug)]
+pub struct StandaloneOutcome {
+    pub commands: ServerCommands,
+    /// Whether a restore without a target is known to lack later commits.
+    pub incomplete: bool,
+}
+
+impl StandaloneDestination {
+    /// Refuses the data directory of a member. With `pause`, the server stays in recovery.
+    pub fn new(
+        context: &BackupContext,
+        data: PathBuf,
+        run_as: Option<String>,
+        pause: bool,
+    ) -> Result<Self, Error> {
+        if let Some(member) = context.member_with_data_dir(&data) {
+            return Err(Refusal::MemberDataDir { dir: data, member }.into());
+        }
+        let node_user = context.node.as_ref().and_then(|node| node.members.first()?.run_as.clone());
+        let end_state = if pause { RestoreEndState::Paused } else { RestoreEndState::Promoted };
+        Ok(Self { data, run_as: run_as.or(node_user), end_state })
+    }
+
+    /// Restores the files and replays WAL to the target.
+    pub async fn restore(
+        self,
+        options: &RestoreOptions,
+        context: &BackupContext,
+        repository: &OpenRepository,
+        selection: &RestoreSelection,
+        reporter: &impl ProgressReporter,
+    ) -> Result<StandaloneOutcome, Error> {
+        let to = RestoreDestination {
+            data: self.data,
+            external_dirs: ExternalDirs::default(),
+            user: OsUser::resolve(self.run_as.as_deref()).map_err(failed)?,
+            bin_dir: options.bin_dir.clone(),
+            end_state: self.end_state,
+            settings: options.settings.clone(),
+        };
+        let RestoreOutcome { binaries, incomplete } =
+            restore_and_replay(options, context, repository, selection, &to, reporter).await?;
+        Ok(StandaloneOutcome { commands: ServerCommands::new(&to, &binaries), incomplete })
+    }
+}
+
+/// Returns the WAL range covered by the newest archived timeline.
+pub(super) async fn archived_wal_range(repository: &OpenRepository) -> Result<WalRange, Error> {
+    repository.latest_wal_range().await.map_err(failed)?.ok_or_else(|| failed(NO_WAL))
+}
+
+/// The backup and the WAL that lead to a target.
+pub struct RestoreSelection {
+    pub plan: RestorePlan,
+    pub catalog: Catalog,
+}
+
+impl RestoreSelection {
+    /// Chooses the backup and the WAL. `cluster_id` is the name and the system identifier.
+    pub async fn resolve(
+        options: &RestoreOptions,
+        context: &BackupContext,
+        cluster_id: (&str, &str),
+        repository: &OpenRepository,
+    ) -> Result<Self, Error> {
+        // An outdated key must not pass off older data as the latest.
+        if options.target == RecoveryTarget::Latest {
+            repository.keys.require_newest().map_err(failed)?;
+        }
+        let (target, timeline) = (options.target.clone(), options.timeline);
+        if let (Some(node), None) = (&context.node, timeline)
+            && let Some(member) =
+                node.members.iter().find(|member| member.cluster.as_str() == cluster_id.0)
+        {
+            scheduler::archive_target(&node.backup_status_path(member), repository, &target).await;
+        }
+        let mut catalog = context.catalog(repository, cluster_id.0, timeline).await?;
+        // The end of the WAL may be in a repository that does not respond.
+        let has_all = repository.repositories.health().len() == context.backup.repositories.len();
+        // Only the cluster knows that nothing was committed since its last upload.
+        if catalog.is_after_end(&target)
+            && has_all
+            && timeline.is_none()
+            && let Some(until) = archived_until(context, cluster_id).await
+        {
+            // Read again, to include what was uploaded before the cluster answered.
+            catalog = context.catalog(repository, cluster_id.0, None).await?;
+            catalog.extend_until(until);
+        }
+        let plan = catalog.plan(&target, options.backup.as_deref()).map_err(|error| {
+            let is_after_end = match target {
+                RecoveryTarget::Lsn(lsn) => catalog.wal_end().is_some_and(|(_, end)| lsn > end),
+                _ => catalog.is_after_end(&target),
+            };
+            let may_be_idle = is_after_end && timeline.is_none();
+            Refusal::UnreachableTarget { reason: error.to_string(), may_be_idle }
+        })?;
+        plan.notes.iter().try_for_each(|note| context.note(note))?;
+        Ok(Self { plan, catalog })
+    }
+
+    /// Explains why the files were not restored, and names a backup that does not need the damaged object.
+    async fn explain_failure(
+        &self,
+        repository: &OpenRepository,
+        target: &RecoveryTarget,
+        error: &restore::Error,
+    ) -> Error {
+        let object = match error {
+            restore::Error::Repository(crate::Error::Damaged { name, .. }) => name.clone(),
+            restore::Error::UnknownBackup(backup) => format!("backup/{backup}"),
+            _ => return failed(error),
+        };
+        let advice =
+            self.catalog.hint_for_damaged_object(repository, target, &self.plan, &object).await;
+        failed(format!("{error}. {advice}"))
+    }
+}
+
+/// Returns the time up to which all WAL is archived, according to the cluster status seen from this
+/// node.
+async fn archived_until(
+    context: &BackupContext,
+    (cluster, system): (&str, &str),
+) -> Option<WallMillis> {
+    let endpoints = crate::daemon::endpoints(context.node.as_ref()?);
+    let status = Client::new(&endpoints, CONTROL_PLANE_TIMEOUT).ok()?.status(cluster).await.ok()?;
+    let cluster = status.clusters.iter().find(|cluster| cluster.system_id == system)?;
+    cluster.backups.as_ref()?.until_unix_ms.map(WallMillis)
+}
+
+/// Makes the restored server choose a timeline that the repositories do not have and their owner
+/// will not reach soon. A cluster created from the server can then keep using them.
+async fn skip_used_timelines(
+    recovery: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+) -> Result<(), Error> {
+    let newest = wal::timelines(&repository.repositories).await.map_err(failed)?.pop_last();
+    let newest = newest.unwrap_or(recovery.timeline).0;
+    let next =
+        repository.repositories.free_timeline(newest).await.unwrap_or(newest + TIMELINES_SKIPPED);
+    let (wal, next) = (recovery.data.join("pg_wal"), Timeline(next));
+    let fill = || timeline_history::fill_history_gaps(&wal, recovery.timeline, next, recovery.user);
+    recovery.user.run_as(fill)?.map(drop).map_err(failed)
+}
+
+/// Whether the destination is a paused restore that can replay on to the target.
+async fn can_continue(
+    options: &RestoreOptions,
+    selection: &RestoreSelection,
+    to: &RestoreDestination,
+    binaries: &Binaries,
+) -> bool {
+    let Some(paused) = PausedRestore::read(&to.data, &to.user) else { return false };
+    let Ok(control) = controldata::read(binaries, &to.user, &to.data).await else { return false };
+    options.backup.is_none()
+        && paused.is_continued_by(&control, selection.plan.backup.system, &selection.plan.wal_range)
+        && paused.precedes(&options.target, options.inclusive)
+}
+
+/// The outcome of [`restore_and_replay`].
+pub(super) struct RestoreOutcome {
+    binaries: Binaries,
+    incomplete: bool,
+}
+
+/// Restores the files and replays WAL to the target.
+pub(super) async fn restore_and_replay(
+    options: &RestoreOptions,
+    context: &BackupContext,
+    repository: &OpenRepository,
+    selection: &RestoreSelection,
+    to: &RestoreDestination,
+    reporter: &impl ProgressReporter,
+) -> Result<RestoreOutcome, Error> {
+    let (RestorePlan { backup, wal_range, .. }, user) = (&selection.plan, &to.user);
+    let target = options.target.clone();
+    let binaries = Binaries::find(to.bin_dir.as_deref(), Some(backup.version / 10_000), user);
+    let binaries = binaries.await.map_err(failed)?;
+    to.settings
+        .check(&binaries, user)
+        .await
+        .map_err(|error| Error::InvalidInput(error.to_string()))?;
+    if let Some(damage) = backup.damage_message() {
+        context.note(&damage)?;
+    }
+    let members = context.node.iter().flat_map(|node| &node.members);
+    let job = restore::RestoreJob {
+        data: to.data.clone(),
+        backup: backup.id.clone(),
+        tablespaces: to.external_dirs.tablespaces.clone(),
+        tablespaces_below: options.tablespaces.clone(),
+        wal: to.external_dirs.wal.clone(),
+        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
+        owner: Some((user.uid(), user.gid())),
+        user: Some(user.clone()),
+        threads: context.backup.threads,
+        ..restore::RestoreJob::default()
+    };
+    if can_continue(args, selection, to, &binaries).await {
+        context.note("continuing the paused restore")?;
+    } else {
+        let progress = Arc::new(Progress::default());
+        let restored =
+            restore::restore(&job, &repository.repositories, &repository.cipher, &progress);
+        if let Err(error) = reporter.track(restored, Step::RestoreFiles(&progress)).await {
+            return Err(selection.explain_failure(repository, &target, &error).await);
+        }
+        if to.end_state != RestoreEndState::Member {
+            let warnings =
+                configuration::install_newest(repository, &to.data, user).await.map_err(failed)?;
+            warnings.iter().try_for_each(|warning| context.note(warning))?;
+        }
+    }
+    for file in standalone::detach(&to.data, user, Some(&to.settings)).map_err(failed)? {
+        context.note(&format!(
+            "the configuration includes {}, which is not in the backup: its parameters are not restored",
+            file.display()
+        ))?;
+    }
+    let control = controldata::read(&binaries, user, &to.data).await.map_err(failed)?;
+    let program = std::env::current_exe()?;
+    let recovery = RecoveryJob {
+        data: &to.data,
+        others: &job.other_data_dirs,
+        target: target.clone(),
+        inclusive: options.inclusive,
+        cut: wal_range.gap_lsn(),
+        timeline: wal_range.timeline(),
+        segment_bytes: control.segment_bytes,
+        binaries: &binaries,
+        user,
+        program: &program,
+    };
+    if to.end_state != RestoreEndState::Member {
+        skip_used_timelines(&recovery, repository).await?;
+    }
+    let stop = DamageStop::default();
+    let replay = RecoveryProgress::stopping_at_damage(&stop);
+    let first = backup.start.min(control.redo).0 / control.segment_bytes;
+    let total_segments = wal_range.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
+    let replayed = async {
+        match to.end_state {
+            RestoreEndState::Promoted => recover(&recovery, repository, &replay).await,
+            RestoreEndState::Paused => {
+                recover_and_pause(&recovery, repository, &replay).await.map(drop)
+            }
+            RestoreEndState::Member => {
+                recover_and_truncate(&recovery, repository, &replay).await.map(drop)
+            }
+        }
+    };
+    let step = Step::ReplayToTarget { replay: &replay, total_segments };
+    let replayed = reporter.track(replayed, step).await;
+    repository.repositories.damage_warnings().iter().try_for_each(|note| context.note(note))?;
+    let mut incomplete = selection.plan.incomplete;
+    match (replayed, stop.get()) {
+        (Err(_), Some(damage)) => {
+            let refusal = selection.catalog.explain_wal_damage(
+                repository,
+                &target,
+                &damage,
+                control.segment_bytes,
+            );
+            return Err(failed(refusal.await));
+        }
+        (Err(error), None) => return Err(failed(error)),
+        (Ok(()), Some(damage)) if target == RecoveryTarget::Latest => {
+            context.note(&damage.warning())?;
+            incomplete = true;
+        }
+        (Ok(()), _) => {}
+    }
+    if replay.is_at_end() && recovery.target != RecoveryTarget::Latest {
+        context
+            .note("the repositories have no commit after that time: all their WAL was replayed")?;
+    }
+    Ok(RestoreOutcome { binaries, incomplete })
+}

@@ -1,0 +1,788 @@
+//! Promotion and demotion: move the primary role of a cluster between data centers.
+//!
+//! Each data center has its own control plane, and both use the same backup repositories. The
+//! repositories record which one owns the cluster: only the owner writes to them, and a promotion
+//! takes ownership. A demotion stops the cluster here, archives all its WAL and releases ownership;
+//! the token gives the end of that WAL. The standby cluster's data is then adopted like any other
+//! data.
+
+mod preflight;
+
+use std::cmp::Ordering::{Equal, Greater, Less};
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_client::{Client, Connection};
+use quorate_config::{Config, MemberConfig};
+use quorate_pb::v1::{self, ClusterPhase};
+use quorate_postgres::data_dir::adopt::end_of_checkpoint;
+use quorate_postgres::data_dir::standalone::{self, SetOverrides};
+use quorate_postgres::process::binaries::{Binaries, data_major_version};
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata::{self, ControlData, DbState};
+use quorate_postgres::wal::timeline_history;
+use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
+use tokio::time::{Instant, sleep};
+
+use self::preflight::PromotionConfig;
+use super::error::{Error, Refusal, failed};
+use super::promotion::FollowerPause;
+use super::recover::{RecoveryJob, RecoveryProgress, recover};
+use super::restore::archived_wal_range;
+use super::spool::is_in_use;
+use super::{BackupContext, ProgressReporter, Step};
+use crate::base::BackupList;
+use crate::daemon::configuration::CurrentSpec;
+use crate::daemon::standby_cluster::{belongs_to_lineage, restore_over};
+use crate::restore::{self, RecoveryTarget, select_backup_in_ranges};
+use crate::scheduler::OpenRepository;
+use crate::wal::{WalRange, WalSource, WalUploader};
+use crate::{Keys, Repositories, RepositoryOwner};
+
+/// Delay after which two concurrent promotions can see each other.
+const OWNERSHIP_SETTLE_DELAY: Duration = Duration::from_secs(2);
+/// Timeout for PostgreSQL to stop here, which includes flushing its buffers.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Timeout for each step that waits for the agents or the control plane.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The end of the WAL of a demoted cluster. A standby cluster with less WAL must not be promoted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DemotionToken {
+    timeline: Timeline,
+    end: Lsn,
+}
+
+/// Text that is not a [`DemotionToken`].
+#[derive(Debug, thiserror::Error)]
+#[error("is no token: it looks like 7:0/3A0001C8")]
+pub struct InvalidToken;
+
+impl DemotionToken {
+    /// Parses `TIMELINE:LSN`.
+    pub fn parse(text: &str) -> Result<Self, InvalidToken> {
+        let (timeline, end) = text.trim().split_once(':').ok_or(InvalidToken)?;
+        let timeline = timeline.parse().map(Timeline).map_err(|_| InvalidToken)?;
+        Ok(Self { timeline, end: end.parse().map_err(|_| InvalidToken)? })
+    }
+
+    /// Returns what is missing if the archived WAL does not extend to this token.
+    fn missing_wal(self, archived: &WalRange) -> Option<Refusal> {
+        let lineage = &archived.lineage;
+        let at = lineage.0.iter().position(|epoch| epoch.epoch.timeline() == self.timeline);
+        let until = at.map(|at| lineage.0.get(at + 1).map_or(archived.to, |next| next.start));
+        match until {
+            Some(until) if until >= self.end => None,
+            Some(until) => {
+                Some(Refusal::WalIncomplete { timeline: self.timeline, until, end: self.end })
+            }
+            None => Some(Refusal::TimelineMissing(self.timeline)),
+        }
+    }
+}
+
+impl std::fmt::Display for DemotionToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.timeline, self.end)
+    }
+}
+
+/// A member of this node with its data directory and its cluster's repository.
+struct LocalClusterMember<'a> {
+    node: &'a Config,
+    member: &'a MemberConfig,
+    cluster: String,
+    user: OsUser,
+    binaries: Binaries,
+    control: ControlData,
+    repository: OpenRepository,
+    owner: Option<RepositoryOwner>,
+}
+
+impl<'a> LocalClusterMember<'a> {
+    async fn load(
+        context: &'a BackupContext,
+        name: Option<&str>,
+        member: Option<&str>,
+    ) -> Result<Self, Error> {
+        let settings = context.select_local_member(name, member)?;
+        let Some(node) = &context.node else {
+            return Err(failed("this machine has no node"));
+        };
+        if !settings.follow {
+            return Err(Refusal::NotStandbyCluster { member: settings.name.to_string() }.into());
+        }
+        // `pg_control` is the last file that a restore puts in place.
+        if !settings.data_dir.join("global/pg_control").exists() {
+            return Err(Refusal::DataNotRestored { member: settings.name.to_string() }.into());
+        }
+        let user = OsUser::resolve(settings.run_as.as_deref()).map_err(failed)?;
+        let major = data_major_version(&settings.data_dir);
+        let binaries =
+            Binaries::find(settings.bin_dir.as_deref(), major, &user).await.map_err(failed)?;
+        let control =
+            controldata::read(&binaries, &user, &settings.data_dir).await.map_err(failed)?;
+        let cluster = settings.cluster.to_string();
+        let repository = context.open(&cluster, &control.system_id.to_string()).await?;
+        let owner = repository.repositories.owner().await.map_err(failed)?;
+        Ok(Self { node, member: settings, cluster, user, binaries, control, repository, owner })
+    }
+
+    /// Returns the control plane that owns the repository, or an empty string if none does.
+    fn owning_control_plane(&self) -> &str {
+        self.owner.as_ref().map_or("", |owner| &owner.control_plane)
+    }
+
+    fn owner(&self, control_plane: &str) -> RepositoryOwner {
+        RepositoryOwner {
+            cluster: self.cluster.clone(),
+            system: self.control.system_id.to_string(),
+            control_plane: control_plane.to_owned(),
+        }
+    }
+
+    async fn control(&self) -> Result<ControlData, Error> {
+        controldata::read(&self.binaries, &self.user, &self.member.data_dir).await.map_err(failed)
+    }
+
+    /// Returns a job that replays all WAL up to the end of `timeline`.
+    fn recovery_job<'b>(&'b self, timeline: Timeline, program: &'b Path) -> RecoveryJob<'b> {
+        RecoveryJob {
+            data: &self.member.data_dir,
+            others: &[],
+            target: RecoveryTarget::Latest,
+            inclusive: true,
+            cut: None,
+            timeline,
+            segment_bytes: self.control.segment_bytes,
+            binaries: &self.binaries,
+            user: &self.user,
+            program,
+        }
+    }
+
+    /// Waits until no PostgreSQL runs on the data.
+    async fn wait_until_stopped(&self, reporter: &impl ProgressReporter) -> Result<(), Error> {
+        let data = &self.member.data_dir;
+        let started = Instant::now();
+        let stopped = async {
+            while is_in_use(data) {
+                if started.elapsed() > STOP_TIMEOUT {
+                    return Err(failed(format!(
+                        "PostgreSQL does not stop: see {}",
+                        data.display()
+                    )));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        reporter.track(stopped, Step::StopServer).await
+    }
+}
+
+/// Parameters of a promotion.
+#[derive(Debug)]
+pub struct PromoteOptions {
+    /// The token from the demotion in the other data center.
+    pub token: Option<DemotionToken>,
+    /// Whether to promote although the other data center was not demoted.
+    pub accept_data_loss: bool,
+    /// PostgreSQL parameters of the promoted cluster, as `NAME=VALUE`.
+    pub set: Vec<String>,
+    /// Whether only [`Promotion::prepare`] is called, which then changes nothing.
+    pub dry_run: bool,
+    /// Who asks, for the event history.
+    pub requested_by: String,
+}
+
+/// A promotion that has passed the checks that leave the standby cluster running.
+pub struct Promotion<'a> {
+    context: &'a BackupContext,
+    options: &'a PromoteOptions,
+    local: LocalClusterMember<'a>,
+    configuration: PromotionConfig,
+    archived_until: WallMillis,
+}
+
+impl<'a> Promotion<'a> {
+    /// Checks the token, the archived WAL and the configuration. Unless this is a dry run, it first
+    /// finishes a restore that an earlier attempt left incomplete.
+    pub async fn prepare(
+        client: &mut Client,
+        context: &'a BackupContext,
+        settings: &MemberConfig,
+        options: &'a PromoteOptions,
+        reporter: &impl ProgressReporter,
+    ) -> Result<Self, Error> {
+        let (cluster, member) = (settings.cluster.to_string(), settings.name.to_string());
+        let status = client.status(&cluster).await?;
+        if status.clusters.first().is_some_and(|c| c.phase() != ClusterPhase::AwaitingMembers) {
+            return Err(Refusal::AlreadyPromoted { cluster }.into());
+        }
+        if !options.dry_run && settings.follow && restore::is_unfinished(&settings.data_dir) {
+            let finished = finish_restore(context, settings);
+            reporter.track(finished, Step::FinishRestore).await?;
+        }
+        let local = LocalClusterMember::load(context, Some(&cluster), Some(&member)).await?;
+        local.repository.keys.require_newest().map_err(failed)?;
+        let archived = archived_wal_range(&local.repository).await?;
+        let control_plane = local.node.control_plane.clone();
+        if local.owning_control_plane() != control_plane {
+            check_may_promote(&local, options, &archived)?;
+        }
+        if needs_restore(&local, &local.control, &archived) {
+            // Check that a usable backup exists before the other data center is deposed.
+            newest_backup(&local.repository, &archived).await?;
+        }
+        if archived.gap_lsn().is_some() {
+            context
+                .note(&format!("warning: the WAL after {} is damaged or missing", archived.to))?;
+        }
+        let configuration = PromotionConfig::load(client, context, &local, options).await?;
+        configuration.submit(client, &cluster, true).await?;
+        if let Some(status) = status.clusters.first() {
+            preflight::check_members(status, &member, &configuration)?;
+        }
+        Ok(Self { context, options, local, configuration, archived_until: archived.until })
+    }
+
+    /// Returns the time up to which the repositories had all commits during the checks.
+    pub fn archived_until(&self) -> WallMillis {
+        self.archived_until
+    }
+
+    /// Takes ownership of the repositories, replays all WAL, and has the control plane adopt the
+    /// data. Returns the time up to which all commits are included.
+    pub async fn execute(
+        self,
+        client: &mut Client,
+        reporter: &impl ProgressReporter,
+    ) -> Result<WallMillis, Error> {
+        let Self { context, options, local, mut configuration, .. } = self;
+        let (cluster, member) = (local.cluster.clone(), local.member.name.to_string());
+        let control_plane = local.node.control_plane.clone();
+        let state_dir = local.node.member_state_dir(local.member);
+        let pause = FollowerPause::request(&state_dir);
+        let _pause = reporter.track(pause, Step::PauseFollower).await.map_err(failed)?;
+        local.wait_until_stopped(reporter).await?;
+        if local.owning_control_plane() != control_plane {
+            let checked =
+                run_preflight(client, context, &local, &mut configuration, options, reporter).await;
+            if checked.is_err() {
+                // The follower must not start with a value of --set that was just refused.
+                let _ = standalone::detach(
+                    &local.member.data_dir,
+                    &local.user,
+                    Some(&SetOverrides::default()),
+                );
+                context.note(
+                    "The repositories have not changed their owner, and this member follows again.",
+                )?;
+            }
+            checked?;
+        }
+
+        let newest = archived_wal_range(&local.repository)
+            .await?
+            .timeline()
+            .max(local.control().await?.newest_timeline());
+        take_ownership(context, &local, &control_plane, newest).await?;
+        // The other data center may have written more WAL until it was deposed.
+        let (control, archived) =
+            (local.control().await?, archived_wal_range(&local.repository).await?);
+        // An earlier attempt may have completed the recovery already.
+        if control.state != DbState::ShutDown || control.timeline <= archived.timeline() {
+            let first =
+                Timeline(local.repository.repositories.first_timeline().await.map_err(failed)?);
+            let aligned = align_with_repository(context, &local, &control, &archived, first);
+            let newest = reporter.track(aligned, Step::AlignWithRepository).await?;
+            configuration.install(&local)?;
+            let program = std::env::current_exe()?;
+            let job =
+                RecoveryJob { cut: archived.gap_lsn(), ..local.recovery_job(newest, &program) };
+            let (wal, next) = (local.member.data_dir.join("pg_wal"), Timeline(newest.0 + 1));
+            match timeline_history::fill_history_gaps(&wal, newest, first.max(next), &local.user) {
+                // An earlier attempt has used this timeline ID, so PostgreSQL takes the next one.
+                Ok(_) | Err(timeline_history::Error::TimelineInUse { .. }) => {}
+                Err(error) => return Err(failed(error)),
+            }
+            let replay = RecoveryProgress::default();
+            let replayed = recover(&job, &local.repository, &replay);
+            reporter.track(replayed, Step::ReplayToEnd(&replay)).await.map_err(failed)?;
+        } else {
+            configuration.install(&local)?;
+        }
+        configuration.submit(client, &cluster, false).await?;
+        adopt(client, &cluster, &member, &options.requested_by).await?;
+        Ok(archived.until)
+    }
+}
+
+/// Verifies that the promotion can complete, while the repositories still belong to their previous
+/// owner.
+async fn run_preflight(
+    client: &mut Client,
+    context: &BackupContext,
+    local: &LocalClusterMember<'_>,
+    configuration: &mut PromotionConfig,
+    options: &PromoteOptions,
+    reporter: &impl ProgressReporter,
+) -> Result<(), Error> {
+    let (control, archived) =
+        (local.control().await?, archived_wal_range(&local.repository).await?);
+    // A primary's own timeline that the repository does not know was never this cluster's.
+    let is_forked = control.newest_timeline() > archived.timeline() && !control.state.is_standby();
+    if is_forked || needs_restore(local, &control, &archived) {
+        let restored = restore_newest(context, local.member, &local.repository, &archived);
+        reporter.track(restored, Step::RestoreNewestBackup).await?;
+    }
+    configuration.install(local)?;
+    configuration.submit(client, &local.cluster, true).await?;
+    let required = options.token.map_or(Lsn(0), |token| token.end);
+    preflight::rehearse(local, configuration, &archived, required, reporter).await?;
+    preflight::check_adoption(client, local, &options.requested_by).await?;
+    // The replay may have taken hours, in which the cluster was promoted elsewhere.
+    let owner = local.repository.repositories.owner().await.map_err(failed)?;
+    match owner.filter(|owner| {
+        !owner.control_plane.is_empty() && owner.control_plane != local.owning_control_plane()
+    }) {
+        None => Ok(()),
+        Some(owner) => {
+            let (cluster, owner) = (local.cluster.clone(), owner.control_plane);
+            Err(Refusal::PromotedElsewhere { cluster, owner }.into())
+        }
+    }
+}
+
+/// Checks whether the archived WAL does not continue from this data, either because the data has
+/// WAL that the other data center discarded or because it ends before a gap.
+fn needs_restore(
+    local: &LocalClusterMember<'_>,
+    control: &ControlData,
+    archived: &WalRange,
+) -> bool {
+    let (timeline, end) = (control.newest_timeline(), control.replayed_lsn());
+    let is_ancestor =
+        || belongs_to_lineage(&archived.lineage, &local.member.data_dir, &local.binaries, control);
+    match timeline.cmp(&archived.timeline()) {
+        Less => end < archived.from || !is_ancestor(),
+        Equal => end < archived.from,
+        Greater => false,
+    }
+}
+
+/// Brings the data directory and the repositories to the same WAL history, and returns its
+/// timeline. WAL that only the member has is uploaded. Timelines from `first` on belong to this
+/// data center.
+async fn align_with_repository(
+    context: &BackupContext,
+    local: &LocalClusterMember<'_>,
+    control: &ControlData,
+    archived: &WalRange,
+    first: Timeline,
+) -> Result<Timeline, Error> {
+    let (timeline, end, newest) =
+        (control.newest_timeline(), control.replayed_lsn(), archived.timeline());
+    // An earlier attempt has replayed everything and started this timeline.
+    if timeline > newest && timeline >= first {
+        return Ok(timeline);
+    }
+    // Any other later timeline came from a repository that is lost.
+    if (timeline == newest && end > archived.to)
+        || (timeline > newest && control.state.is_standby())
+    {
+        // The promotion's checkpoint would remove this WAL.
+        upload_wal(local, &local.node.control_plane, timeline, end).await?;
+        return Ok(timeline);
+    }
+    if needs_restore(local, control, archived) {
+        restore_newest(context, local.member, &local.repository, archived).await?;
+    }
+    Ok(newest)
+}
+
+async fn newest_backup(repository: &OpenRepository, archived: &WalRange) -> Result<String, Error> {
+    let backups = BackupList::read(&repository.repositories, &repository.cipher)
+        .await
+        .map_err(failed)?
+        .readable;
+    match select_backup_in_ranges(
+        &backups,
+        std::slice::from_ref(archived),
+        &RecoveryTarget::Latest,
+        &repository.suspect_backups().await,
+    ) {
+        Ok((choice, _)) => Ok(choice.backup.id.clone()),
+        Err(refusal) => Err(failed(format!(
+            "{refusal}, in the other data centre. If that is lost, `hactl restore` brings back what the sites have before \
+             their gap"
+        ))),
+    }
+}
+
+async fn restore_newest(
+    context: &BackupContext,
+    settings: &MemberConfig,
+    repository: &OpenRepository,
+    archived: &WalRange,
+) -> Result<(), Error> {
+    let user = OsUser::resolve(settings.run_as.as_deref()).map_err(failed)?;
+    let backup = newest_backup(repository, archived).await?;
+    restore_over(&settings.data_dir, &user, context.backup.threads, repository, &backup)
+        .await
+        .map_err(failed)
+}
+
+/// Finishes a restore that an earlier attempt left incomplete. Once this control plane owns the
+/// repositories, nothing else would.
+async fn finish_restore(context: &BackupContext, settings: &MemberConfig) -> Result<(), Error> {
+    let control_plane = context.node.as_ref().map(|node| &node.control_plane);
+    for (cluster, system) in context.list_clusters(Some(settings.cluster.as_str())).await? {
+        let (repositories, _) = context.repositories.reachable().await.map_err(failed)?;
+        let owner = repositories
+            .with_prefix(&format!("{cluster}/{system}"))
+            .owner()
+            .await
+            .map_err(failed)?;
+        if owner.is_some_and(|owner| Some(&owner.control_plane) == control_plane) {
+            let repository = context.open(&cluster, &system).await?;
+            return restore_newest(
+                context,
+                settings,
+                &repository,
+                &archived_wal_range(&repository).await?,
+            )
+            .await;
+        }
+    }
+    Ok(())
+}
+
+/// Refuses the promotion if another data center owns the cluster or some of its WAL is missing.
+fn check_may_promote(
+    local: &LocalClusterMember<'_>,
+    options: &PromoteOptions,
+    archived: &WalRange,
+) -> Result<(), Error> {
+    let (cluster, owner) = (local.cluster.clone(), local.owning_control_plane());
+    if options.accept_data_loss {
+        return Ok(());
+    }
+    if !owner.is_empty() {
+        return Err(Refusal::NotDemoted { cluster, owner: owner.to_owned() }.into());
+    }
+    let Some(token) = options.token else {
+        return Err(Refusal::TokenMissing { cluster }.into());
+    };
+    match token.missing_wal(archived) {
+        None => Ok(()),
+        Some(refusal) => Err(refusal.into()),
+    }
+}
+
+/// Makes this control plane the owner of the repositories. From then on the other one cannot write
+/// to them, and local members stop following.
+async fn take_ownership(
+    context: &BackupContext,
+    local: &LocalClusterMember<'_>,
+    control_plane: &str,
+    newest: Timeline,
+) -> Result<(), Error> {
+    if local.owning_control_plane() != control_plane {
+        local
+            .repository
+            .repositories
+            .take_ownership(local.owner(control_plane), newest.0)
+            .await
+            .map_err(failed)?;
+        sleep(OWNERSHIP_SETTLE_DELAY).await;
+    }
+    let owner = local.repository.repositories.owner().await.map_err(failed)?;
+    if owner.as_ref() != Some(&local.owner(control_plane)) {
+        return Err(Refusal::ConcurrentPromotion { cluster: local.cluster.clone() }.into());
+    }
+    if let Some(key) = &context.key {
+        // From now on, the secret of this control plane also decrypts the backups.
+        let repositories = local
+            .repository
+            .repositories
+            .claim(local.owner(control_plane))
+            .await
+            .map_err(failed)?;
+        let secrets: Vec<_> = context.secrets.iter().map(String::as_bytes).collect();
+        Keys::import_printed(&repositories, key, &secrets).await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Has the control plane adopt the data, and waits for the primary.
+async fn adopt(
+    client: &mut Client,
+    cluster: &str,
+    member: &str,
+    requested_by: &str,
+) -> Result<(), Error> {
+    let request = v1::AdoptClusterRequest {
+        cluster: cluster.to_owned(),
+        primary: member.to_owned(),
+        requested_by: requested_by.to_owned(),
+        dry_run: true,
+        alone: true,
+    };
+    let started = Instant::now();
+    loop {
+        let problems = send_adoption(client, &request).await?.problems;
+        if problems.is_empty() {
+            break;
+        }
+        if started.elapsed() > STEP_TIMEOUT {
+            return Err(Error::ChecksFailed(problems));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    send_adoption(client, &v1::AdoptClusterRequest { dry_run: false, ..request }).await?;
+    let started = Instant::now();
+    while started.elapsed() < STEP_TIMEOUT {
+        let status = client.status(cluster).await;
+        if status.is_ok_and(|status| status.clusters.iter().any(|c| !c.primary.is_empty())) {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(Refusal::PrimaryNotOpen.into())
+}
+
+async fn send_adoption(
+    client: &mut Client,
+    request: &v1::AdoptClusterRequest,
+) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
+    let call = |mut c: Connection, request| async move { c.adopt_cluster(request).await };
+    client.ask(request.dry_run, request, call).await
+}
+
+async fn send_removal(
+    client: &mut Client,
+    request: &v1::RemoveClusterRequest,
+) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {
+    let call = |mut c: Connection, request| async move { c.remove_cluster(request).await };
+    client.ask(request.dry_run, request, call).await
+}
+
+fn require_no_problems(problems: Vec<v1::Check>) -> Result<(), Error> {
+    if problems.is_empty() { Ok(()) } else { Err(Error::ChecksFailed(problems)) }
+}
+
+/// A demotion that has passed its checks and has changed nothing yet.
+pub struct Demotion<'a> {
+    local: LocalClusterMember<'a>,
+    /// Whether another data center already owns the cluster.
+    deposed: bool,
+    /// Whether the control plane still has the cluster.
+    exists: bool,
+    /// The removal of the cluster, as a dry run.
+    request: v1::RemoveClusterRequest,
+}
+
+impl<'a> Demotion<'a> {
+    /// Checks that the cluster can be demoted from this node.
+    pub async fn prepare(
+        client: &mut Client,
+        context: &'a BackupContext,
+        cluster: Option<&str>,
+        member: Option<&str>,
+        requested_by: String,
+    ) -> Result<Self, Error> {
+        let local = LocalClusterMember::load(context, cluster, member).await?;
+        let (cluster, control_plane) = (local.cluster.clone(), local.node.control_plane.as_str());
+        // Another data center may have been promoted because this one was presumed lost. The cluster
+        // here has then been removed automatically, or is about to be. An earlier attempt may also have
+        // removed it.
+        let deposed = !local.owning_control_plane().is_empty()
+            && local.owning_control_plane() != control_plane;
+        let exists = cluster_exists(client, &cluster).await?;
+        let request = v1::RemoveClusterRequest {
+            cluster: cluster.clone(),
+            force: true,
+            requested_by,
+            dry_run: true,
+        };
+        if exists {
+            if !deposed {
+                require_local_primary(client, &local).await?;
+            }
+            require_no_problems(send_removal(client, &request).await?.problems)?;
+        }
+        Ok(Self { local, deposed, exists, request })
+    }
+
+    pub fn cluster(&self) -> &str {
+        &self.local.cluster
+    }
+
+    /// Returns the other control plane that already owns the cluster, if there is one.
+    pub fn deposed_by(&self) -> Option<&str> {
+        self.deposed.then(|| self.local.owning_control_plane())
+    }
+
+    /// Stops the cluster and recreates it as a standby cluster. Returns the token for the
+    /// promotion, or `None` if the cluster was deposed.
+    pub async fn execute(
+        self,
+        client: &mut Client,
+        reporter: &impl ProgressReporter,
+    ) -> Result<Option<DemotionToken>, Error> {
+        let Self { local, deposed, exists, request } = self;
+        let control_plane = local.node.control_plane.as_str();
+        let requested_by = request.requested_by.clone();
+        if exists && !deposed {
+            store_configuration(client, &local).await?;
+        }
+        if exists {
+            send_removal(client, &v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
+        }
+        local.wait_until_stopped(reporter).await?;
+        let token =
+            if deposed { None } else { Some(release_ownership(&local, control_plane).await?) };
+        let request = v1::CreateClusterRequest {
+            cluster: local.cluster.clone(),
+            specification: String::new(),
+            requested_by,
+        };
+        let call = |mut c: Connection, request| async move { c.create_cluster(request).await };
+        client.ask(false, &request, call).await?;
+        Ok(token)
+    }
+}
+
+/// Makes sure that the other data center gets a change of the configuration that was made a moment ago.
+async fn store_configuration(
+    client: &mut Client,
+    local: &LocalClusterMember<'_>,
+) -> Result<(), Error> {
+    let control_plane = &local.node.control_plane;
+    if local.owning_control_plane() != control_plane {
+        return Ok(());
+    }
+    let status = client.status(&local.cluster).await?;
+    let epoch = Epoch(status.clusters.first().map_or(0, |cluster| cluster.epoch));
+    let current = CurrentSpec::fetch(client, &local.cluster).await.map_err(failed)?;
+    let stored = current.to_stored(control_plane, local.node.clusters.get(&local.member.cluster));
+    let repositories =
+        local.repository.repositories.claim(local.owner(control_plane)).await.map_err(failed)?;
+    let written =
+        crate::configuration::store(&repositories, &local.repository.cipher, epoch, &stored);
+    written.await.map(drop).map_err(failed)
+}
+
+/// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which
+/// awaits its members.
+async fn cluster_exists(client: &mut Client, cluster: &str) -> Result<bool, Error> {
+    let status = client.status("").await?;
+    let mut found = status.clusters.iter().filter(|c| c.name == cluster);
+    match found.next().map(v1::Cluster::phase) {
+        Some(ClusterPhase::AwaitingMembers) => {
+            Err(Refusal::NotPromoted { cluster: cluster.to_owned() }.into())
+        }
+        found => Ok(found.is_some()),
+    }
+}
+
+/// Refuses unless the local member is the primary, because only the primary's disk has the end of
+/// the WAL.
+async fn require_local_primary(
+    client: &mut Client,
+    local: &LocalClusterMember<'_>,
+) -> Result<(), Error> {
+    let status = client.status(&local.cluster).await?;
+    let primary = status.clusters.first().map(|c| c.primary.clone()).unwrap_or_default();
+    if primary == local.member.name.as_str() {
+        return Ok(());
+    }
+    match primary.as_str() {
+        "" => Err(Refusal::NoPrimary.into()),
+        primary => Err(Refusal::PrimaryElsewhere { primary: primary.to_owned() }.into()),
+    }
+}
+
+/// Uploads the member's WAL that the repositories lack, as their owner.
+async fn upload_wal(
+    local: &LocalClusterMember<'_>,
+    control_plane: &str,
+    timeline: Timeline,
+    end: Lsn,
+) -> Result<Repositories, Error> {
+    let wal = local.member.data_dir.join("pg_wal");
+    let source =
+        WalSource { wal, user: local.user.clone(), segment_bytes: local.control.segment_bytes };
+    let repositories =
+        local.repository.repositories.claim(local.owner(control_plane)).await.map_err(failed)?;
+    let uploader = WalUploader::start(
+        repositories.clone(),
+        local.repository.cipher.clone(),
+        source,
+        timeline,
+        end,
+    );
+    let mut uploader = uploader.await.map_err(failed)?;
+    while uploader.archived_lsn() < end {
+        uploader.upload_next(end).await.map_err(failed)?;
+    }
+    Ok(repositories)
+}
+
+/// Uploads the remaining WAL and releases ownership of the repositories.
+async fn release_ownership(
+    local: &LocalClusterMember<'_>,
+    control_plane: &str,
+) -> Result<DemotionToken, Error> {
+    let control = local.control().await?;
+    if control.state != DbState::ShutDown {
+        return Err(Refusal::UncleanShutdown { dir: local.member.data_dir.clone() }.into());
+    }
+    let (timeline, major) = (control.newest_timeline(), local.binaries.major());
+    let end = end_of_checkpoint(control.checkpoint, control.segment_bytes, major);
+    if local.owning_control_plane() == control_plane {
+        let repositories = upload_wal(local, control_plane, timeline, end).await?;
+        repositories.release_ownership(local.owner(control_plane)).await.map_err(failed)?;
+    }
+    Ok(DemotionToken { timeline, end })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::protocol::lineage::Lineage;
+
+    use super::*;
+
+    #[test]
+    fn token_specifies_required_wal() {
+        let token = DemotionToken::parse(" 5:0/3000148\n").unwrap();
+        assert_eq!(token.to_string(), "5:0/3000148");
+        for wrong in ["", "5", "x:0/1", "5:7", "5:0/1/2"] {
+            assert!(DemotionToken::parse(wrong).is_err(), "{wrong}");
+        }
+        let lineage = Lineage::root(Epoch(2)).with(Epoch(5), Lsn(0x200_0000));
+        let range_to = |to| WalRange {
+            lineage: lineage.clone(),
+            from: Lsn(0),
+            to: Lsn(to),
+            until: WallMillis(0),
+            ends_at_gap: false,
+        };
+        assert_eq!(token.missing_wal(&range_to(0x300_0148)), None);
+        let incomplete = Refusal::WalIncomplete {
+            timeline: Timeline(5),
+            until: Lsn(0x300_0147),
+            end: Lsn(0x300_0148),
+        };
+        assert_eq!(token.missing_wal(&range_to(0x300_0147)), Some(incomplete));
+        let older = DemotionToken { timeline: Timeline(2), end: Lsn(0x200_0001) };
+        assert!(older.missing_wal(&range_to(0x400_0000)).is_some());
+        assert_eq!(
+            DemotionToken { timeline: Timeline(3), ..older }.missing_wal(&range_to(0)),
+            Some(Refusal::TimelineMissing(Timeline(3)))
+        );
+    }
+}
