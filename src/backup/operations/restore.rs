@@ -318,7 +318,7 @@ pub(super) async fn restore_and_replay(
         threads: context.backup.threads,
         ..restore::RestoreJob::default()
     };
-    if can_continue(args, selection, to, &binaries).await {
+    if can_continue(options, selection, to, &binaries).await {
         context.note("continuing the paused restore")?;
     } else {
         let progress = Arc::new(Progress::default());
