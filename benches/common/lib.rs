@@ -4,6 +4,9 @@
 //! Managed clusters come from the integration tests' support code, which uses only the interfaces
 //! available to an operator.
 
+// Benchmarks drive real processes, so they use the real clock.
+#![allow(clippy::disallowed_methods)]
+
 pub mod baseline;
 pub mod cluster_pair;
 pub mod domain;
