@@ -49,7 +49,10 @@ fn install_hook() {
             if !CATCHING.get() {
                 return previous_hook(info);
             }
-            let text = info.payload_as_str().unwrap_or("(no message)").to_owned();
+            let payload = info.payload();
+            let literal = payload.downcast_ref::<&str>().copied();
+            let text = literal.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+            let text = text.unwrap_or("(no message)").to_owned();
             let location = info.location().map(|at| format!("{}:{}", at.file(), at.line()));
             let location = location.unwrap_or_default();
             // Keep the first panic. Any panic during its unwinding is only a consequence.
