@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   over the node's Unix socket    root or the daemon's user: full access
-//!   with an API token              the token's role, see `domain::access`
+//!   with an API token              the token's role, see `quorate_domain::state::access`
 //!   forwarded by another node      the identity that the node asserts
 //!   without credentials            full access, until the API is closed
 //! ```

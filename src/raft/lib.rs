@@ -1,7 +1,7 @@
 //! The Raft layer of the control plane: openraft, its store, its network, and a handle.
 //!
 //! This is the only module that uses openraft. It knows nothing about PostgreSQL: it replicates the
-//! domain's commands, applies them with `domain::apply`, and publishes the state. Everything is
+//! domain's commands, applies them with `quorate_domain::apply`, and publishes the state. Everything is
 //! generic over [`AsyncRuntime`], so that the simulator runs the same code.
 //!
 //! ```text

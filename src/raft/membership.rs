@@ -1,6 +1,6 @@
 //! Raft membership changes.
 //!
-//! Implements the single steps with which `controller::change_nodes` adds and removes a controller.
+//! Implements the single steps with which `quorate_controller::change_nodes` adds and removes a controller.
 //! Each step goes through the Raft log, so a second is rejected while one is in progress. A node ID
 //! belongs to one store forever: a replacement host joins under a new ID.
 

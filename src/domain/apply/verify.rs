@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
-use super::{
-    APPLIED, expect_closed, expect_epoch, expect_member, operation, phase_name, record_event,
-};
+use super::{APPLIED, expect_closed, expect_epoch, expect_member, phase_name, record_event};
 use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
 use crate::state::recovery::RECOVERY_EPOCH_GAP;

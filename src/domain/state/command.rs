@@ -283,7 +283,7 @@ pub struct Grant {
     /// The sealed members that were counted.
     pub evidence: Vec<SealedState>,
     /// Other sealed members, with the epoch that each has promised. They do not affect the choice
-    /// of data, but show that they no longer support an older primary. See `domain::failsafe`.
+    /// of data, but show that they no longer support an older primary. See [`crate::protocol::failsafe`].
     #[serde(default)]
     pub witnesses: BTreeMap<MemberName, Epoch>,
     /// The synchronous configuration of the new epoch.

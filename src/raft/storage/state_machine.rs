@@ -1,4 +1,4 @@
-//! The Raft state machine, a thin wrapper around `domain::apply`.
+//! The Raft state machine, a thin wrapper around `quorate_domain::apply`.
 //!
 //! Holds the state in memory, publishes it and builds snapshots. The meaning of commands is defined
 //! in `domain`.
