@@ -65,7 +65,7 @@ impl std::fmt::Debug for Cipher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let numbers: Vec<_> =
             self.entries().iter().map(|entry| hex::encode(entry.number)).collect();
-        write!(f, "Seal({})", numbers.join(", "))
+        write!(f, "Cipher({})", numbers.join(", "))
     }
 }
 

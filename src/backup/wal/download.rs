@@ -147,7 +147,7 @@ impl WalFetcher {
         self
     }
 
-    /// Ends the WAL at a known gap: see [`super::Reach::gap_lsn`].
+    /// Ends the WAL at a known gap: see [`super::WalRange::gap_lsn`].
     #[must_use]
     pub fn cut_at(mut self, cut: Option<Lsn>) -> Self {
         self.reader.cut = cut.unwrap_or(Lsn(u64::MAX));
