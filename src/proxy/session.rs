@@ -407,8 +407,7 @@ async fn complete_startup(
     startup: &StartupMessage,
     (authenticated, mut target): (AuthenticatedBackend, ChosenBackend),
 ) -> Result<Established, LoginFailure> {
-    let AuthenticatedBackend { server, key, auth_ok: okay, startup_messages: greeting, role, keys } =
-        authenticated;
+    let AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys } = authenticated;
     if port.kind == PortKind::Ro
         && target.epoch.is_none()
         && matches!(role, ServerRole::Primary | ServerRole::WritesHeld)
@@ -438,14 +437,14 @@ async fn complete_startup(
     let who = (startup.user.as_str(), &*startup.parameter("application_name"));
     let pid = key.as_ref().map(|key| key.pid);
     let open = connected.register((&port.cluster.name, port.name), who, secret_bytes, pid)?;
-    let greeting = [
-        okay,
-        greeting,
+    let startup_messages = [
+        auth_ok,
+        startup_messages,
         open.key.encode(),
         message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]),
     ]
     .concat();
-    client.send(&greeting).await.map_err(|_| LoginFailure::ClientClosed)?;
+    client.send(&startup_messages).await.map_err(|_| LoginFailure::ClientClosed)?;
     Ok(Established { server, registration: open, backend: target, cancel_key: key, keys })
 }
 

@@ -127,15 +127,15 @@ async fn rules_for(
     port: &ProxyPort,
     client: ClientAddress,
 ) -> Result<Option<Arc<HbaRules>>, ErrorResponse> {
-    let place = &port.cluster;
+    let handle = &port.cluster;
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
     // A loopback client of a host without a member is that host, whose address the server checks itself.
     let is_host =
-        place.verifiers.is_none() && is_loopback(client.address) && is_loopback(client.peer);
-    if !place.settings.enforce_hba || is_host {
+        handle.verifiers.is_none() && is_loopback(client.address) && is_loopback(client.peer);
+    if !handle.settings.enforce_hba || is_host {
         return Ok(None);
     }
-    if let Some(member) = &place.verifiers
+    if let Some(member) = &handle.verifiers
         && let Some(rules) = member.hba().current(member).await
     {
         return Ok(Some(rules));
@@ -146,11 +146,14 @@ async fn rules_for(
         let is_known = cluster.hba.is_some() || cluster.servers().next().is_some();
         is_known.then_some(())
     };
-    place.wait_for(port.deadline(), has_routes).await.ok_or_else(|| no_server_error(port, None))?;
-    let now = place.snapshot();
-    let last_known = place.verifiers.as_ref().and_then(|member| member.hba().last_known());
+    handle
+        .wait_for(port.deadline(), has_routes)
+        .await
+        .ok_or_else(|| no_server_error(port, None))?;
+    let now = handle.snapshot();
+    let last_known = handle.verifiers.as_ref().and_then(|member| member.hba().last_known());
     Ok(match (&now.cluster.hba, last_known) {
         (None, Some(rules)) => Some(rules),
-        (lines, _) => source::from_control_plane(&place.name, lines),
+        (lines, _) => source::from_control_plane(&handle.name, lines),
     })
 }

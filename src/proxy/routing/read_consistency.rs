@@ -144,20 +144,23 @@ impl LsnTracker {
 
 /// Keeps one polling task per server running while polling is needed, for the lifetime of the
 /// proxy.
-pub(crate) async fn run_lsn_polling(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>) {
+pub(crate) async fn run_lsn_polling(handle: Arc<ClusterHandle>, connector: Arc<BackendConnector>) {
     let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
-        let until = place.lsns.demand.lock_unpoisoned().until;
+        let until = handle.lsns.demand.lock_unpoisoned().until;
         if until < Instant::now() {
-            place.lsns.wake.notified().await;
+            handle.lsns.wake.notified().await;
             continue;
         }
-        let routes = place.snapshot();
+        let routes = handle.snapshot();
         for server in routes.cluster.servers() {
             let runs = tasks.get(&server.address).is_some_and(|task| !task.is_finished());
             if !runs {
-                let task =
-                    tokio::spawn(poll_server(place.clone(), reach.clone(), server.address.clone()));
+                let task = tokio::spawn(poll_server(
+                    handle.clone(),
+                    connector.clone(),
+                    server.address.clone(),
+                ));
                 tasks.insert(server.address.clone(), task);
             }
         }
@@ -167,13 +170,17 @@ pub(crate) async fn run_lsn_polling(place: Arc<ClusterHandle>, reach: Arc<Backen
 }
 
 /// Polls one server until polling is no longer needed or the server stops responding.
-async fn poll_server(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>, address: String) {
-    let tracker = &place.lsns;
+async fn poll_server(
+    handle: Arc<ClusterHandle>,
+    connector: Arc<BackendConnector>,
+    address: String,
+) {
+    let tracker = &handle.lsns;
     let user = tracker.demand.lock_unpoisoned().user.clone();
     let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
     let PollLogin { start, keys, may_connect } = &*user;
     let log_in = async {
-        let server = reach.connect_and_start(&address, start).await?;
+        let server = connector.connect_and_start(&address, start).await?;
         login::reauthenticate(server, start, keys).await
     };
     let mut server = match timeout(RESPONSE_TIMEOUT, log_in).await {
@@ -209,8 +216,8 @@ async fn poll_server(place: Arc<ClusterHandle>, reach: Arc<BackendConnector>, ad
 async fn query_lsn(server: &mut MessageStream) -> Option<(u64, Option<u64>)> {
     // A standby refuses every query at the user's default level, if that is SERIALIZABLE.
     let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {LSN_QUERY}; COMMIT\0");
-    let question = message(frontend::QUERY, sql.as_bytes());
-    let rows = relay::run_internal_query(server, &question, 1, &mut Vec::new()).await.ok()??;
+    let query = message(frontend::QUERY, sql.as_bytes());
+    let rows = relay::run_internal_query(server, &query, 1, &mut Vec::new()).await.ok()??;
     let column =
         |at: usize| parse_lsn(std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok()?);
     Some((column(0)?, column(1)))
@@ -325,14 +332,14 @@ impl ReadWatermark {
 /// Returns the standbys that are behind the watermark, or `None` if all are. Occasionally waits
 /// briefly for one to catch up.
 pub(crate) async fn lagging_standbys(
-    place: &ClusterHandle,
+    handle: &ClusterHandle,
     watermark: &Mutex<ReadWatermark>,
 ) -> Option<Vec<String>> {
-    let tracker = &place.lsns;
+    let tracker = &handle.lsns;
     // Use a copy of the watermark. What the user's other sessions see from now on does not precede
     // this read, and waiting for it might never end.
     let before = {
-        let (routes, mut watermark) = (place.snapshot(), lock_watermark(place, watermark));
+        let (routes, mut watermark) = (handle.snapshot(), lock_watermark(handle, watermark));
         let lagging = watermark.lagging_standbys(tracker, &routes.cluster);
         if lagging.is_some() || routes.cluster.standbys.is_empty() {
             return lagging;
@@ -344,24 +351,24 @@ pub(crate) async fn lagging_standbys(
         watermark.primary_reads = 0;
         watermark.clone()
     };
-    wait_for_standby(place, before, CATCH_UP_TIMEOUT, |_| true).await
+    wait_for_standby(handle, before, CATCH_UP_TIMEOUT, |_| true).await
 }
 
 /// Waits until the standby that a session is pinned to has reached the watermark. Returns whether
 /// it did within `limit`.
 pub(crate) async fn wait_for_catch_up(
-    place: &ClusterHandle,
+    handle: &ClusterHandle,
     watermark: &Mutex<ReadWatermark>,
     address: &str,
     limit: Duration,
 ) -> bool {
-    let (mut before, started) = (lock_watermark(place, watermark).clone(), Instant::now());
+    let (mut before, started) = (lock_watermark(handle, watermark).clone(), Instant::now());
     let is_standby =
-        || place.snapshot().cluster.standbys.iter().any(|s| s.server.address == address);
+        || handle.snapshot().cluster.standbys.iter().any(|s| s.server.address == address);
     let is_acceptable =
         |lagging: &Vec<String>| is_standby() && !lagging.iter().any(|o| o == address);
     let mut is_flushed = false;
-    while wait_for_standby(place, before.clone(), limit.min(FLUSH_DELAY / 4), is_acceptable)
+    while wait_for_standby(handle, before.clone(), limit.min(FLUSH_DELAY / 4), is_acceptable)
         .await
         .is_none()
     {
@@ -370,11 +377,11 @@ pub(crate) async fn wait_for_catch_up(
         }
         // WAL of an open transaction may not reach any standby for a long time, and no client can
         // have seen its changes.
-        let cluster = &place.snapshot().cluster;
+        let cluster = &handle.snapshot().cluster;
         let sample = cluster
             .primary
             .as_ref()
-            .and_then(|p| place.lsns.samples.borrow().get(&p.address).copied());
+            .and_then(|p| handle.lsns.samples.borrow().get(&p.address).copied());
         if let Some(LsnSample { queried_at, flushed: Some(min_lsn), .. }) = sample
             && queried_at > started + FLUSH_DELAY
             && !std::mem::replace(&mut is_flushed, true)
@@ -387,13 +394,13 @@ pub(crate) async fn wait_for_catch_up(
 
 /// Locks the watermark, after accounting for what the user may have seen through sibling proxies.
 fn lock_watermark<'a>(
-    place: &ClusterHandle,
+    handle: &ClusterHandle,
     watermark: &'a Mutex<ReadWatermark>,
 ) -> MutexGuard<'a, ReadWatermark> {
     let mut watermark = watermark.lock_unpoisoned();
-    if place.settings.consistency == Consistency::User {
+    if handle.settings.consistency == Consistency::User {
         // This proxy does not know what the user has done through a sibling proxy.
-        let departed = place.siblings.departed_count();
+        let departed = handle.siblings.departed_count();
         if std::mem::replace(&mut watermark.departed_siblings, departed) != departed
             || departed.is_none()
         {
@@ -406,16 +413,16 @@ fn lock_watermark<'a>(
 /// Waits until some standby has reached the watermark and `is_acceptable` holds for the list of
 /// lagging ones. Returns that list.
 async fn wait_for_standby(
-    place: &ClusterHandle,
+    handle: &ClusterHandle,
     mut watermark: ReadWatermark,
     limit: Duration,
     is_acceptable: impl Fn(&Vec<String>) -> bool,
 ) -> Option<Vec<String>> {
-    let tracker = &place.lsns;
+    let tracker = &handle.lsns;
     let (mut updates, deadline) = (tracker.samples.subscribe(), Instant::now() + limit);
     loop {
         if let Some(lagging) =
-            watermark.lagging_standbys(tracker, &place.snapshot().cluster).filter(&is_acceptable)
+            watermark.lagging_standbys(tracker, &handle.snapshot().cluster).filter(&is_acceptable)
         {
             return Some(lagging);
         }

@@ -227,21 +227,21 @@ impl Relay {
         let (up, down) =
             (Direction::with_pending(client.unread), Direction::with_pending(server.unread));
         let (client, server) = (client.stream, server.stream);
-        let (talk, trace) = (ProtocolState::default(), None);
-        let (is_held, is_told, is_lost) = (false, false, false);
+        let (protocol, trace) = (ProtocolState::default(), None);
+        let (is_held, is_change_reported, is_transaction_lost) = (false, false, false);
         Self {
             client,
             server,
             to_server: up,
             to_client: down,
-            protocol: talk,
+            protocol,
             is_held,
             tracker: trace,
             watermark: None,
             is_canceled: false,
             is_state_query_due: false,
-            is_change_reported: is_told,
-            is_transaction_lost: is_lost,
+            is_change_reported,
+            is_transaction_lost,
             guard,
             withheld: Withheld::default(),
             internal_query: None,
@@ -297,20 +297,20 @@ impl Relay {
                         client,
                         server,
                         to_server: up,
-                        protocol: talk,
+                        protocol,
                         tracker: trace,
-                        is_transaction_lost: is_lost,
-                        is_canceled: is_cancelled,
+                        is_transaction_lost,
+                        is_canceled,
                         ..
                     } = self;
                     let mut rejected = false;
                     let inspect = |tag, body: &[u8], is_whole| {
-                        if *is_cancelled || *is_lost && !is_rollback(tag, body) {
+                        if *is_canceled || *is_transaction_lost && !is_rollback(tag, body) {
                             rejected = true;
                             return ScanAction::Stop;
                         }
-                        *is_lost = false;
-                        talk.sent(tag);
+                        *is_transaction_lost = false;
+                        protocol.sent(tag);
                         trace.iter_mut().for_each(|trace| trace.sent(tag, body, is_whole));
                         ScanAction::Pass
                     };
@@ -368,9 +368,9 @@ impl Relay {
             client,
             server,
             to_client: down,
-            protocol: talk,
+            protocol,
             tracker: trace,
-            watermark: sight,
+            watermark,
             guard,
             ..
         } = self;
@@ -383,7 +383,7 @@ impl Relay {
         let inspect = |tag, body: &[u8], _| {
             // An error that answers no request can only end the session.
             let ends_session = || {
-                (can_migrate && !talk.is_busy())
+                (can_migrate && !protocol.is_busy())
                     || error_field(body, field::SEVERITY_NONLOCALIZED) == Some("FATAL")
             };
             if tag == backend::ERROR_RESPONSE && ends_session() {
@@ -393,20 +393,20 @@ impl Relay {
             use backend::{NOTICE_RESPONSE, NOTIFICATION_RESPONSE, PARAMETER_STATUS};
             if !matches!(tag, NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS) {
                 summary.has_replies = true;
-                summary.may_commit |= may_commit(talk, trace.as_ref());
+                summary.may_commit |= may_commit(protocol, trace.as_ref());
                 summary.ready_count += u32::from(tag == backend::READY_FOR_QUERY);
             }
-            talk.received(tag, body);
+            protocol.received(tag, body);
             guard.observe(tag, body);
             // Must happen before the client sees the reply and reads through another session.
-            if let (Some(sight), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
-                (&sight, tag)
+            if let (Some(watermark), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
+                (&watermark, tag)
             {
-                sight.lock_unpoisoned().record_primary_use();
+                watermark.lock_unpoisoned().record_primary_use();
             }
-            if !talk.is_busy() {
+            if !protocol.is_busy() {
                 guard.all_answered();
-                trace.iter_mut().for_each(|trace| trace.all_answered(talk.in_transaction()));
+                trace.iter_mut().for_each(|trace| trace.all_answered(protocol.in_transaction()));
             }
             ScanAction::Pass
         };
@@ -628,7 +628,7 @@ impl Relay {
         if !self.is_idle() {
             return;
         }
-        let Self { client, to_server: up, to_client: down, is_canceled: is_cancelled, .. } = self;
+        let Self { client, to_server: up, to_client: down, is_canceled, .. } = self;
         poll_fn(|cx| {
             let _ = READ_BUFFER.with_borrow_mut(|buffer| up.read_ahead(client, cx, buffer));
             if let Some(end) = frames::first_batch_end(&up.pending) {
@@ -640,10 +640,10 @@ impl Relay {
                 .concat();
                 // A disconnect is detected by the next read.
                 let _ = down.backlog.send(&answer, client, cx);
-                *is_cancelled = false;
+                *is_canceled = false;
             } else {
                 // The request is too long to buffer now. It is rejected when it is processed.
-                *is_cancelled = up.pending.len() >= INSPECT_BYTES_MAX;
+                *is_canceled = up.pending.len() >= INSPECT_BYTES_MAX;
             }
             up.needs_scan = !up.pending.is_empty();
             Poll::Ready(())
@@ -683,15 +683,14 @@ impl Relay {
     /// Ends the session of a client that has left. The outcome of its cancel request is read first: without it the guard
     /// would need a barrier, which stalls all clients while standbys are missing.
     pub(crate) async fn close(self) {
-        let Self { client, mut server, to_client: mut down, protocol: mut talk, mut guard, .. } =
-            self;
+        let Self { client, mut server, to_client: mut down, mut protocol, mut guard, .. } = self;
         drop(client);
         let observe = async {
             while guard.awaits_cancel_outcome() {
                 let inspect = |tag, body: &[u8], _| {
-                    talk.received(tag, body);
+                    protocol.received(tag, body);
                     guard.observe(tag, body);
-                    if !talk.is_busy() {
+                    if !protocol.is_busy() {
                         guard.all_answered();
                     }
                     ScanAction::Pass

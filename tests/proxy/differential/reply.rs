@@ -55,9 +55,6 @@ fn without_backend_number(text: &str) -> String {
     parts.fold(first, |all, part| all + "pg_temp" + part.trim_start_matches(char::is_numeric))
 }
 
-const FIELD_FILE: u8 = b'F';
-const FIELD_LINE: u8 = b'L';
-
 /// The SQLSTATE and the other fields of an error or notice, except its place in the source code.
 fn diagnostics(mut body: &[u8]) -> (String, String) {
     let mut fields = BTreeMap::new();
@@ -65,7 +62,7 @@ fn diagnostics(mut body: &[u8]) -> (String, String) {
         fields.insert(char::from(field), take_string(&mut body));
     }
     let code = fields.remove(&char::from(field::CODE)).unwrap_or_default();
-    for ignored in [FIELD_FILE, FIELD_LINE, field::ROUTINE, field::SEVERITY_NONLOCALIZED] {
+    for ignored in [field::FILE, field::LINE, field::ROUTINE, field::SEVERITY_NONLOCALIZED] {
         fields.remove(&char::from(ignored));
     }
     // The detail of a serialization failure can name a transaction ID.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{self, HEADER_BYTES, INSPECT_BYTES_MAX, message};
-use quorate_pgwire::protocol::{backend, field, frontend, transaction_status};
+use quorate_pgwire::protocol::{backend, field, transaction_status};
 use quorate_pgwire::sql::split_cstring;
 
 use super::{CopyIn, Exchange, PendingRequest, Remainder};
@@ -49,7 +49,7 @@ impl Exchange {
         {
             let available = length.min(input.len() - at);
             let needed = match tag {
-                backend::DATA_ROW | frontend::COPY_DATA => HEADER_BYTES,
+                backend::DATA_ROW | backend::COPY_DATA => HEADER_BYTES,
                 backend::ERROR_RESPONSE | backend::NOTICE_RESPONSE => length.min(INSPECT_BYTES_MAX),
                 backend::FUNCTION_CALL_RESPONSE => HEADER_BYTES,
                 _ => length,
@@ -62,7 +62,7 @@ impl Exchange {
                 observe(tag, body);
             }
             let is_forwarded = match tag {
-                backend::DATA_ROW | frontend::COPY_DATA => self.resetting == 0 && !self.is_loading,
+                backend::DATA_ROW | backend::COPY_DATA => self.resetting == 0 && !self.is_loading,
                 backend::PARAMETER_STATUS => {
                     backend.parameters.update(body);
                     backend.parameters_changed = true;

@@ -41,14 +41,14 @@ impl Barrier {
     /// The number of ReadyForQuery messages that answer [`Self::messages`].
     pub(crate) const READY_COUNT: usize = 2;
 
-    pub(super) fn start(place: Arc<ClusterHandle>, epoch: u64) -> Self {
-        let failures = place.replies.update(|state| {
+    pub(super) fn start(handle: Arc<ClusterHandle>, epoch: u64) -> Self {
+        let failures = handle.replies.update(|state| {
             state.running_barriers += usize::from(state.epoch == epoch);
             state.failed_barriers
         });
         let wal_writer = WAL_WRITERS[failures % WAL_WRITERS.len()];
         let started = Instant::now();
-        Self { cluster: place, epoch, started, wal_writer, ready_count: 0, has_failed: false }
+        Self { cluster: handle, epoch, started, wal_writer, ready_count: 0, has_failed: false }
     }
 
     /// Returns the messages to send on a connection that is outside a transaction. They leave no
@@ -121,10 +121,10 @@ impl Drop for Barrier {
 
 /// Runs barriers until no hold is left or the epoch ends. It outlives the session that closed the gate.
 pub(super) async fn run_until_open(origin: Arc<SideConnector>, epoch: u64) {
-    let place = &origin.cluster;
+    let handle = &origin.cluster;
     tokio::select! {
         () = run_barriers(&origin, epoch) => {}
-        () = place.wait_for_epoch_end(epoch) => place.replies.update(|state| {
+        () = handle.wait_for_epoch_end(epoch) => handle.replies.update(|state| {
             if state.epoch == epoch {
                 state.connectors.clear();
                 state.has_ended = true;
@@ -134,7 +134,7 @@ pub(super) async fn run_until_open(origin: Arc<SideConnector>, epoch: u64) {
 }
 
 async fn run_barriers(origin: &SideConnector, epoch: u64) {
-    let (place, gate) = (&origin.cluster, &origin.cluster.replies);
+    let (handle, gate) = (&origin.cluster, &origin.cluster.replies);
     let mut changes = gate.state.subscribe();
     while !gate.update(|state| state.epoch != epoch || state.retire_worker()) {
         let (due, is_running) = {
@@ -151,8 +151,8 @@ async fn run_barriers(origin: &SideConnector, epoch: u64) {
             continue;
         }
         let is_covered = |state: &GateState| state.next_due().is_none_or(|next| next > due);
-        if let Some(mut server) = connect(place, epoch).await {
-            let _ = Barrier::start(place.clone(), epoch).run(&mut server).await;
+        if let Some(mut server) = connect(handle, epoch).await {
+            let _ = Barrier::start(handle.clone(), epoch).run(&mut server).await;
             let _ = server.send(&message(frontend::TERMINATE, b"")).await;
             if is_covered(&gate.state.borrow()) {
                 continue;
@@ -161,16 +161,16 @@ async fn run_barriers(origin: &SideConnector, epoch: u64) {
         gate.update(|state| {
             state.wants_volunteer |= state.epoch == epoch && state.running_barriers == 0;
         });
-        origin.sessions.signal_cluster(&place.name, signals::CHECK_ROUTES);
+        origin.sessions.signal_cluster(&handle.name, signals::CHECK_ROUTES);
         sleep(RETRY_BACKOFF).await;
     }
 }
 
 /// Opens a connection to the primary as one of the affected clients.
-async fn connect(place: &ClusterHandle, epoch: u64) -> Option<MessageStream> {
-    let routes = place.snapshot();
+async fn connect(handle: &ClusterHandle, epoch: u64) -> Option<MessageStream> {
+    let routes = handle.snapshot();
     let primary = routes.cluster.primary.as_ref().filter(|_| routes.cluster.epoch == epoch)?;
-    let connectors = place.replies.state.borrow().connectors.clone();
+    let connectors = handle.replies.state.borrow().connectors.clone();
     for connector in connectors.iter().rev() {
         if let Some(server) = connector.connect(&primary.address).await {
             return Some(server);
