@@ -85,7 +85,7 @@ enum NodeCommand {
         into: PathBuf,
         #[arg(long)]
         wal: Option<PathBuf>,
-        #[arg(long = "tablespace", value_parser = quorate_backup::daemon::copy::parse_tablespace_mapping)]
+        #[arg(long = "tablespace", value_parser = quorate_backup::operations::copy::parse_tablespace_mapping)]
         tablespaces: Vec<(u32, PathBuf)>,
     },
     /// Checks a configuration file, and whether this machine meets its requirements.
@@ -115,7 +115,7 @@ fn main() -> ExitCode {
     if arguments.first().is_some_and(|a| a == "guard") {
         std::process::exit(quorate_guard::main(arguments.get(1..).unwrap_or_default()));
     }
-    if let Some(code) = quorate_backup::daemon::fetch::run_if_requested(&arguments) {
+    if let Some(code) = quorate_backup::operations::fetch::run_if_requested(&arguments) {
         return code;
     }
     // The installed `hactl` is this program under another name. A separate binary would add half
@@ -143,7 +143,7 @@ fn main() -> ExitCode {
         NodeCommand::Proxy { config } => report(proxy(&config)),
         NodeCommand::Backup { config } => report(backup(&config)),
         NodeCommand::Copy { config, cluster, member, system, timeline, into, wal, tablespaces } => {
-            let job = quorate_backup::daemon::copy::CopyJob {
+            let job = quorate_backup::operations::copy::CopyJob {
                 cluster,
                 member,
                 system,
@@ -222,10 +222,13 @@ fn backup(file: &std::path::Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn copy(file: &std::path::Path, job: &quorate_backup::daemon::copy::CopyJob) -> anyhow::Result<()> {
+fn copy(
+    file: &std::path::Path,
+    job: &quorate_backup::operations::copy::CopyJob,
+) -> anyhow::Result<()> {
     let config = Config::load(file)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(quorate_backup::daemon::copy::copy(&config, job))?;
+    runtime.block_on(quorate_backup::operations::copy::copy(&config, job))?;
     Ok(())
 }
 

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -254,23 +254,19 @@ async fn run_dry_start(
 /// independently, and must not sweep each other's directory.
 static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-fn running() -> MutexGuard<'static, BTreeSet<String>> {
-    RUNNING.lock_unpoisoned()
-}
-
 /// Protects a directory from [`remove_stale_scratch_dirs`] until it is dropped.
 struct ScratchDirGuard(String);
 
 impl ScratchDirGuard {
     fn register(name: String) -> Self {
-        running().insert(name.clone());
+        RUNNING.lock_unpoisoned().insert(name.clone());
         Self(name)
     }
 }
 
 impl Drop for ScratchDirGuard {
     fn drop(&mut self) {
-        running().remove(&self.0);
+        RUNNING.lock_unpoisoned().remove(&self.0);
     }
 }
 
@@ -286,7 +282,8 @@ fn remove_stale_scratch_dirs(parent: &Path, prefix: &str) -> io::Result<()> {
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let in_use = running().iter().any(|attempt| name.ends_with(attempt.as_str()));
+        let in_use =
+            RUNNING.lock_unpoisoned().iter().any(|attempt| name.ends_with(attempt.as_str()));
         if name.starts_with(prefix)
             && !in_use
             && let Err(error) = remove(&entry.path())

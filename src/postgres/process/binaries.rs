@@ -269,9 +269,9 @@ mod tests {
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join("postgres"), "").unwrap();
         let user = OsUser::current().unwrap();
-        let error = Binaries::find(Some(&dir), None, &user).await.unwrap_err().to_string();
-        assert!(error.contains("initdb is missing in"), "{error}");
-        assert!(error.contains("postgresql-14"), "{error}");
+        let error = Binaries::find(Some(&dir), None, &user).await.unwrap_err();
+        assert!(matches!(error, Error::Missing { program: "initdb", .. }), "{error}");
+        assert!(error.to_string().contains("postgresql-14"), "{error}");
     }
 
     /// A distribution upgrade installs a newer version next to the one in use.

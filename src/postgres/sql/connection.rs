@@ -409,21 +409,16 @@ impl Row {
     }
 }
 
-/// Quotes a SQL string literal, regardless of `standard_conforming_strings`. Accepts any input, but
-/// drops NUL characters, which PostgreSQL strings cannot contain.
-pub fn quote_literal(value: &str) -> String {
-    let escaped = value.replace('\0', "").replace('\\', "\\\\").replace('\'', "''");
-    format!("E'{escaped}'")
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_pgwire::quote;
+
     use super::*;
 
     #[test]
     fn literals_are_escaped() {
-        assert_eq!(quote_literal("a'b\\c"), "E'a''b\\\\c'");
-        assert_eq!(quote_literal("\\'; DROP"), "E'\\\\''; DROP'");
+        assert_eq!(quote::literal("a'b\\c"), "E'a''b\\\\c'");
+        assert_eq!(quote::literal("\\'; DROP"), "E'\\\\''; DROP'");
     }
 
     #[tokio::test]
