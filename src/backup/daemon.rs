@@ -30,7 +30,6 @@ use quorate_postgres::process::os_user::{self, OsUser};
 use quorate_postgres::sql::connection::LocalTarget;
 
 use crate::Repositories;
-pub use crate::operations::{copy, fetch};
 use crate::retention::RetentionCounts;
 use crate::scheduler::{self, BackupMember, BackupPolicy};
 use command::CommandJob;

@@ -152,7 +152,7 @@ fn trim_trailing_zeros(mut segment: &[u8]) -> &[u8] {
 ///
 /// # Errors
 /// The socket fails.
-pub(crate) async fn serve(
+pub(super) async fn serve(
     listener: UnixListener,
     mut fetcher: WalFetcher,
     job: &RecoveryJob<'_>,
