@@ -142,7 +142,7 @@ impl<D: Database, C: Clock> Agent<D, C> {
         Arc::new(move || members.iter().filter_map(|m| m.local_status()).collect())
     }
 
-    /// Returns a callback that refreshes the status that [`Self::own`] gives for a member.
+    /// Returns a callback that refreshes the status that [`Self::local_members`] gives for a member.
     pub fn observer(&self) -> ObserveFn {
         let members = self.members.clone();
         Arc::new(move |cluster| {

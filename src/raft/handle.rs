@@ -208,7 +208,7 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     /// entry of this term is committed, and the state is applied up to the read index. No clock is
     /// involved. The disk is involved while entries are in flight: a follower answers a heartbeat
     /// only after flushing all that it has accepted. Proposals that can wait should therefore not
-    /// be made while the disk is stalled: see [`probe_disk`](Self::disk_answers).
+    /// be made while the disk is stalled: see [`Self::probe_disk`].
     pub async fn read_barrier(
         &self,
         deadline: Duration,

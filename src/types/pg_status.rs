@@ -2,7 +2,7 @@
 //! and slots.
 //!
 //! The failover and switchover steps decide from these values, whether PostgreSQL is real
-//! ([`crate::status`] queries it) or simulated. Types that are sent to other members are
+//! or simulated. Types that are sent to other members are
 //! serializable, because the simulated network carries bytes.
 
 use std::collections::BTreeMap;

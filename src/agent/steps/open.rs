@@ -11,7 +11,7 @@ use super::{Driver, Result, Server, validate_sync_config};
 /// Lifts the hold on writes. `sync` is the configuration that the primary must be running with.
 ///
 /// # Errors
-/// [`crate::agent::driver::Error::Unacknowledged`]: it may be running with another one. Nothing was
+/// [`crate::driver::Error::Unconfirmed`]: it may be running with another one. Nothing was
 /// changed.
 pub async fn open_writes<RT: Runtime, D: Driver>(
     driver: &D,
