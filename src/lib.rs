@@ -1,7 +1,7 @@
 //! Quorate: high availability for PostgreSQL, with one binary per node and no etcd.
 //!
-//! This library is the stable Rust interface: the gRPC [`client`] and the generated messages in [`pb`].
-//! All other crates of the workspace are internal.
+//! This library is the stable Rust interface: the gRPC [`client`] and the generated messages in
+//! [`pb`]. All other crates of the workspace are internal.
 
 pub use quorate_client as client;
 pub use quorate_pb as pb;

@@ -25,7 +25,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Payload size of a proposal in bytes, about the value size in etcd's benchmarks.
 pub const PAYLOAD_BYTES: usize = 256;
 
-/// Measures proposals and read barriers: three nodes in one process, gRPC on loopback, RocksDB, synced.
+/// Measures proposals and read barriers: three nodes in one process, gRPC on loopback, RocksDB,
+/// synced.
 pub fn measure(calls: usize, encrypted: bool) -> Vec<CallStats> {
     Rt::new(2).block_on(async move {
         let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();

@@ -23,8 +23,8 @@ pub const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which an insert is abandoned with an unknown outcome.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of inserts in flight. It exceeds the number started within [`WRITE_TIMEOUT`], so hung
-/// inserts never delay new ones.
+/// Maximum number of inserts in flight. It exceeds the number started within [`WRITE_TIMEOUT`], so
+/// hung inserts never delay new ones.
 const MAX_IN_FLIGHT: usize = 128;
 
 /// An acknowledged row.

@@ -57,8 +57,8 @@ struct RunningHost {
 }
 
 impl VirtualHosts {
-    /// Starts one host per network namespace. `programs` is the directory that `scripts/get-ha-systems.sh`
-    /// prints.
+    /// Starts one host per network namespace. `programs` is the directory that
+    /// `scripts/get-ha-systems.sh` prints.
     pub fn start(network: PrivateNetwork, programs: PathBuf) -> VirtualHosts {
         let dir = create_server_dir();
         let reaper = Some(Reaper::watch(&dir));

@@ -205,7 +205,8 @@ fn quantile(all: impl Iterator<Item = f64>, share: f64) -> f64 {
     all.get(((all.len() as f64 - 1.0) * share).round() as usize).copied().unwrap_or_default()
 }
 
-/// Transactions per second, their number, and their median and 99th percentile latency in milliseconds.
+/// Transactions per second, their number, and their median and 99th percentile latency in
+/// milliseconds.
 fn run_transactions(port: u16, arguments: &[&str]) -> [f64; 4] {
     let dir = tempfile::tempdir().expect("a directory");
     let log = format!("--log-prefix={}/log", dir.path().display());

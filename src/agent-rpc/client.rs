@@ -21,13 +21,13 @@ use crate::wire::{
     ReportReply, ReportRequest, RpcError, Transport, TransportError, decode, encode,
 };
 
-/// Maximum extension of a timeout for slow replies.
+/// Maximum time added to an RPC timeout when the controllers have been replying slowly.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// Failure of an RPC to a controller.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum RpcFailure {
-    /// No reply arrived.
+    /// No reply arrived from the controller.
     #[error("controller {address}: {error}")]
     Transport { address: String, error: TransportError },
     /// The controller replied with an error.
@@ -104,13 +104,14 @@ impl<T: Transport> RpcClient<T> {
         self.addresses().all.len()
     }
 
-    /// Returns the pacing for the cluster count that the leader last reported.
+    /// Returns the pacing that scales RPC intervals with the number of clusters, as last reported
+    /// by the leader.
     pub fn pacing(&self) -> Pacing {
         self.addresses().pacing
     }
 
-    /// Returns the pacing for the backoff after a failure. No slowdown applies until every
-    /// controller has been tried, because the leader may simply have changed.
+    /// Returns the pacing that scales the backoff after a failed RPC. No slowdown applies until
+    /// every controller has been tried, because the leader may simply have changed.
     pub fn retry_pacing(&self) -> Pacing {
         let addresses = self.addresses();
         if addresses.failures > addresses.all.len() { addresses.pacing } else { Pacing::default() }
@@ -175,8 +176,8 @@ impl<T: Transport> RpcClient<T> {
         }
     }
 
-    /// Makes one attempt. A failure switches to the next controller, so that a retry reaches a
-    /// different one.
+    /// Makes one attempt at an RPC. A failure switches to the next controller, so that a retry
+    /// reaches a different one.
     async fn attempt<Q: Serialize, R: DeserializeOwned>(
         &self,
         method: Method,
@@ -260,12 +261,13 @@ impl<T: Transport> RpcClient<T> {
         self.addresses().latency = latency;
     }
 
-    /// Asks this controller next: it was slow, not down.
+    /// Directs the next RPC back to a controller that turned out to be slow, not down.
     pub(super) fn return_to(&self, address: &str) {
         address.clone_into(&mut self.next.lock_unpoisoned().address);
     }
 
-    /// Tries the controllers that did not answer. Calls to one that answers are no longer forwarded.
+    /// Retries the unreachable controllers. Once one answers, RPCs to it are no longer forwarded
+    /// through a follower.
     pub async fn retry_unreachable(&self, deadline: Duration) {
         let unreachable = self.addresses().unreachable.clone();
         for address in unreachable {
@@ -304,7 +306,7 @@ impl<T: Transport> RpcClient<T> {
         Ok(reply)
     }
 
-    /// Sends PostgreSQL's settings catalog.
+    /// Sends PostgreSQL's settings catalog to the control plane leader.
     pub async fn send_catalog(
         &self,
         request: &CatalogRequest,
@@ -322,8 +324,8 @@ impl<T: Transport> RpcClient<T> {
         self.attempt(Method::Drain, request, deadline).await
     }
 
-    /// Asks another agent to promise not to take part in a grant. Does not affect which controller
-    /// is called next.
+    /// Asks another agent for a failsafe promise: not to take part in granting a new primary. Does
+    /// not affect which controller is called next.
     pub async fn request_promise(
         &self,
         address: &str,

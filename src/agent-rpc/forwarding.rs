@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::wire::{self, TransportError};
 
-/// Maximum time that a follower waits for the leader.
+/// Maximum time that a Raft follower waits for the leader's reply to a forwarded request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]
@@ -40,8 +40,8 @@ pub fn encode<Q: Serialize>(
     wire::encode(&Envelope { request, forward: Forward { unreachable, timeout_ms } })
 }
 
-/// Returns the request to forward to `leader` and its timeout, if the caller asks for that. The result
-/// does not ask for it, so a request is forwarded once at most.
+/// Returns the request to forward to `leader` and its timeout, if the caller asked for forwarding.
+/// The returned request no longer asks for forwarding, so a request is forwarded at most once.
 pub fn unwrap_for(body: &[u8], leader: &str) -> Option<(Vec<u8>, Duration)> {
     let mut request: Map<String, Value> = wire::decode(body).ok()?;
     let forward: Forward = serde_json::from_value(request.remove("forward")?).ok()?;

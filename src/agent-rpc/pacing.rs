@@ -13,8 +13,8 @@ use quorate_domain::plan::REPORT_TTL;
 pub struct Pacing(pub u32);
 
 impl Pacing {
-    /// One millisecond per cluster, capped so that one report can be lost before a member counts as
-    /// unreachable.
+    /// Returns the base for scaled RPC intervals: one millisecond per cluster, capped so that one
+    /// status report can be lost before a member counts as unreachable.
     fn base_interval(self) -> Duration {
         Duration::from_millis(self.0.into()).min(REPORT_TTL / 2)
     }
@@ -24,12 +24,13 @@ impl Pacing {
         usual.max(self.base_interval())
     }
 
-    /// Returns how long a poll waits for changes.
+    /// Returns how long a long poll for the committed state waits for changes, at least `usual`.
     pub fn poll_wait(self, usual: Duration) -> Duration {
         usual.max(2 * self.base_interval())
     }
 
-    /// Returns the backoff after a failed renewal. Several attempts still fit into a lease.
+    /// Returns the backoff after a failed lease renewal, short enough for several attempts within
+    /// one lease.
     pub fn renew_backoff(self, usual: Duration) -> Duration {
         usual.max(self.base_interval() / 8)
     }

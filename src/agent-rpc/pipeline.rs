@@ -1,7 +1,8 @@
 //! Repeated calls of one kind that may overlap.
 //!
-//! A single short timeout cannot tell a dead controller from a slow one. Here a call that is overdue
-//! sends the client to the next controller, but stays open, and its late reply is still used.
+//! A single short timeout cannot tell a dead controller from a slow one. Here a call that is
+//! overdue sends the client to the next controller, but stays open, and its late reply is still
+//! used.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -16,15 +17,14 @@ use serde::de::DeserializeOwned;
 use crate::client::{RpcClient, RpcFailure};
 use crate::wire::{Method, Transport};
 
-/// The outcome of one call.
+/// The outcome of one pipelined RPC to a controller.
 pub struct CompletedCall<K, R> {
-    /// The value passed to [`Pipeline::send`].
+    /// The caller's key for this RPC, as passed to [`Pipeline::send`].
     pub key: K,
-    /// The time read before this call was sent.
+    /// Clock reading taken just before the RPC was sent.
     pub sent: BootTime,
-    /// Whether no other call was sent after it.
+    /// Whether this RPC is the most recent one sent on its pipeline.
     pub is_newest: bool,
-    /// The reply.
     pub result: Result<R, RpcFailure>,
 }
 
@@ -33,16 +33,19 @@ struct OpenCall<'a, K, R> {
     key: K,
     address: String,
     sent: BootTime,
-    /// `None` once it is overdue.
+    /// Time at which this RPC becomes overdue and the next controller is tried; `None` once that
+    /// has happened.
     overdue_at: Option<BootTime>,
     reply: Pin<Box<dyn Future<Output = Result<R, RpcFailure>> + Send + 'a>>,
 }
 
-/// The open calls of one method. They make progress only while [`Self::next`] is awaited.
+/// Overlapping in-flight RPCs of one method to the controllers. They make progress only while
+/// [`Self::next`] is awaited.
 pub struct Pipeline<'a, T, K, R> {
     client: &'a RpcClient<T>,
     method: Method,
-    /// A call is overdue after this long, unless replies are known to be slow.
+    /// Time after which an unanswered RPC is overdue and the next controller is tried. Extended if
+    /// replies are known to be slow.
     expected: Duration,
     latency: Duration,
     calls: Vec<OpenCall<'a, K, R>>,
@@ -51,13 +54,13 @@ pub struct Pipeline<'a, T, K, R> {
 }
 
 impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
-    /// A pipeline whose calls normally complete within `expected`.
+    /// Creates a pipeline for overlapping RPCs that normally complete within `expected`.
     pub fn new(client: &'a RpcClient<T>, method: Method, expected: Duration) -> Self {
         let (latency, calls) = (Duration::ZERO, Vec::new());
         Self { client, method, expected, latency, calls, newest: 0, newest_answered: 0 }
     }
 
-    /// Starts a call whose reply is useful for `timeout`.
+    /// Starts an RPC to the current controller, and keeps it open for up to `timeout`.
     pub fn send(&mut self, request: &impl Serialize, key: K, now: BootTime, timeout: Duration) {
         let timeout = if without(Mutant::LateReplyDropped) { self.expected } else { timeout };
         // Bounded, so that several controllers can still be tried after one slow reply.
@@ -71,12 +74,12 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
         self.calls.push(OpenCall { number, key, address, sent: now, overdue_at, reply });
     }
 
-    /// When the next open call becomes overdue.
+    /// Returns the earliest time at which an unanswered RPC becomes overdue.
     pub fn overdue_at(&self) -> Option<BootTime> {
         self.calls.iter().filter_map(|call| call.overdue_at).min()
     }
 
-    /// Sends the client to the next controller if a call is overdue. Returns whether one is.
+    /// Switches the RPC client to the next controller if a call is overdue. Returns whether one is.
     pub fn expire(&mut self, now: BootTime) -> bool {
         let overdue = self.calls.iter().find(|call| call.overdue_at.is_some_and(|at| at <= now));
         let Some(address) = overdue.map(|call| call.address.clone()) else { return false };
@@ -87,8 +90,8 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
         true
     }
 
-    /// Waits for a reply that is newer than all earlier ones, or for the failure of a call that was not
-    /// overdue. Cancel safe.
+    /// Waits for a reply that is newer than all earlier ones, or for the failure of a call that was
+    /// not overdue. Cancel safe.
     pub async fn next(&mut self, now: impl Fn() -> BootTime) -> CompletedCall<K, R> {
         loop {
             let (call, result) = poll_fn(|cx| {

@@ -20,10 +20,10 @@ use quorate_types::{ClusterName, Epoch, GuardId, MemberName, NodeName, SystemId}
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of a sent or received message, in bytes.
+/// Maximum size of an agent RPC message, sent or received, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The agent RPCs.
+/// The RPC methods that an agent can call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Method {
     /// [`RegisterRequest`], answered by [`RegisterReply`].
@@ -63,10 +63,10 @@ pub trait Transport: Send + Sync + 'static {
     fn warm_up(&self, _controllers: &[String]) {}
 }
 
-/// Why no reply arrived.
+/// Reason that an RPC got no reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// The request may or may not have been executed.
+    /// The RPC timed out. The request may or may not have been executed.
     #[error("no answer in time")]
     TimedOut,
     /// The node is unreachable or closed the connection.
@@ -84,7 +84,7 @@ pub enum TransportError {
 pub enum RpcError {
     #[error("not the leader")]
     NotLeader {
-        /// The leader's address, if known.
+        /// Address of the control plane leader, if known.
         leader: Option<String>,
     },
     /// The leader could not confirm its leadership or commit in time.
@@ -96,12 +96,12 @@ pub enum RpcError {
          of generation {got}"
     )]
     Generation {
-        /// Highest generation known to the controller.
+        /// Highest control plane generation known to the controller.
         own: Generation,
-        /// The caller's generation.
+        /// The control plane generation that the caller sent.
         got: Generation,
     },
-    /// A rule rejected the request.
+    /// The controller rejected the request because it violates one of the control plane's rules.
     #[error("{0}")]
     Rejected(Rejection),
     #[error("malformed request: {why}")]
@@ -121,13 +121,14 @@ pub struct RegisterRequest {
     /// `host:port` at which other agents reach the member's agent.
     #[serde(default)]
     pub agent_address: Option<String>,
-    /// Breaks ties between candidates.
+    /// Failover priority, which breaks ties between candidates for promotion.
     pub priority: i32,
-    /// Tags set by the operator.
+    /// Tags that the operator has set on the member.
     pub tags: Tags,
     /// System identifier of the member's data directory.
     pub system_id: Option<SystemId>,
-    /// Whether that data is to be adopted if the cluster has none.
+    /// Whether the member's existing data directory is to be adopted if the cluster has no data
+    /// yet.
     #[serde(default)]
     pub adopt: bool,
     /// Highest control plane generation that the agent obeys. A controller of a lower generation
@@ -196,12 +197,14 @@ pub struct DrainReply {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PollRequest {
     pub clusters: Vec<ClusterName>,
-    /// Index of the state that the agent has; 0 for none. The reply waits for a later one.
+    /// Raft log index of the state that the agent already has; 0 for none. The leader delays its
+    /// reply until there is a later state.
     pub known_index: u64,
     /// The revision of the access rules that the agent has.
     #[serde(default)]
     pub known_access: u64,
-    /// Maximum time that the reply may wait for a change, in milliseconds.
+    /// Maximum time that the leader may hold the poll open while the state is unchanged, in
+    /// milliseconds.
     pub wait_ms: u64,
     /// Highest control plane generation that the agent obeys. A controller of a lower generation
     /// stops permanently.
@@ -217,7 +220,7 @@ impl PollRequest {
     }
 }
 
-/// The committed state.
+/// The leader's reply to an agent's long poll: the committed state of the requested clusters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PollReply {
     /// Raft log index up to which the state is applied. Orders the replies.
@@ -247,7 +250,7 @@ pub struct PollReply {
     /// Access rules, without the audit log. `None` if the agent already has them.
     #[serde(default)]
     pub access: Option<AccessState>,
-    /// Total number of clusters, for pacing.
+    /// Total number of clusters in the control plane, with which agents scale their RPC intervals.
     #[serde(default)]
     pub crowd: u32,
 }
@@ -263,26 +266,26 @@ pub struct RenewRequest {
     pub generation: Generation,
 }
 
-/// A claim to a lease.
+/// A member's request to renew its lease as primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseClaim {
     pub cluster: ClusterName,
     pub member: MemberName,
-    /// The incarnation of the member's guard.
+    /// Identifies the instance of the guard process that supervises the member's PostgreSQL.
     pub guard: GuardId,
     pub epoch: Epoch,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewReply {
-    /// One result per claim, in the same order.
+    /// One renewal result per claimed lease, in the order of the request.
     pub renewals: Vec<Renewal>,
-    /// The leader's generation.
+    /// The control plane generation of the replying leader.
     #[serde(default)]
     pub generation: Generation,
 }
 
-/// The result of one lease claim.
+/// The leader's answer to a request to renew one primary's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
@@ -296,14 +299,16 @@ pub enum Renewal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PromiseReply {
-    /// The peer takes no part in a grant for the requested time, counted from the request's
-    /// arrival.
+    /// The peer promises not to take part in granting a new primary for the requested time, counted
+    /// from the request's arrival.
     Promised,
-    /// The peer may take part in a grant at any time.
+    /// The peer refuses the failsafe promise, and may take part in granting a new primary at any
+    /// time.
     Denied(PromiseDenial),
 }
 
-/// Answers promise requests from other agents. Must not block.
+/// Callback that answers failsafe promise requests from primaries that cannot reach any controller.
+/// Must not block.
 pub type PromiseHandler = Arc<dyn Fn(&PromiseRequest) -> PromiseReply + Send + Sync>;
 
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, TransportError> {

@@ -15,9 +15,10 @@ use tracing::debug;
 use crate::driver::Database;
 use crate::shared::MemberContext;
 
-/// Timeout for reading the catalog, and for sending it.
+/// Timeout for reading PostgreSQL's settings catalog, and for sending it to the leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay after each attempt. The leader asks again in its reply to a report.
+/// Delay after each attempt to send the settings catalog. A leader that still lacks it asks again
+/// in its reply to a status report.
 const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(

@@ -18,7 +18,8 @@ use crate::driver::{Database, ServerStatus};
 use crate::shared::MemberContext;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Long enough for one retransmission of the first packet.
+/// Timeout of a test connection to the primary, long enough for one retransmission of the first
+/// packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Consecutive failed connections before the primary is reported as unreachable.
 const FAILURES_MIN: u32 = 2;

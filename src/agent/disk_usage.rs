@@ -15,13 +15,13 @@ use quorate_types::disk_space::{DiskSpace, Disks, SpaceLevel};
 use crate::driver::{Database, DiskUsage};
 use crate::shared::MemberContext;
 
-/// Scan intervals with enough free space and with low space.
+/// Intervals between disk usage scans: with enough free space, and with low space.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const LOW_SPACE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of failed scans after which the previous result is discarded.
+/// Number of failed disk usage scans after which the previous result is discarded.
 const FAILED_SCANS_MAX: u32 = 3;
-/// Alarms that this task owns.
+/// Alarms that the disk usage monitor raises and clears.
 const ALARMS: &[AlarmCode] = &[
     AlarmCode::SpaceLow,
     AlarmCode::SpaceCritical,
@@ -79,7 +79,7 @@ fn mark_unknown<D: Database, C: Clock>(shared: &MemberContext<D, C>, reason: &st
     shared.lock().disks = Disks::default();
 }
 
-/// Stores a scan result and returns the active alarms.
+/// Stores the result of a disk usage scan and returns the active disk alarms.
 fn apply_scan<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     scan: DiskUsage,

@@ -31,13 +31,12 @@ pub enum Error {
     /// The operation timed out, and its outcome is unknown.
     #[error("{what} did not end within {seconds} s")]
     TimedOut {
-        /// Description of the operation.
+        /// Description of the operation that timed out.
         what: String,
-        /// The timeout.
         seconds: u64,
     },
-    /// The primary is not known to run with this synchronous configuration, which must be confirmed
-    /// first.
+    /// The primary is not known to run with the requested synchronous replication configuration,
+    /// which must be confirmed first.
     #[error("the synchronous configuration has to be confirmed first: {0}")]
     Unconfirmed(String),
     /// The standby has switched to a timeline that was not granted, or of which it has no WAL

@@ -31,9 +31,10 @@ use crate::driver::{Database, ServerStatus};
 use crate::lease_renewal::arm;
 use crate::shared::{MemberContext, MemberRuntime};
 
-/// Interval between checks for a lease to extend.
+/// Interval between checks for a primary's lease that failsafe mode must extend.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum delay between two iterations.
+/// Minimum delay between two iterations of the failsafe loop, which extends a lease while no
+/// controller responds.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
 // ---- promises to other members ----
@@ -69,16 +70,16 @@ pub(super) fn handle_promise_request<D: Database, C: Clock>(
 
 // ---- this member's lease ----
 
-/// A lease that the peers may extend.
+/// A primary's lease that promises from all its peers may extend while no controller responds.
 struct FailsafeLease {
     epoch: Epoch,
     guard: GuardId,
     timing: LeaseTiming,
-    /// Time of the next request to the peers.
+    /// Time at which the peers are next asked for failsafe promises.
     due: BootTime,
     /// The primary's last observed flush LSN.
     end: Option<Lsn>,
-    /// Peers to query, with their agent addresses if known.
+    /// Peers to ask for failsafe promises, with their agent addresses if known.
     peers: Vec<(MemberName, Option<String>)>,
 }
 

@@ -13,11 +13,11 @@ use tracing::error;
 use crate::driver::Database;
 use crate::shared::MemberContext;
 
-/// Interval between checks while there is no lease. Shorter than any lease.
+/// Interval between lease expiry checks while the member holds no lease. Shorter than any lease.
 const NO_LEASE_INTERVAL: Duration = Duration::from_millis(1000);
 /// Maximum interval between checks of a valid lease.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of the kill request to the guard.
+/// Timeout of the request that tells the guard process to kill PostgreSQL when the lease expires.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {

@@ -23,11 +23,12 @@ use tracing::{error, info};
 use crate::driver::Database;
 use crate::shared::MemberContext;
 
-/// Interval between runs of each probe.
+/// Interval between runs of each PostgreSQL health probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between evaluations. A probe that has been pending this long triggers process sampling.
+/// Interval between evaluations of the health probes. A probe that has been pending this long
+/// triggers sampling of PostgreSQL's processes.
 const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks for a server to monitor.
+/// Interval between checks for a running PostgreSQL whose health can be probed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a probe on an open connection, after which a new one is opened.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -36,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum age of the last report from a failover candidate.
 const CANDIDATE_REPORT_AGE_MAX: Duration = Duration::from_secs(3);
-/// Timeout for sampling the processes.
+/// Timeout for sampling the activity of PostgreSQL's processes while a health probe is pending.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Monitoring target: one run of PostgreSQL in one role.
@@ -77,7 +78,8 @@ fn current_target<D: Database, C: Clock>(shared: &MemberContext<D, C>) -> Option
     Some(MonitorTarget { guard: inner.postmaster.guard.clone(), primary })
 }
 
-/// Monitors one run until it ends or is demoted. Pending probes are then dropped.
+/// Monitors the health of one run of PostgreSQL until the run ends or the primary is demoted.
+/// Pending probes are then dropped.
 async fn monitor<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     target: &MonitorTarget,
@@ -94,7 +96,7 @@ async fn monitor<RT: Runtime, D: Database, C: Clock>(
     runtime::first_of(tasks).await;
 }
 
-/// Runs one probe repeatedly.
+/// Runs one PostgreSQL health probe repeatedly.
 async fn run_probe<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     health: &Mutex<HealthMonitor>,
@@ -116,8 +118,8 @@ async fn run_probe<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// Evaluates the probe results, and samples the processes while some are pending. Returns when the
-/// run ends.
+/// Evaluates the health probe results, and samples PostgreSQL's processes while probes are pending.
+/// Returns when the monitored run of PostgreSQL ends.
 async fn evaluate<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     health: &Mutex<HealthMonitor>,

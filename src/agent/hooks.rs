@@ -20,7 +20,7 @@ use quorate_types::{BootTime, Epoch};
 use crate::driver::Database;
 use crate::shared::MemberContext;
 
-/// Interval between checks of the member's role.
+/// Interval between checks for a change of the member's role that must be reported to a hook.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time that a promotion waits for a hook. The promotion itself needs the rest of its
 /// deadline.
@@ -30,11 +30,12 @@ const _: () = assert!(BEFORE_PROMOTION_TIMEOUT_MAX.as_secs() * 3 <= PROMOTION_DE
 /// Event that triggers a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
-    /// After the member's role has changed.
+    /// The hook that runs after the member's role has changed.
     RoleChange,
-    /// Before the member is promoted.
+    /// The hook that runs before the member is promoted.
     BeforePromotion,
-    /// Once the member that created the first data directory is open for writes.
+    /// The hook that runs once the member that created the cluster's first data directory is open
+    /// for writes.
     AfterBootstrap,
 }
 
@@ -52,13 +53,13 @@ impl Hook {
 /// Member role as reported to hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HookRole {
-    /// Open for writes.
+    /// A primary that is open for writes.
     Primary,
-    /// Following a primary.
+    /// A standby that follows a primary.
     Standby,
     /// A primary whose lease expired and whose processes were killed.
     Fenced,
-    /// Not running, or stopped.
+    /// PostgreSQL is not running, or was stopped.
     Stopped,
 }
 
@@ -76,7 +77,7 @@ impl fmt::Display for HookRole {
 /// One invocation of a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HookCall {
-    /// The member now has this role.
+    /// Tells the role change hook the member's new role and its epoch.
     RoleChange(HookRole, Epoch),
     /// The member is about to be promoted to this epoch.
     BeforePromotion(Epoch),
@@ -105,7 +106,7 @@ impl fmt::Display for HookCall {
     }
 }
 
-/// The hooks of a member.
+/// Runs the hook programs that the operator has configured for a member.
 pub trait Hooks: fmt::Debug + Send + Sync + 'static {
     /// Returns whether this hook is configured.
     fn has(&self, hook: Hook) -> bool;
@@ -150,7 +151,8 @@ pub(super) fn final_role(
 #[derive(Debug, Clone, Copy, Default)]
 struct RoleTracker {
     newest: Option<(HookRole, Epoch)>,
-    /// Role with which the last epoch ended here. A new role may be reached before the next check.
+    /// Role (stopped or fenced) with which this member's last epoch as primary ended. Kept because
+    /// the member may reach a new role before the next check.
     ended: Option<(HookRole, Epoch)>,
     reported: Option<(HookRole, Epoch)>,
 }
@@ -175,7 +177,7 @@ impl RoleTracker {
         self.newest = Some(next);
     }
 
-    /// Returns the next role to report, if any, and marks it as reported.
+    /// Returns the next role to report to the role change hook, if any, and marks it as reported.
     fn next_to_report(&mut self) -> Option<(HookRole, Epoch)> {
         let unreported = match (self.reported, self.ended) {
             (Some((HookRole::Primary, reported)), Some((_, ended))) if reported == ended => {
@@ -291,7 +293,8 @@ mod tests {
         tracker.newest
     }
 
-    /// Returns the roles reported for these observations, assuming that hooks finish at once.
+    /// Returns the roles that the role change hook is told for a sequence of process states,
+    /// assuming that hooks finish at once.
     fn told(observations: &[(&ProcessState, Option<(HookRole, Epoch)>)]) -> Vec<(HookRole, Epoch)> {
         let mut tracker = RoleTracker::default();
         let mut reported = Vec::new();

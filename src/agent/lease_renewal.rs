@@ -20,13 +20,15 @@ use crate::driver::Database;
 use crate::shared::MemberContext;
 use crate::state_poll::StateCache;
 
-/// Delay after which the next controller is tried as well. The first request stays open.
+/// Delay after which an unanswered lease renewal is also sent to the next controller. The first
+/// request stays open.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Bounds the number of open requests with very long leases.
+/// Maximum timeout of a lease renewal request. It bounds the number of open requests when leases
+/// are very long.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// Delay after a failed attempt.
+/// Delay after a failed lease renewal.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// Timeout for the guard to arm its timer.
+/// Timeout for the guard process to arm the kernel timer that kills PostgreSQL at lease expiry.
 const ARM_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -117,7 +119,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// Returns how often these claims are renewed, and for how long a reply can still extend a lease.
+/// Returns how often the claimed leases are renewed, and for how long a reply can still extend a
+/// lease.
 fn schedule<D: Database, C: Clock>(
     members: &[Arc<MemberContext<D, C>>],
     cache: &StateCache,
@@ -140,7 +143,7 @@ fn timing<D: Database, C: Clock>(
     cache.get().clusters.get(&member.member.cluster).map(|c| c.spec.timing)
 }
 
-/// Returns the member that holds a claim, with its cluster's committed timing.
+/// Returns the local member that claims a lease, with its cluster's committed lease timing.
 fn claimant<'a, D: Database, C: Clock>(
     members: &'a [Arc<MemberContext<D, C>>],
     cache: &StateCache,
@@ -153,7 +156,8 @@ fn claimant<'a, D: Database, C: Clock>(
     Some((member, timing(cache, member)?))
 }
 
-/// Returns the claims to renew. There are none until the committed timing is known.
+/// Returns the leases that this node's members want renewed. There are none until the committed
+/// lease timing is known.
 fn claims<D: Database, C: Clock>(
     members: &[Arc<MemberContext<D, C>>],
     cache: &StateCache,
@@ -179,7 +183,8 @@ fn claims<D: Database, C: Clock>(
     members.iter().filter_map(claim).collect()
 }
 
-/// Arms the kernel timer. A lease is valid only after this succeeds.
+/// Arms the kernel timer that kills PostgreSQL at lease expiry. A lease is valid only after this
+/// succeeds.
 pub(super) async fn arm<RT: Runtime, D: Database, C: Clock>(
     member: &MemberContext<D, C>,
     guard: &GuardId,

@@ -61,11 +61,11 @@ use state_poll::StateCache;
 pub struct ManagedMember {
     pub cluster: ClusterName,
     pub name: MemberName,
-    /// `host:port` at which others reach its PostgreSQL.
+    /// `host:port` at which others reach the member's PostgreSQL.
     pub address: String,
     /// `host:port` at which other agents reach this one; `None` if it does not listen.
     pub agent_address: Option<String>,
-    /// Breaks ties between candidates.
+    /// Failover priority, which breaks ties between candidates for promotion.
     pub priority: i32,
     pub tags: Tags,
     /// Whether existing data of a server not created by Quorate may be adopted.
@@ -80,7 +80,8 @@ pub struct ManagedMember {
 /// Options of the agent.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Whether to run failover readiness checks. A simulated database has no binaries or collations to check.
+    /// Whether to run failover readiness checks. A simulated database has no binaries or collations
+    /// to check.
     pub checks_readiness: bool,
     /// Name of this node.
     pub node: NodeName,
@@ -95,7 +96,7 @@ pub struct Options {
     pub node_alarms: watch::Receiver<Vec<Alarm>>,
 }
 
-/// The agent of a node.
+/// The agent of a node, which brings each of the node's members to its desired state.
 pub struct Agent<D, C> {
     options: Options,
     members: Vec<Arc<MemberContext<D, C>>>,
@@ -136,13 +137,14 @@ impl<D: Database, C: Clock> Agent<D, C> {
         Arc::new(move |request| failsafe::handle_promise_request(&members, request))
     }
 
-    /// Returns a callback that gives the current status of the members.
+    /// Returns a callback that gives the current status of this node's members.
     pub fn local_members(&self) -> LocalMembersFn {
         let members = self.members.clone();
         Arc::new(move || members.iter().filter_map(|m| m.local_status()).collect())
     }
 
-    /// Returns a callback that refreshes the status that [`Self::local_members`] gives for a member.
+    /// Returns a callback that refreshes the status that [`Self::local_members`] gives for a
+    /// member.
     pub fn observer(&self) -> ObserveFn {
         let members = self.members.clone();
         Arc::new(move |cluster| {

@@ -11,7 +11,7 @@ use quorate_host::runtime::{self, Runtime};
 use crate::driver::{Database, ServerStatus};
 use crate::shared::{MemberContext, MemberRuntime};
 
-/// Polling interval while the member is in transition.
+/// Interval between polls of PostgreSQL's status while the member is in transition.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -117,7 +117,7 @@ impl MemberRuntime {
     }
 }
 
-/// Returns the parts of a status whose change triggers a report.
+/// Returns the parts of PostgreSQL's status whose change triggers a report to the leader.
 fn change_key(status: &ServerStatus) -> (u8, usize) {
     match status {
         ServerStatus::Starting => (0, 0),

@@ -18,7 +18,7 @@ use crate::shared::MemberContext;
 
 /// Interval between checks for a primary to probe, while probing is enabled.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum delay between two probes.
+/// Minimum delay between two TCP probes of the primary's host.
 const MIN_PROBE_DELAY: Duration = Duration::from_millis(1);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(

@@ -24,16 +24,19 @@ use crate::shared::MemberContext;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const INSTALLATION_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval after a timeout: on a hung disk, every check would leave another backend behind.
+/// Delay before PostgreSQL's installation is checked again after a check timed out. On a hung disk,
+/// every check would leave another backend behind.
 const INSTALLATION_BACKOFF: Duration = Duration::from_secs(60);
-/// Deadline of one check with all its statements.
+/// Timeout of one failover readiness check, including all its SQL statements.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// A standby that cannot stream from an open primary waits this long before it restarts. If the primary
-/// has failed, the standby is sealed before that.
+/// A standby that cannot stream from an open primary waits this long before it restarts. If the
+/// primary has failed, the standby is sealed before that.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
-/// A peer is tested only if the leader has heard from it this recently, in milliseconds.
+/// Maximum age, in milliseconds, of a peer's last report to the leader for the peer to be included
+/// in failover readiness checks.
 const PEER_SILENCE_MS_MAX: u64 = 3_000;
-/// Number of replaced files that an alarm names.
+/// Number of files named in the alarm about PostgreSQL binaries that were replaced since the server
+/// started.
 const FILES_NAMED: usize = 2;
 
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
@@ -47,11 +50,12 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
     .await;
 }
 
-/// A responding server that is a writable primary or a standby that follows one.
+/// The PostgreSQL server on which failover readiness checks run: a responding writable primary, or
+/// a standby that follows one.
 struct CheckTarget {
     guard: GuardId,
     is_standby: bool,
-    /// Whether it is a standby that does not stream.
+    /// Whether the checked server is a standby that is not streaming.
     is_disconnected: bool,
 }
 
@@ -135,7 +139,8 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// Returns the alarm about replaced files, if a restart would help.
+/// Returns the alarm about PostgreSQL binaries that were replaced since the server started, if a
+/// restart would help.
 fn replaced_alarm(found: &Installation) -> Option<Alarm> {
     if found.replaced.is_empty() || found.defect.is_some() {
         return None;
@@ -193,7 +198,8 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
-/// Returns one check for each running peer that may be primary after a failover.
+/// Returns one replication readiness check for each running peer that may be primary after a
+/// failover.
 fn replication_checks<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     state: &ClusterState,

@@ -13,11 +13,12 @@ use tracing::debug;
 use crate::driver::Database;
 use crate::shared::MemberContext;
 
-/// Time after which the next controller gets a newer report. The first request stays open.
+/// Time without a reply to a status report after which a newer report goes to the next controller.
+/// The first request stays open.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
-/// Time that a request stays open.
+/// Timeout of a status report to a controller.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Delay after a failed attempt.
+/// Delay after a status report could not be delivered.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -58,7 +59,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// Waits until the newest report is answered, fails or is overdue. Returns whether it was delivered.
+/// Waits until the newest report is answered, fails or is overdue. Returns whether it was
+/// delivered.
 async fn await_reply<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     requests: &mut Pipeline<'_, T, (), ReportReply>,

@@ -24,13 +24,13 @@ pub(super) const POSTMASTER_PROBLEM_KEYS: &[&str] =
 pub(super) struct PostmasterState {
     pub guard: Option<GuardId>,
     pub fencing: Fencing,
-    /// Whether the server has ever responded.
+    /// Whether PostgreSQL has responded at least once since it started.
     pub was_ready: bool,
-    /// Last observed status.
+    /// PostgreSQL's last observed role and replication status.
     pub status: Option<ServerStatus>,
     /// Whether and how the server accepts clients.
     pub service: ClientAvailability,
-    /// Status of the cluster's settings on this server.
+    /// Progress of this PostgreSQL server in applying the cluster's configured settings.
     pub settings: SettingsReport,
     /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
@@ -40,16 +40,17 @@ pub(super) struct PostmasterState {
     pub restart_due: Option<String>,
     /// Whether the primary hangs and must be demoted.
     pub hung: bool,
-    /// The epoch that the renewer claims.
+    /// The epoch and guard instance for which the agent renews the primary's lease.
     pub claim: Option<(Epoch, GuardId)>,
     pub lease: Option<HolderLease>,
     /// Whether the lease is being extended by failsafe.
     pub in_failsafe: bool,
     /// Epoch whose lease a controller refused. Failsafe does not extend that lease.
     pub refused: Option<Epoch>,
-    /// Start LSN of each epoch, once promoted.
+    /// Start LSN of each epoch in the timeline history, once PostgreSQL is promoted.
     pub lineage: Option<Lineage>,
-    /// Epoch that ends with this server, and whether the server exited on its own.
+    /// The primary's epoch that ends with this PostgreSQL run, and whether PostgreSQL exited on its
+    /// own.
     pub ending: Option<(Epoch, bool)>,
 }
 
@@ -61,14 +62,15 @@ pub(super) struct DataFindings {
     pub consistent: bool,
     pub rewind_failed: bool,
     pub source_lacks_wal: bool,
-    /// Highest observed flush LSN. The record is updated only once a minute.
+    /// Highest observed flush LSN. Kept in memory, because the member record on disk is updated
+    /// only once a minute.
     pub flushed: Option<DurableLsn>,
     /// Consecutive times that the server was found on a timeline that was not granted.
     pub wrong_timeline_count: u32,
-    /// Consecutive failed starts, and the time of the first.
+    /// Number of consecutive failed PostgreSQL starts, and the time of the first.
     pub start_failures: u32,
     pub failing_since: BootTime,
-    /// Whether the data caused the failed starts.
+    /// Whether the data directory is the cause of PostgreSQL's failed starts.
     pub unstartable: bool,
     /// Notice code and reason for distrusting the data, if it has WAL written without a grant.
     pub distrusted: Option<(Option<NoticeCode>, String)>,
@@ -88,9 +90,10 @@ impl DataFindings {
 /// recreated.
 #[derive(Default)]
 pub(super) struct EpochMemory {
-    /// Role with which the last epoch ended here, as reported to hooks.
+    /// Role (stopped or fenced) with which this member's last epoch as primary ended, as reported
+    /// to hooks.
     pub role_ended: Option<(HookRole, Epoch)>,
-    /// Whether that primary exited on its own.
+    /// Whether PostgreSQL exited on its own at the end of this member's last epoch as primary.
     pub crashed: bool,
     /// Whether the `after_bootstrap` hook was started in this run of the agent, and whether it
     /// succeeded.
@@ -102,7 +105,8 @@ pub(super) struct EpochMemory {
     pub primary_end: Option<(Epoch, Lsn)>,
     /// Result of the last reload that the operator requested.
     pub reloaded: Option<ReloadResult>,
-    /// The last reinitialization for which every source failed.
+    /// The last reinitialization that was abandoned because the base backup failed from every
+    /// source.
     pub abandoned_copy: Option<AbandonedCopy>,
     /// Status of the restored data for the last in-place restore.
     pub restored: Option<RestoredData>,

@@ -43,17 +43,17 @@ pub(super) struct MemberContext<D, C> {
     pub state_cache: StateCache,
     pub clock: Arc<C>,
     inner: Mutex<MemberRuntime>,
-    /// Wakes the worker.
+    /// Wakes the member's reconciliation loop.
     pub wake: Notify,
     /// Wakes the task that sends the settings catalog.
     pub catalog_wanted: Notify,
-    /// Wakes the reporter.
+    /// Wakes the task that reports the member's status to the leader.
     pub wake_reporter: Notify,
-    /// Wakes the renewer of the node.
+    /// Wakes the task that renews the leases of the node's members.
     pub wake_renewer: Notify,
-    /// Wakes the disk scanner.
+    /// Wakes the task that scans disk usage.
     pub wake_disk_scanner: Notify,
-    /// Wakes the observer.
+    /// Wakes the task that polls PostgreSQL's role and replication status.
     pub wake_observer: Notify,
 }
 
@@ -66,7 +66,8 @@ pub(super) struct MemberRuntime {
     pub process: ProcessState,
     pub postmaster: PostmasterState,
     pub epoch_memory: EpochMemory,
-    /// Period during which the member takes no part in a grant.
+    /// Period during which the member takes no part in granting a new primary, because of a
+    /// failsafe promise.
     pub abstention: Abstention,
     /// The standby to stream from instead of the primary, if any.
     pub upstream: cascade::UpstreamHealth,
@@ -74,26 +75,27 @@ pub(super) struct MemberRuntime {
     pub primary_probe: PrimaryProbe,
     /// Set while the member cannot connect to the primary.
     pub blocked: Option<BlockedReplication>,
-    /// Condition reported during a long-running action.
+    /// Member condition that is reported to the leader during a long-running action.
     pub busy: Option<MemberCondition>,
-    /// Current problems, by topic.
+    /// Descriptions of the member's current problems, by topic.
     pub problems: BTreeMap<&'static str, String>,
     /// Active alarms, by code and subject.
     pub alarms: BTreeMap<(AlarmCode, String), Alarm>,
-    /// Most recent notices.
+    /// The member's most recent notices (one-time events).
     pub notices: VecDeque<Notice>,
     /// Number of notices in this run of the agent.
     pub notice_count: u64,
-    /// Space on the file systems.
+    /// Free and total space on the member's file systems.
     pub disks: Disks,
-    /// Set-aside data directories.
+    /// Old data directories that were set aside when the member's data was replaced.
     pub aside: Vec<SetAsideDir>,
     /// Whether PostgreSQL exited with a disk-full error.
     pub exited_disk_full: bool,
     /// ID of this run of the agent, and the number of reports made in it.
     pub run: u64,
     pub reports: u64,
-    /// Whether the record has been loaded. Nothing is reported before that.
+    /// Whether the member record has been loaded from disk. Nothing is reported to the leader
+    /// before that.
     pub loaded: bool,
 }
 
@@ -147,19 +149,21 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
-    /// Locks the state. Hold the lock for a few assignments only, never across an await.
+    /// Locks the member's mutable state. Hold the lock for a few assignments only, never across an
+    /// await.
     pub fn lock(&self) -> MutexGuard<'_, MemberRuntime> {
         self.inner.lock_unpoisoned()
     }
 
-    /// Changes the state and triggers a report to the leader.
+    /// Changes the member's mutable state and triggers a report to the leader.
     pub fn update<R>(&self, change: impl FnOnce(&mut MemberRuntime) -> R) -> R {
         let result = change(&mut self.lock());
         self.wake_reporter.notify_one();
         result
     }
 
-    /// Changes the state, and triggers a report if `change` returns `Some`.
+    /// Changes the member's mutable state, and triggers a report to the leader if `change` returns
+    /// `Some`.
     pub fn update_if<R>(&self, change: impl FnOnce(&mut MemberRuntime) -> Option<R>) {
         let changed = change(&mut self.lock()).is_some();
         if changed {
@@ -167,7 +171,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
-    /// Sets or clears the problem for a topic.
+    /// Sets or clears the member's problem description for a topic.
     pub fn set_problem(&self, topic: &'static str, text: Option<String>) {
         let changed = {
             let mut inner = self.lock();
@@ -228,7 +232,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
-    /// Records a one-time event.
+    /// Records a notice: a one-time event of the member, for the operator.
     pub fn notice(&self, code: NoticeCode, text: impl Into<String>) {
         let text = text.into();
         tracing::info!(member = %self.member.name, notice = code.name(), %text, "notice");
@@ -279,7 +283,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         (sealed && !left.is_zero()).then_some(left)
     }
 
-    /// Builds the report for the leader.
+    /// Builds the member's status report for the control plane leader.
     pub fn report(&self) -> Option<(MemberReport, Generation)> {
         let (state, now) = (self.state(), self.clock.now());
         // The leader may run an older version.
@@ -411,8 +415,8 @@ impl MemberRuntime {
         }
     }
 
-    /// Returns the member's condition. An abstaining member withholds its end of WAL, which is the
-    /// evidence for a grant.
+    /// Returns the member's condition for its status report. A member bound by a failsafe promise
+    /// withholds its end of WAL, which the leader needs to grant a new primary.
     fn condition(&self, participates: bool) -> MemberCondition {
         if let Some(busy) = &self.busy {
             return busy.clone();
@@ -500,7 +504,8 @@ impl MemberRuntime {
         }
     }
 
-    /// Returns the lease of that epoch, even if it has expired.
+    /// Returns the lease of the epoch for which this member is primary or is being promoted, even
+    /// if it has expired.
     pub fn running_lease(&self) -> Option<HolderLease> {
         self.postmaster.lease.filter(|lease| self.primary_epoch() == Some(lease.epoch))
     }
@@ -521,7 +526,8 @@ impl MemberRuntime {
         if let Some((_, by_itself)) = std::mem::take(&mut self.postmaster).ending {
             self.epoch_memory.crashed = by_itself;
         }
-        // The next server runs the installed binaries. With a stale alarm it would be restarted again.
+        // The next server runs the installed binaries. With a stale alarm it would be restarted
+        // again.
         self.alarms.retain(|(code, _), _| *code != AlarmCode::BinariesReplaced);
         self.problems.retain(|topic, _| !POSTMASTER_PROBLEM_KEYS.contains(topic));
         self.process = ProcessState::Down;

@@ -14,9 +14,9 @@ use tracing::{debug, warn};
 
 /// Maximum time that the leader holds a poll open while nothing changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Extra time allowed for the reply.
+/// Time allowed for the leader's reply, in addition to the wait of the long poll.
 const REPLY_GRACE: Duration = Duration::from_millis(400);
-/// Delay after a failed attempt.
+/// Delay after a failed poll for the committed state.
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
 /// Interval and timeout of attempts to reach controllers that did not answer.
@@ -41,7 +41,8 @@ impl StateCache {
         self.0.borrow().clone()
     }
 
-    /// Rejects all state from generations below this one from now on.
+    /// Raises the minimum control plane generation: state from lower generations is rejected from
+    /// now on.
     pub fn raise_generation(&self, generation: Generation) {
         self.0.send_if_modified(|cached| {
             let higher = generation > cached.generation;

@@ -64,7 +64,7 @@ pub trait Server: Send {
     /// Returns the current time on this host.
     fn now(&self) -> BootTime;
 
-    /// Returns the server's clock, in microseconds since 1970.
+    /// Returns the current time on the PostgreSQL server, in microseconds since 1970.
     fn clock_us(&mut self) -> impl Future<Output = Result<i64>> + Send;
 
     // ---- session ----
@@ -73,7 +73,7 @@ pub trait Server: Send {
     /// are rejected.
     fn accepts_sessions(&mut self) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Closes the session. The next call opens a new one.
+    /// Closes the agent's SQL session with PostgreSQL. The next call opens a new one.
     fn close_session(&mut self);
 
     // ---- status ----
@@ -93,7 +93,7 @@ pub trait Server: Send {
 
     // ---- commands ----
 
-    /// Signals every process to reload its settings. Returns before they have.
+    /// Signals every PostgreSQL process to reload its settings, without waiting for them to do so.
     fn reload(&mut self) -> impl Future<Output = Result<()>> + Send;
 
     /// Resumes paused WAL replay.
@@ -135,9 +135,10 @@ pub trait Server: Send {
     ) -> impl Future<Output = Result<Option<Lineage>>> + Send;
 }
 
-/// Single operations that a step needs from the member's driver, other than calls to the server.
+/// Single operations that the failover and switchover steps need from a member's database driver,
+/// other than calls to PostgreSQL.
 pub trait Driver: Sync {
-    /// Connection to the server.
+    /// Connection to the member's PostgreSQL server.
     type Server: Server;
 
     /// Returns the guard of the running process tree.
@@ -155,7 +156,7 @@ pub trait Driver: Sync {
     /// Renders `synchronous_standby_names` for a synchronous configuration.
     fn standby_names(&self, sync: &SyncConfig) -> String;
 
-    /// Returns the private or public name under which a member streams.
+    /// Returns the `application_name`, private or public, under which a member streams WAL.
     fn standby_name(&self, member: &MemberName, private: bool) -> String;
 
     /// Gives access to the walsender state, which must be reset when the process tree exits.
@@ -163,7 +164,8 @@ pub trait Driver: Sync {
 
     // ---- settings ----
 
-    /// Writes the settings of a sealed standby and reloads. Returns before every process has them.
+    /// Writes the PostgreSQL settings of a sealed standby and reloads, without waiting for every
+    /// process to apply them.
     fn write_sealed(
         &self,
         server: &mut Self::Server,
@@ -186,8 +188,8 @@ pub trait Driver: Sync {
 
     // ---- other ----
 
-    /// Creates a member's slot if it has no usable one. `urgent` means that the promotion depends
-    /// on it.
+    /// Creates a member's replication slot if it has no usable one. `urgent` means that the
+    /// promotion depends on the slot.
     fn create_slot(
         &self,
         server: &mut Self::Server,
@@ -195,7 +197,7 @@ pub trait Driver: Sync {
         urgent: bool,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Kills the process tree.
+    /// Kills PostgreSQL's process tree.
     fn kill(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Checks whether a standby that is still replaying makes progress. `last` is its latest
@@ -205,8 +207,8 @@ pub trait Driver: Sync {
     /// Returns the timeline that wrote the last byte before `lsn`.
     fn timeline_at(&self, lsn: Lsn) -> impl Future<Output = Result<Timeline>> + Send;
 
-    /// Returns the evidence if complete records follow the end of replay on `timeline`. An
-    /// incomplete last record does not count.
+    /// Returns evidence of unreadable WAL if complete records follow the end of replay on
+    /// `timeline`. An incomplete last record does not count.
     fn unreadable_wal(
         &self,
         timeline: Timeline,
@@ -218,8 +220,9 @@ pub trait Driver: Sync {
     /// acknowledge.
     fn unblock_standbys(&self);
 
-    /// Returns the newest epoch followed with this data, whether or not any of its WAL arrived. No
-    /// decision may depend on this: it exists for a simulation that shows why.
+    /// Returns the newest epoch that this data directory has followed as a standby, whether or not
+    /// any of its WAL arrived. No decision may depend on this: it exists only for a simulation that
+    /// shows such decisions to be unsafe.
     fn followed_epoch(&self) -> Epoch {
         Epoch::default()
     }
@@ -227,9 +230,8 @@ pub trait Driver: Sync {
 
 /// Single operations on a running server's process tree, as needed for a clean shutdown.
 pub trait Postmaster: Sync {
-    /// Clock of this host.
     type Clock: Clock + Clone;
-    /// Session that runs checkpoints.
+    /// SQL session that runs the checkpoints before a clean shutdown.
     type Checkpoints: Checkpoints;
 
     fn clock(&self) -> Self::Clock;
@@ -277,7 +279,7 @@ fn timed_out(what: impl Into<String>, after: Duration) -> Error {
     Error::TimedOut { what: what.into(), seconds: after.as_secs_f64().ceil() as u64 }
 }
 
-/// Rejects a synchronous configuration that this member cannot run with.
+/// Rejects a synchronous replication configuration that this member cannot run with as primary.
 fn validate_sync_config(driver: &impl Driver, sync: &SyncConfig) -> Result<()> {
     let problem = sync.problem().or_else(|| {
         let own = sync.members.contains(driver.member());

@@ -19,9 +19,9 @@ use crate::driver::{Database, ServerStatus};
 use crate::shared::MemberContext;
 use crate::state_poll::StateCache;
 
-/// Interval between checks that this member is streaming.
+/// Interval between checks that this cascaded standby is streaming.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between queries to the upstream.
+/// Interval between health queries to the upstream standby in cascading replication.
 const QUERY_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -73,7 +73,8 @@ struct StreamObservation {
     foreign_timeline: Option<Timeline>,
 }
 
-/// Records the streaming state. Returns `None` if the member is not following the duty's epoch.
+/// Records whether this cascaded standby is streaming. Returns `None` if it is not following the
+/// epoch that it is assigned to.
 fn observe_stream<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     duty: &StandbyDuty,

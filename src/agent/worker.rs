@@ -55,7 +55,7 @@ use crate::state_poll::{AgentSnapshot, StateCache};
 use preconditions::Precondition;
 use standby::StreamOptions;
 
-/// Interval between steps when nothing wakes the worker.
+/// Interval between iterations of the reconciliation loop when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Retry delay when PostgreSQL was not ready.
 const NOT_READY_DELAY: Duration = Duration::from_millis(15);
@@ -70,11 +70,12 @@ const DECLINED_BACKOFF_MAX: Duration = Duration::from_secs(30);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Epoch of the timeline that `initdb` creates.
 const FIRST_EPOCH: Epoch = Epoch(1);
-/// Time allowed for sending the last report.
+/// Time allowed for sending the member's last status report before the agent stops.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of consecutive exits during startup before the data directory may be discarded.
 const STARTUP_FAILURES_MAX: u32 = 5;
-/// Minimum duration of those startup failures.
+/// Minimum time for which PostgreSQL must keep exiting during startup before the data directory may
+/// be discarded.
 const STARTUP_FAILURE_GRACE: Duration = Duration::from_secs(60);
 /// Timeout of one seal attempt, and the time without progress after which the process tree is
 /// killed.
@@ -85,7 +86,7 @@ const SEALED_IDLE_DELAY: Duration = Duration::from_secs(10);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of short database operations.
 const SHORT_OP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of the upstream check that runs just before following it.
+/// Timeout for checking an upstream standby just before streaming from it.
 const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout of a start, seal, promotion or shutdown.
 const LONG_OP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -128,7 +129,7 @@ struct Worker<RT, T, D, C> {
     /// Earliest time of the next standby restart that a settings change requires.
     restart_at: BootTime,
     crashes: crashes::CrashHistory,
-    /// The current or most recent action.
+    /// The reconciliation action that is running, or else the most recent one.
     current_action: Option<Action>,
     /// Standbys used as a base backup source since the last verified copy, with the time of use.
     /// The next copy uses another source.
@@ -136,24 +137,28 @@ struct Worker<RT, T, D, C> {
     copy_failures: copy_failures::CopyFailures,
     /// System identifier and cluster incarnation of the data adopted by this agent process.
     adopted: Option<(SystemId, u64)>,
-    /// The last observed tenure: epoch, whether it is closed, and stage.
+    /// The last observed term of the cluster's primary: its epoch, whether the epoch is closed, and
+    /// its stage.
     tenure: Option<(Epoch, bool, TenureStage)>,
-    /// Time when the tenure last changed.
+    /// Time at which the primary's epoch, or its stage or closed state, last changed.
     tenure_at: BootTime,
-    /// Desired state at the last step.
+    /// Summary of the member's desired state at the last reconciliation step, for detecting
+    /// changes.
     desired_key: Option<DesiredKey>,
-    /// Number of consecutive promotions that the hook declined, and the time until which no epoch
-    /// is accepted.
+    /// Number of consecutive promotions that the pre-promotion hook declined, and the time until
+    /// which the member accepts no epoch as primary.
     declined: u32,
     accept_at: BootTime,
     /// Whether PostgreSQL failed the last promotion.
     promotion_failed: bool,
-    /// Earliest retry of a failed catch-up.
+    /// Earliest time to retry a failed catch-up, which fetches WAL from another sealed member
+    /// during a failover.
     catch_up_at: BootTime,
     /// Next times to persist the durable LSN and the locations of external directories.
     persist_lsn_at: BootTime,
     persist_dirs_at: BootTime,
-    /// The record's state before an interrupted rewind, kept until the rewind's progress is known.
+    /// The member record's data state before an interrupted `pg_rewind`, kept until it is known how
+    /// far the rewind got.
     before_rewind: Option<data_check::PreRewindState>,
     stop: watch::Receiver<bool>,
     runtime: PhantomData<fn() -> RT>,
@@ -166,7 +171,8 @@ struct RunningServer {
     state: Option<RunState>,
     /// Whether the data directory's volume identity has been persisted.
     volume_persisted: bool,
-    /// The seal in progress.
+    /// Progress of sealing the standby (stopping its WAL reception and replay), while that is under
+    /// way.
     sealing: Option<SealProgress>,
     /// The standby's known streaming configuration, and when it may reduce polling once sealed.
     stream: Option<StreamOptions>,
@@ -180,22 +186,22 @@ struct RunningServer {
 /// reachability of the other members.
 type MaintenanceInputs = (bool, u64, Vec<(MemberName, bool)>);
 
-/// A seal in progress.
+/// Progress of sealing a standby, which stops its WAL reception and waits for replay to end.
 #[derive(Debug, Clone, Copy)]
 struct SealProgress {
     promise: Epoch,
-    /// Time of the last progress.
+    /// Time at which sealing the standby last made progress.
     since: BootTime,
     /// Last observed replay LSN.
     replay: Lsn,
 }
 
-/// Summary of a member's desired state. Any change ends the current backoff.
+/// Summary of a member's desired state. Any change to it ends the backoff after a failed action.
 #[derive(Debug, PartialEq)]
 struct DesiredKey {
     generation: Generation,
     tenure: Option<(Epoch, bool, TenureStage)>,
-    /// Spec revision. A new one may fix the failure.
+    /// Revision of the cluster configuration. A new revision may fix the cause of a failed action.
     revision: Option<u64>,
     desired: Option<DesiredState>,
 }
@@ -217,13 +223,13 @@ fn tenure_of(state: Option<&Arc<ClusterState>>) -> Option<(Epoch, bool, TenureSt
     Some((tenure.epoch, tenure.closed.is_some(), tenure.stage))
 }
 
-/// Wait between two steps.
+/// How long the reconciliation loop waits before its next step.
 enum StepDelay {
-    /// Run the next step immediately.
+    /// Run the next reconciliation step immediately.
     None,
-    /// Wait this long, or until something changes.
+    /// Wait this long before the next reconciliation step, or until any event wakes the worker.
     For(Duration),
-    /// Wait this long, or until the desired state changes.
+    /// Back off this long before the next reconciliation step, or until the desired state changes.
     Backoff(Duration),
 }
 
@@ -414,7 +420,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         inner.upstream.set_upstream(duty.epoch, upstream, on_upstream, now);
     }
 
-    /// Resets failure state when the tenure changes, because earlier failures no longer apply.
+    /// Resets the worker's failure state when the primary's epoch or its stage changes, because
+    /// earlier failures no longer apply.
     fn track_tenure(&mut self, tenure: Option<(Epoch, bool, TenureStage)>) {
         if tenure == self.tenure {
             return;
@@ -644,7 +651,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Persists the run state, so that a restarted agent can reattach.
+    /// Persists the running PostgreSQL's role, so that a restarted agent can reattach to it.
     async fn persist_run_state(&mut self, role: RunRole) -> Result<(), Error> {
         let (guard, ready) = {
             let inner = self.shared.lock();

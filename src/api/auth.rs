@@ -32,7 +32,7 @@ use crate::source::NodeSource;
 
 /// Metadata key in which a forwarding node asserts the original caller.
 const CALLER_HEADER: &str = "quorate-caller";
-/// The method called by a joining node, which has no credentials yet.
+/// Name of the gRPC method that a joining node calls, before it has credentials.
 const JOIN_METHOD: &str = "JoinNode";
 /// Prefix of every API token, so that a leaked one can be recognized.
 const TOKEN_PREFIX: &str = "quorate";
@@ -63,7 +63,8 @@ pub(super) fn attach_caller<T>(call: &mut tonic::Request<T>) {
     }
 }
 
-/// Requires `role` for one option of a call that is otherwise open to lower roles.
+/// Checks that the caller has at least `role`, for a request option that needs a higher role than
+/// the API call itself.
 pub(super) fn require_role(role: Role, what: &'static str) -> Result<(), Error> {
     match KNOWN.try_with(|principal| principal.role) {
         Ok(has) if has < role => Err(AuthError::Role { has, wanted: role, what }.into()),
@@ -86,11 +87,11 @@ pub enum AuthError {
     /// The caller's role is insufficient.
     #[error("{what} takes the role {wanted}, and this key has the role {has}")]
     Role {
-        /// The caller's role.
+        /// The role that the refused caller has.
         has: Role,
-        /// The required role.
+        /// The minimum role that the refused action requires.
         wanted: Role,
-        /// The requested action.
+        /// Description of the refused action, for the error message.
         what: &'static str,
     },
     /// The node secret was requested over an unencrypted connection.
@@ -105,7 +106,8 @@ pub enum AuthError {
 }
 
 impl AuthError {
-    /// Returns the rule that identifies this refusal.
+    /// Returns the rule, a machine-readable error code, for this authentication or authorization
+    /// failure.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Closed => rule!("access.closed"),
@@ -131,7 +133,8 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
         // This call reveals only the number of clients.
         "ReportClients" => (Viewer, "to tell of clients"),
         "ListClients" => (Operator, "to see who is connected"),
-        // A proxy on an application host has a viewer's token. It can answer only the commands that it was sent.
+        // A proxy on an application host has a viewer's token. It can answer only the commands that
+        // it was sent.
         "WatchProxyCommands" | "ReportProxyResult" => (Viewer, "to run a proxy"),
         "RunProxyCommand" => (Operator, "to administer proxies"),
         // Parameters may hold passwords.
@@ -166,7 +169,7 @@ pub(super) fn new_api_token(name: &KeyName, secret: [u8; 32]) -> (String, String
     (key, digest)
 }
 
-/// Returns an invitation token and its digest.
+/// Returns a token that invites a new node to join, and the digest that the control plane stores.
 pub(super) fn new_invitation_token(secret: [u8; 32]) -> (String, String) {
     let token = hex::encode(secret);
     let digest = digest(&token);
@@ -374,7 +377,8 @@ mod tests {
         pairs.iter().map(|(key, value)| (key.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
-    /// Returns a view of a closed API that knows the operator `ann`, and her token.
+    /// Returns a test view of a node whose API requires credentials and knows the operator `ann`,
+    /// and her API token.
     fn closed_api() -> (NodeView, String) {
         let name = KeyName::new("ann").unwrap();
         let (secret, digest) = new_api_token(&name, [7; 32]);

@@ -19,7 +19,8 @@ use crate::source::ProposeError;
 
 /// Maximum number of characters of a request value that an error echoes.
 const VALUE_CHARS_MAX: usize = 100;
-/// Maximum number of spec problems in an error's message and in its details.
+/// Maximum number of cluster configuration problems listed in an API error's message and in its
+/// details.
 const PROBLEMS_MAX: usize = 5;
 const INFOS_MAX: usize = 20;
 
@@ -35,7 +36,7 @@ pub enum Error {
     #[error("cluster {cluster} has no operation {id}, or it is too long ago")]
     NoOperation {
         cluster: ClusterName,
-        /// Operation ID, or 0 for the latest.
+        /// ID of the operation that was not found, or 0 if the latest was requested.
         id: u64,
     },
     #[error("this node is not the leader of the control plane; {}", leader_text(leader.as_ref()))]
@@ -48,22 +49,23 @@ pub enum Error {
     Unavailable { why: String },
     #[error("the outcome is unknown: the change was proposed and not confirmed in time")]
     UnknownOutcome,
-    /// The domain refused the command.
+    /// The control plane's state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The checks before an operation failed. Never empty.
+    /// The checks that precede an operation, such as a switchover, found these problems. Never
+    /// empty.
     #[error("{}", join(.0))]
     Checks(Vec<OperationProblem>),
-    /// A call that concerns a node failed.
+    /// An API call about a control plane node, such as adding or removing it, failed.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// Authentication or authorization failed.
     #[error(transparent)]
     Denied(#[from] AuthError),
-    /// An access change was refused.
+    /// A change to API tokens, authentication or encryption between nodes was refused.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// The spec is invalid. Never empty.
+    /// The cluster configuration is invalid. The list of problems is never empty.
     #[error("{}", join_spec(.0))]
     Spec(Vec<ConfigProblem>),
     /// Parameters cannot be validated until a member reports its settings catalog.
@@ -80,9 +82,9 @@ pub enum Error {
     ShuttingDown,
     #[error("this is control plane {this}, and the call is meant for {meant:?}")]
     OtherControlPlane {
-        /// The control plane that the caller named.
+        /// Name of the control plane that the caller intended to reach.
         meant: String,
-        /// The name of this control plane.
+        /// Name of the control plane that actually received the call.
         this: String,
     },
 }
@@ -106,7 +108,7 @@ impl Error {
         }
     }
 
-    /// Returns the rule that identifies this error.
+    /// Returns the rule, a machine-readable error code, for this API error.
     pub fn rule(&self) -> Rule {
         match self {
             Error::Field { .. } => rule!("request.valid"),
@@ -131,7 +133,7 @@ impl Error {
         }
     }
 
-    /// Returns the machine-readable details, one per problem.
+    /// Returns the machine-readable details of this API error, one per problem.
     pub fn infos(&self) -> Vec<v1::ErrorInfo> {
         let info = |rule: Rule, message: String| v1::ErrorInfo {
             rule: rule.name.to_owned(),
@@ -226,7 +228,8 @@ fn join_spec(problems: &[ConfigProblem]) -> String {
     problems.iter().take(PROBLEMS_MAX).map(spec_problem).collect::<Vec<_>>().join("; ")
 }
 
-/// Describes what is wrong with an option. The fix goes into the hint.
+/// Describes what is wrong with an option of the cluster configuration. The fix goes into the
+/// error's hint instead.
 fn spec_problem(p: &ConfigProblem) -> String {
     let short =
         ConfigProblem::new(bounded(&p.key), truncate_value(&p.value), bounded(&p.problem), "");

@@ -19,14 +19,15 @@ use crate::timer::with_timeout;
 
 /// Metadata key that marks a forwarded call, which is never forwarded again.
 const FORWARDED_HEADER: &str = "quorate-passed-on";
-/// Time for the target node to start its response. Shorter than the caller's own timeout.
+/// Time for the target node of a forwarded API call to start its response. Shorter than the
+/// caller's own timeout.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The node that a call concerns.
+/// The node that an API call is about, and to which it may have to be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TargetNode {
     pub(super) node: String,
-    /// The node's address, or `None` for this node.
+    /// Address to forward the API call to, or `None` if the call is about this node.
     pub(super) address: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Implementations of the RPCs, by subject.
+//! Handlers of the control API's gRPC methods, with one module per subject.
 
 pub(crate) mod access;
 pub(crate) mod clients;

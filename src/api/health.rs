@@ -16,8 +16,8 @@ use crate::error::Error;
 use crate::handlers::watch::{ResponseStream, await_shutdown};
 use crate::service::Api;
 
-/// Health of the process. A watch ends after it has reported the shutdown, so that it does not
-/// delay it.
+/// The gRPC health service of this process. A health watch ends after it has reported the shutdown,
+/// so that the open stream does not delay the shutdown.
 pub(super) struct Health {
     shutdown: Receiver<bool>,
     watches: Arc<Semaphore>,

@@ -40,7 +40,7 @@ pub struct InProcessClient {
 }
 
 impl InProcessClient {
-    /// Creates a client with the identity of this process, which runs as `user`.
+    /// Creates an in-process API client with the identity of this process, which runs as `user`.
     pub fn new(source: Arc<dyn NodeSource>, shutdown: Receiver<bool>, user: u32) -> Self {
         let api = ControlPlaneServer::new(Api::new(source.clone(), shutdown))
             .max_decoding_message_size(REQUEST_BYTES_MAX);
@@ -70,7 +70,7 @@ impl InProcessClient {
         auth::token_holder(&self.source.view().state.access, key, self.source.wall())
     }
 
-    /// Returns a gRPC client for this node.
+    /// Returns a gRPC client that calls this node's control API in-process.
     pub fn local_client(&self) -> ControlPlaneClient<Self> {
         ControlPlaneClient::new(self.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }

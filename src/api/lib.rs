@@ -3,7 +3,7 @@
 //! Contains the service `quorate.v1.ControlPlane`, its errors, and the health and reflection
 //! services. It makes no decisions: it validates requests, runs the domain's checks, proposes
 //! commands and reports state. Responses are a function of the node's
-//! [`View`](quorate_domain::status::view::View). Everything else that it needs from the node comes through
+//! `NodeView`. Everything else that it needs from the node comes through
 //! [`NodeSource`].
 //!
 //! ```text
@@ -44,9 +44,9 @@ pub use source::{
     NodeSource, ProposeError,
 };
 
-/// Maximum request size in bytes.
+/// Maximum size of a control API request, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum number of concurrent watches of all kinds.
+/// Maximum number of concurrent streaming API calls (watches) of all kinds.
 pub const WATCHES_MAX: usize = 256;
 /// Metadata key with which a caller may name the intended control plane. A wrong name is refused.
 /// The key is optional, so that manual calls work.

@@ -11,7 +11,7 @@ use crate::error::Error;
 
 /// Maximum length in bytes of caller-supplied text that is stored.
 const TEXT_BYTES_MAX: usize = 100;
-/// Maximum wait for an operation to finish.
+/// Maximum time, in milliseconds, that an API call may wait for an operation to finish.
 const WAIT_MAX_MS: u32 = 600_000;
 const WAIT_DEFAULT_MS: u32 = 60_000;
 const HEARTBEAT_MIN_MS: u32 = 500;
@@ -35,7 +35,7 @@ pub(super) fn cluster_or_all(name: &str) -> Result<Option<ClusterName>, Error> {
     if name.is_empty() { Ok(None) } else { cluster(name).map(Some) }
 }
 
-/// Parses an optional target member. `None` means the best candidate.
+/// Parses the optional target member of a switchover or failover. `None` means the best candidate.
 pub(super) fn target(name: &str) -> Result<Option<MemberName>, Error> {
     if name.is_empty() {
         return Ok(None);
@@ -148,12 +148,12 @@ pub(super) fn heartbeat(heartbeat_ms: u32) -> Result<Duration, Error> {
     Ok(Duration::from_millis(ms.into()))
 }
 
-/// Parses the maximum number of log lines.
+/// Validates the number of log lines that an API request asks for.
 pub(super) fn log_lines(lines: u32) -> Result<usize, Error> {
     Ok(bounded("lines", lines, LOG_LINES_DEFAULT, 1..=LOG_LINES_MAX)? as usize)
 }
 
-/// Parses the maximum number of events.
+/// Validates the number of history events that an API request asks for.
 pub(super) fn limit(limit: u32) -> Result<usize, Error> {
     let max = u32::try_from(quorate_domain::state::HISTORY_MAX).unwrap_or(u32::MAX);
     Ok(bounded("limit", limit, max, 1..=max)? as usize)

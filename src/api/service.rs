@@ -27,7 +27,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Creates the service. Watches end once `shutdown` is true.
+    /// Creates the gRPC control service. Its streaming calls end once `shutdown` is true.
     pub fn new(source: Arc<dyn NodeSource>, shutdown: Receiver<bool>) -> Self {
         let operations = Operations { source: source.clone(), shutdown: shutdown.clone() };
         Self { source, operations, watches: Arc::new(Semaphore::new(WATCHES_MAX)), shutdown }

@@ -18,9 +18,9 @@ use crate::handlers::clients::ProxyRegistry;
 /// The node as the API sees it. Object-safe, because the API holds it as a trait object.
 #[tonic::async_trait]
 pub trait NodeSource: Send + Sync + 'static {
-    /// Subscribes to this node's view.
+    /// Subscribes to this node's view of the control plane and its clusters.
     fn watch_view(&self) -> Receiver<Arc<NodeView>>;
-    /// Returns the current view.
+    /// Returns this node's current view of the control plane and its clusters.
     fn view(&self) -> Arc<NodeView> {
         self.watch_view().get()
     }
@@ -47,7 +47,8 @@ pub trait NodeSource: Send + Sync + 'static {
     fn join_settings(&self) -> JoinSettings {
         JoinSettings::default()
     }
-    /// Proposes an access command and waits until it is applied.
+    /// Proposes a change to API tokens or access settings through Raft, and waits until it is
+    /// applied.
     async fn propose_access(&self, _command: AccessCommand) -> Result<CommandReply, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node cannot change access".to_owned() })
     }
@@ -103,15 +104,15 @@ pub trait NodeSource: Send + Sync + 'static {
 /// Selects log lines of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter {
-    /// Restricts PostgreSQL server logs to this member.
+    /// If set, only this member's PostgreSQL server log is read.
     pub member: Option<(ClusterName, MemberName)>,
     /// Whether to include the daemon's log.
     pub daemon: bool,
     /// Whether to include PostgreSQL server logs.
     pub postgres: bool,
-    /// Earliest timestamp, in Unix milliseconds.
+    /// Earliest timestamp of the log lines to return, in Unix milliseconds.
     pub since_ms: u64,
-    /// Maximum number of most recent lines.
+    /// Maximum number of log lines to return, counted from the most recent.
     pub lines: usize,
 }
 
@@ -125,26 +126,26 @@ pub trait LogReader: Send {
 /// A batch of log lines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogBatch {
-    /// Lines in chronological order.
+    /// Log lines in chronological order.
     pub lines: Vec<LoggedLine>,
-    /// Sentences that explain what is missing and why.
+    /// Sentences that explain which logs are missing from the batch, and why.
     pub notes: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedLine {
-    /// Timestamp in Unix milliseconds, or 0 if unknown.
+    /// Timestamp of the log line in Unix milliseconds, or 0 if unknown.
     pub at_ms: u64,
     /// The member whose PostgreSQL wrote the line, as `cluster/member`. Empty for the daemon.
     pub member: String,
-    /// The line without its terminator.
+    /// Text of the log line, without its line terminator.
     pub text: String,
 }
 
 /// Description of a node and its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeDescription {
-    /// Version of the binary.
+    /// Version of the Quorate binary that the node runs.
     pub version: String,
     /// Start time of the daemon, in Unix milliseconds.
     pub started_ms: u64,
@@ -152,7 +153,7 @@ pub struct NodeDescription {
     pub configuration: String,
     /// File systems of the directories that the node uses.
     pub file_systems: Vec<FileSystemUsage>,
-    /// Other facts about the host, by name.
+    /// Additional facts about the node's host, as name and value pairs.
     pub facts: Vec<(String, String)>,
 }
 
@@ -162,7 +163,7 @@ pub struct FileSystemUsage {
     pub path: String,
     pub free_bytes: u64,
     pub total_bytes: u64,
-    /// Reason why the usage is unknown, or empty.
+    /// Reason why the file system's usage is unknown, or empty if it is known.
     pub problem: String,
 }
 
@@ -188,7 +189,7 @@ pub enum ProposeError {
     /// The command was proposed, but it is not known yet whether it will be applied.
     #[error("the outcome is unknown")]
     Unknown,
-    /// Nothing was proposed.
+    /// The control plane is temporarily unavailable. Nothing was proposed.
     #[error("the control plane is not available: {why}")]
     Unavailable { why: String },
 }

@@ -60,7 +60,8 @@ pub enum Error {
     Promoted,
     #[error(transparent)]
     Unreadable(#[from] ReadError),
-    /// A pack that this backup shares with earlier ones was deleted.
+    /// A pack (a repository object with data blocks) that this backup shares with earlier ones was
+    /// deleted.
     #[error("{pack} was removed while the backup was taken: order it again")]
     Removed { pack: String },
     /// The backup was canceled.
@@ -71,7 +72,7 @@ pub enum Error {
 /// Parameters of a base backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupJob {
-    /// The data directory of the server.
+    /// Data directory of the PostgreSQL server to back up.
     pub data: PathBuf,
     /// The server's OS user, with whose permissions the files are read.
     pub user: OsUser,
@@ -82,7 +83,7 @@ pub struct BackupJob {
     pub fast: bool,
     /// Number of threads that read and compress. Each uses 20 MB of memory.
     pub threads: usize,
-    /// Limit of the read rate.
+    /// Maximum rate at which the backup reads data files, in bytes per second.
     pub bytes_per_second: Option<u64>,
     /// Whether to also read files that are unchanged since the last backup. This detects pages
     /// corrupted by the disk.
@@ -92,7 +93,7 @@ pub struct BackupJob {
     pub no_dedup: bool,
 }
 
-/// Stops the worker threads when dropped.
+/// Stops the backup's worker threads when dropped.
 struct StopOnDrop(Arc<AtomicBool>);
 
 impl Drop for StopOnDrop {
@@ -207,7 +208,8 @@ pub async fn take_backup(
     Ok(manifest.summary)
 }
 
-/// Runs the worker threads and checks the backup session meanwhile.
+/// Runs the threads that read and upload the data files, and meanwhile checks that the SQL session
+/// still holds PostgreSQL in backup mode.
 async fn work(
     run: &Arc<BackupRun>,
     threads: usize,
@@ -248,7 +250,8 @@ async fn work(
     }
 }
 
-/// Records in the entries where each part that was read is stored.
+/// Merges the worker threads' results into the manifest entries, recording where each file part is
+/// stored.
 fn merge_outputs(entries: &mut Vec<ManifestEntry>, outputs: Vec<WorkerOutput>) {
     let gone: BTreeSet<u32> =
         outputs.iter().flat_map(|outputs| outputs.deleted.iter().copied()).collect();
@@ -279,7 +282,8 @@ fn merge_outputs(entries: &mut Vec<ManifestEntry>, outputs: Vec<WorkerOutput>) {
     });
 }
 
-/// Returns the packs that the entries need, and renumbers the entries' references to match.
+/// Returns the packs that the manifest entries refer to, and renumbers those references to match
+/// the returned list.
 fn referenced_packs(entries: &mut [ManifestEntry], packs: PackTable) -> Vec<Pack> {
     let mut numbers: BTreeMap<u32, u32> = BTreeMap::new();
     let mut slots: Vec<&mut PackSlot> = Vec::new();

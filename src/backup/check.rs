@@ -28,18 +28,19 @@ use crate::{Error, Repositories};
 pub struct Options {
     /// The indexes of the repositories to read. The others are only listed, and supply repairs.
     pub repositories: BTreeSet<usize>,
-    /// Whether to repair, and to store the report. Otherwise nothing is written.
+    /// Whether the repository check repairs bad copies and stores its report. Otherwise it writes
+    /// nothing.
     pub repair: bool,
     /// The retention period. Expiry leaves gaps in older WAL, so those are not reported.
     pub retention: Duration,
-    /// Limit for the download rate.
+    /// Maximum download rate of the repository check, in bytes per second.
     pub bytes_per_second: Option<u64>,
     /// How long an object may take to arrive in one repository after another has listed it.
     pub upload_delay: Duration,
 }
 
 impl Options {
-    /// Checks and repairs all repositories.
+    /// Returns the options for checking and repairing all backup repositories.
     pub fn all(repositories: &Repositories, retention: Duration) -> Self {
         Self {
             repositories: (0..repositories.names().len()).collect(),
@@ -141,7 +142,7 @@ pub async fn check(
     Ok(report)
 }
 
-/// Returns the effect of these bad objects on a restore.
+/// Determines how the given bad repository objects affect what can be restored.
 async fn damage_of(
     repo: &OpenRepository,
     bad: &BTreeSet<String>,
@@ -169,7 +170,7 @@ async fn damage_of(
     Ok(damage)
 }
 
-/// Returns the ranges that one repository can restore on its own.
+/// Returns the point-in-time recovery ranges that one backup repository can restore on its own.
 async fn restorable_ranges(
     alone: &OpenRepository,
     bad: &BTreeSet<String>,

@@ -23,17 +23,19 @@ const KEY_ID_BYTES: usize = 4;
 /// Maximum number of unknown key numbers that are remembered. Damaged objects yield arbitrary ones.
 const UNKNOWN_MAX: usize = 64;
 
-/// Encrypts and decrypts the objects of a repository. Clones share their keys, so a rotation reaches all of them.
+/// Encrypts and decrypts the objects of a repository. Clones share their keys, so a rotation
+/// reaches all of them.
 #[derive(Clone)]
 pub struct Cipher(Arc<KeyRing>);
 
 #[derive(Default)]
 struct KeyRing {
-    /// Newest first. The first one encrypts.
+    /// The encryption keys, newest first. The first one encrypts new objects.
     keys: RwLock<Vec<KeyEntry>>,
     /// Keys that only decrypt, since they may be of another cluster.
     decrypt_only: Mutex<Vec<KeyEntry>>,
-    /// Key numbers that objects named and that are not in `keys`; true once the repository was searched for one.
+    /// IDs of keys that encrypted objects refer to and that are not in `keys`. The value is true
+    /// once the repository was searched for that key.
     unknown: Mutex<BTreeMap<[u8; KEY_ID_BYTES], bool>>,
 }
 
@@ -46,7 +48,8 @@ struct KeyEntry {
 }
 
 impl KeyEntry {
-    /// Format 2 derives a key for each object, so the limit of 2^32 random nonces per AES-GCM key does not apply.
+    /// Derives the AES-GCM key for one object in backup format 2. With a key per object, the limit
+    /// of 2^32 random nonces per key does not apply.
     fn object_key(&self, nonce: &[u8; NONCE_LEN], name: &str) -> LessSafeKey {
         let key = if self.generation == 0 {
             UnboundKey::new(&AES_256_GCM, &self.key)
@@ -101,7 +104,8 @@ impl Cipher {
         Self(Arc::default())
     }
 
-    /// Adds a key. The highest generation encrypts, and within a generation the lowest number.
+    /// Adds an encryption key. New objects are encrypted with the key of the highest generation,
+    /// and within a generation with the lowest key number.
     pub(crate) fn add(&self, key: &Key) {
         let mut keys = self.0.keys.write_unpoisoned();
         if keys.iter().all(|entry| entry.key != *key) {
@@ -112,7 +116,7 @@ impl Cipher {
         }
     }
 
-    /// Uses these keys only to decrypt from now on.
+    /// Restricts the keys that match `is_demoted` to decryption from now on.
     pub(crate) fn demote(&self, is_demoted: impl Fn(&Key) -> bool) {
         let mut keys = self.0.keys.write_unpoisoned();
         self.decrypt_only().extend(keys.extract_if(.., |entry| is_demoted(&entry.key)));
@@ -267,7 +271,8 @@ mod tests {
         assert!(Cipher::new(&old).decrypt("a", &after, 10).is_err());
     }
 
-    /// Follows docs/backup-format.md, without the code above.
+    /// Checks the per-object key of format 2 by following docs/backup-format.md, independently of
+    /// the production code.
     #[test]
     fn format_2_uses_a_key_derived_for_the_object() {
         let key = crate::keys::material::next_key(&[7; 32], b"secret", "").unwrap();

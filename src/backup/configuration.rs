@@ -10,30 +10,31 @@ use quorate_types::Epoch;
 use crate::{Cipher, Error, Repositories};
 
 const FOLDER: &str = "config";
-/// Upper bound for one version. A configuration has at most 64 KiB of text, and a version holds two.
+/// Maximum size of one stored version of the cluster configuration. A configuration has at most 64
+/// KiB of text, and a version holds two.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The newest version that could be read.
+/// The newest readable version of the cluster configuration in the backup repositories.
 #[derive(Debug, Default)]
 pub struct NewestVersion {
-    /// `None` if there is no readable version.
+    /// The stored cluster configuration; `None` if no version is readable.
     pub stored: Option<StoredSpec>,
-    /// Newer versions that are damaged in every repository.
+    /// Errors for newer configuration versions that are damaged in every repository.
     pub damaged: Vec<Error>,
 }
 
-/// The names of all versions, oldest first.
+/// Lists the object names of all stored versions of the cluster configuration, oldest first.
 ///
 /// # Errors
-/// A repository does not answer.
+/// A repository does not respond.
 pub async fn names(repositories: &Repositories) -> Result<Vec<String>, Error> {
     Ok(repositories.list(FOLDER, "").await?.into_iter().map(|object| object.name).collect())
 }
 
-/// Reads one version.
+/// Reads one stored version of the cluster configuration.
 ///
 /// # Errors
-/// It is missing or damaged, or a repository does not answer.
+/// The version is missing or damaged, or a repository does not respond.
 pub async fn read(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -45,10 +46,11 @@ pub async fn read(
     serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))
 }
 
-/// Reads the current version, or the one before if it is damaged.
+/// Reads the current stored version of the cluster configuration, or the one before if it is
+/// damaged.
 ///
 /// # Errors
-/// A repository does not answer.
+/// A repository does not respond.
 pub async fn newest(repositories: &Repositories, cipher: &Cipher) -> Result<NewestVersion, Error> {
     let mut damaged = Vec::new();
     for name in names(repositories).await?.iter().rev() {
@@ -61,10 +63,11 @@ pub async fn newest(repositories: &Repositories, cipher: &Cipher) -> Result<Newe
     Ok(NewestVersion { stored: None, damaged })
 }
 
-/// Stores a version unless the current one has the same content. Returns whether it wrote.
+/// Stores a new version of the cluster configuration unless the current one has the same content.
+/// Returns whether it wrote one.
 ///
 /// # Errors
-/// The repositories do not answer or do not accept it.
+/// The repositories do not respond or reject the write.
 pub async fn store(
     repositories: &Repositories,
     cipher: &Cipher,

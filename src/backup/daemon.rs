@@ -1,8 +1,8 @@
 //! The `hanode backup` process.
 //!
 //! This module builds the backup crate's inputs from the configuration. Its submodules run test
-//! restores and keep the members of standby clusters replaying. Nothing that a node needs to renew a
-//! lease or to fence runs in this process. It does not depend on the control plane: it gets the
+//! restores and keep the members of standby clusters replaying. Nothing that a node needs to renew
+//! a lease or to fence runs in this process. It does not depend on the control plane: it gets the
 //! state it needs from the member's server.
 
 // This module only uses real servers and files, so it is not simulated.
@@ -45,7 +45,7 @@ const OOM_SCORE: &str = "500";
 pub enum Error {
     #[error("{file}: has no section [backup]: add one, with [[backup.site]]")]
     NoBackup { file: String },
-    /// The secret or a password cannot be read.
+    /// The control plane secret or a PostgreSQL password cannot be read.
     #[error("{0}")]
     Secret(quorate_config::ConfigProblem),
     /// The exported encryption key cannot be read.
@@ -57,7 +57,6 @@ pub enum Error {
     /// The OS user of a member's server is invalid.
     #[error(transparent)]
     User(#[from] os_user::Error),
-    /// A repository error.
     #[error(transparent)]
     Repository(#[from] crate::Error),
 }

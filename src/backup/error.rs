@@ -18,7 +18,7 @@ pub enum Error {
     WrongRepository {
         /// The repository's configured address.
         repository: String,
-        /// Description of what the location holds, with a hint.
+        /// What the location holds instead of the expected backup repository, with a hint.
         reason: String,
     },
     /// The operation cannot succeed until an operator intervenes. The message says how.
@@ -38,7 +38,7 @@ pub enum Error {
     /// An object is corrupt, or was encrypted with another key.
     #[error("{name} cannot be read: {reason}")]
     Damaged {
-        /// The object's name.
+        /// Name of the damaged object.
         name: String,
         reason: String,
     },
@@ -48,7 +48,7 @@ pub enum Error {
     Conflict {
         /// The repository's configured address.
         repository: String,
-        /// The object's name.
+        /// Name of the object that already exists with different content.
         name: String,
     },
 }

@@ -25,15 +25,15 @@ pub enum Error {
         "the repositories do not have all WAL from {from} to {to} on timeline {timeline}; they have {available}"
     )]
     MissingWal {
-        /// The first requested LSN.
+        /// The first LSN of the requested WAL export.
         from: Lsn,
-        /// The last requested LSN, or "the end".
+        /// The last LSN of the requested WAL export, or "the end".
         to: String,
         timeline: Timeline,
-        /// The WAL ranges that exist.
+        /// The WAL ranges that the repositories have, as text for the error message.
         available: String,
     },
-    /// The backup's configuration files cannot be converted.
+    /// The backup's configuration files cannot be converted for a standalone server.
     #[error(transparent)]
     Configuration(#[from] quorate_postgres::data_dir::standalone::Error),
     #[error("cannot write the export: {0}")]

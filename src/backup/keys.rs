@@ -23,7 +23,8 @@ use self::wrapping::{
 };
 use crate::{Cipher, Error, Repositories};
 
-/// The folder of wrappings, records and markers.
+/// The repository folder for wrapped encryption keys, their records and the markers that they were
+/// printed.
 pub(crate) const FOLDER: &str = "key";
 const RECORD_BYTES_MAX: usize = 16 << 20;
 
@@ -34,33 +35,36 @@ pub struct Keys {
     state: Arc<Mutex<KeyState>>,
 }
 
-/// How one process uses the secrets of the control plane.
+/// Which control plane secrets a process uses to wrap and unwrap backup encryption keys.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct SecretPolicy {
     /// Secrets that may unwrap a key.
     pub unwrapping: Vec<Vec<u8>>,
-    /// Every key is wrapped for the first of these, and a new key for all. Empty for a reader.
+    /// Secrets that wrap encryption keys: every key is wrapped with the first, and a new key with
+    /// all. Empty for a read-only process.
     pub wrapping: Vec<Vec<u8>>,
     /// Fingerprints of secrets that were in force and have been replaced.
     pub retired: BTreeSet<String>,
-    /// Fingerprints of secrets whose wrappings are to be removed.
+    /// Fingerprints of secrets whose wrapped copies of the encryption keys are to be removed from
+    /// the repositories.
     pub obsolete: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct KeyState {
     policy: SecretPolicy,
-    /// Digests of the control objects that are valid without a signature.
+    /// Digests of the control objects (`id` and `timeline/`) that are valid without a signature.
     unsigned: BTreeSet<String>,
     /// Every name that was seen under `key/`, in any repository.
     listed: BTreeSet<String>,
     /// Keys that this process has created.
     created: Vec<Key>,
-    /// Numbers of listed keys that an object needed.
+    /// IDs of the keys that a repository lists and that were needed to decrypt an object.
     needed: BTreeSet<String>,
 }
 
-/// The content of `key/NUMBER/generation-N`.
+/// The record stored with an encryption key as `key/NUMBER/generation-N`. It lists the control
+/// objects that are valid without a signature.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct KeyRecord {
@@ -84,8 +88,9 @@ impl Keys {
         Ok(keys)
     }
 
-    /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for the first secret. It
-    /// checks neither owner nor identity: members use [`crate::scheduler::OpenRepository::open_existing`].
+    /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for
+    /// the first secret. It checks neither owner nor identity: members use
+    /// [`crate::scheduler::OpenRepository::open_existing`].
     ///
     /// # Errors
     /// The repositories have keys that none of these secrets unwraps.
@@ -132,7 +137,8 @@ impl Keys {
         Ok(keys)
     }
 
-    /// Unwraps what the secrets can, and checks that the result belongs to these repositories.
+    /// Loads the encryption keys that the secrets can unwrap, and checks that they belong to these
+    /// repositories.
     pub(crate) async fn load(&self, repositories: &Repositories) -> Result<(), Error> {
         repositories.load_keys(self).await?;
         self.require_any()?;
@@ -189,7 +195,7 @@ impl Keys {
         self.cipher.keys().first().map_or(0, generation)
     }
 
-    /// The number of the key that encrypts.
+    /// Returns the ID of the key that encrypts new objects.
     pub fn number(&self) -> String {
         self.cipher.keys().first().map(key_id).unwrap_or_default()
     }
@@ -296,7 +302,8 @@ impl Keys {
         self.state().unsigned.clone()
     }
 
-    /// Returns whether the policy has changed.
+    /// Sets which secrets wrap and unwrap the encryption keys. Returns whether that policy has
+    /// changed.
     pub(crate) fn set_policy(&self, policy: SecretPolicy) -> bool {
         let mut state = self.state();
         let has_changed = state.policy != policy;
@@ -322,12 +329,13 @@ impl Keys {
             .cloned()
     }
 
-    /// Notes names that exist under `key/`.
+    /// Records the object names that a repository listed under `key/`.
     pub(crate) fn record_listed(&self, names: &[String]) {
         self.state().listed.extend(names.iter().cloned());
     }
 
-    /// Notes keys that objects needed. Numbers that no repository lists come from damaged objects.
+    /// Records the IDs of keys that were needed to decrypt objects. IDs that no repository lists
+    /// come from damaged objects.
     pub(crate) fn record_needed(&self, numbers: &[[u8; 4]]) {
         let mut state = self.state();
         for key in numbers.iter().map(hex::encode) {
@@ -338,13 +346,14 @@ impl Keys {
         self.cipher.mark_searched(numbers);
     }
 
-    /// Whether this object is the wrapping of a key that is still missing, for one of the secrets.
+    /// Checks whether the named object is a still missing encryption key, wrapped with one of this
+    /// process's secrets.
     pub(crate) fn can_learn_from(&self, name: &str) -> bool {
         let Some((key, KeyObject::Wrapping(of))) = parse(name) else { return false };
         self.key(key).is_none() && self.secret(of).is_some()
     }
 
-    /// The key in a wrapping; `None` if that is damaged.
+    /// Decrypts a wrapped encryption key; `None` if the object is damaged.
     pub(crate) fn unwrap(&self, name: &str, content: &[u8]) -> Option<Key> {
         let (_, KeyObject::Wrapping(of)) = parse(name)? else { return None };
         wrapping::unwrap(&self.secret(of)?, name, content)
@@ -354,7 +363,8 @@ impl Keys {
         read_record(&self.key(parse(name)?.0)?, content)
     }
 
-    /// Adds a key together with its record, so that no reader sees the key without the exemptions that come with it.
+    /// Adds an encryption key together with its record, so that no reader sees the key without the
+    /// record's list of objects that need no signature.
     pub(crate) fn add(&self, key: &Key, record: Option<&[u8]>) {
         let record = record.and_then(|content| read_record(key, content)).unwrap_or_default();
         self.state().unsigned.extend(record.unsigned);
@@ -397,8 +407,8 @@ impl Keys {
     async fn adopt(&self, key: Key, repositories: &Repositories) -> Result<(), Error> {
         let mut unsigned = BTreeSet::new();
         if self.generation() == 0 {
-            // From now on signatures are required. Existing objects are listed instead of rewritten, which also works
-            // for a repository that is unreachable now.
+            // From now on signatures are required. Existing objects are listed instead of
+            // rewritten, which also works for a repository that is unreachable now.
             unsigned.extend(repositories.id_digests().await?);
             unsigned.extend(crate::wal::history_digests(&repositories.skip_unreachable()).await?);
         }
@@ -416,7 +426,8 @@ impl Keys {
         state.policy.retired.iter().any(|of| state.listed.contains(&wrapping_name(&newest, of)))
     }
 
-    /// The objects that every repository must have, in the order in which they are written.
+    /// Returns the names of the key objects that every repository must have, in the order in which
+    /// they are written.
     pub(crate) fn required_objects(&self) -> Vec<String> {
         let secrets = self.state().policy.wrapping.clone();
         self.objects_for(&secrets)
@@ -440,7 +451,7 @@ impl Keys {
         names
     }
 
-    /// The content of a record or a wrapping.
+    /// Returns the bytes to store for the named key record or wrapped key.
     pub(crate) fn content(&self, name: &str) -> Option<Bytes> {
         let (key, object) = parse(name)?;
         let key = self.key(key)?;
@@ -454,8 +465,9 @@ impl Keys {
         }
     }
 
-    /// Whether this object is a wrapping that should be removed. It stays until its key is known here, and with it wrapped
-    /// for the current secret, and until the key has been rotated: it is the evidence that a rotation is due.
+    /// Whether this object is a wrapping that should be removed. It stays until its key is known
+    /// here, and with it wrapped for the current secret, and until the key has been rotated: it is
+    /// the evidence that a rotation is due.
     pub(crate) fn is_obsolete(&self, name: &str) -> bool {
         let Some((key, KeyObject::Wrapping(of))) = parse(name) else { return false };
         let is_obsolete = self.state().policy.obsolete.contains(of);

@@ -1,10 +1,11 @@
 //! The repositories and keys that a member remembers across restarts.
 //!
-//! Without it an empty mount point would look like a new repository, and a repository that is unreachable during two changes
-//! of the secret would be left with keys that no node can unwrap.
+//! Without it an empty mount point would look like a new repository, and a repository that is
+//! unreachable during two changes of the secret would be left with keys that no node can unwrap.
 //!
-//! The state is in a file beside the member that only the node's user can read. The identities, but never the keys, are also
-//! in PGDATA, from where `pg_basebackup` and `pg_rewind` carry them to members that have not seen the repositories yet.
+//! The state is in a file beside the member that only the node's user can read. The identities, but
+//! never the keys, are also in PGDATA, from where `pg_basebackup` and `pg_rewind` carry them to
+//! members that have not seen the repositories yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
@@ -24,7 +25,8 @@ use crate::keys::{Keys, SecretPolicy};
 use crate::scheduler::{BackupMember, Secrets};
 
 const STATE_FILE: &str = "repositories.json";
-/// The file in PGDATA. Base backups leave it out.
+/// Name of the file in PGDATA that holds the identities of the backup repositories. Base backups
+/// leave it out.
 pub(crate) const PGDATA_FILE: &str = "quorate.repositories";
 const PGDATA_FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -32,22 +34,25 @@ const PGDATA_FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RepositoryIdentity {
-    /// The random number in its object `id`.
+    /// The random ID in the repository's `id` object.
     pub id: String,
-    /// When an operator accepted it, in Unix milliseconds. One that was accepted later may replace it.
+    /// When an operator accepted this repository, in Unix milliseconds. A repository that was
+    /// accepted later may replace it.
     pub accepted: u64,
-    /// The number of its last ownership change.
+    /// Sequence number of the repository's last ownership change.
     pub turn: u64,
 }
 
-/// Identities by location.
+/// The expected identity of each backup repository, by location.
 pub(crate) type RepositoryIdentities = BTreeMap<String, RepositoryIdentity>;
 
-/// The content of the state file.
+/// The content of a member's state file: the backup repositories and encryption keys that it
+/// remembers.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MemberState {
-    /// The system identifier of the cluster that the rest is about.
+    /// PostgreSQL system identifier of the cluster that the remembered repositories and keys belong
+    /// to.
     pub system: String,
     pub repositories: RepositoryIdentities,
     /// Encryption keys, in hexadecimal.
@@ -64,7 +69,7 @@ pub(crate) struct MemberState {
     pub has_unknown_repository: bool,
 }
 
-/// The content of the file in PGDATA.
+/// The repository identities stored in PGDATA, which cloned members inherit.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct InheritedState {
@@ -95,7 +100,8 @@ fn has_archived(member: &BackupMember) -> bool {
 }
 
 impl MemberState {
-    /// The state for the cluster with this system identifier; with `None`, for the cluster that was backed up last. Blocks.
+    /// Loads a member's remembered repositories and keys for the cluster with this system
+    /// identifier, or with `None` for the cluster that was backed up last. Blocks.
     pub(crate) fn load(member: &BackupMember, system: Option<&str>) -> Self {
         let path = state_path(member);
         let parse = |text: String| serde_json::from_str::<Self>(&text).map_err(io::Error::from);
@@ -125,7 +131,8 @@ impl MemberState {
         state
     }
 
-    /// Writes the files that differ. Blocks.
+    /// Writes the member's state file and the repository identities in PGDATA, each only if it has
+    /// changed. Blocks.
     pub(crate) fn save(&self, member: &BackupMember) -> io::Result<()> {
         let (path, text) = (state_path(member), serde_json::to_string(self)?);
         if atomic_file::read(&path).ok().flatten().is_none_or(|old| old != text) {
@@ -145,7 +152,7 @@ impl MemberState {
         Ok(())
     }
 
-    /// The remembered keys.
+    /// Returns the backup encryption keys that the member remembers.
     pub(crate) fn keys(&self) -> Keys {
         let keys: Vec<_> = self.keys.iter().filter_map(|key| decode_hex_32(key)).collect();
         Keys::new(&keys, self.unsigned.clone())
@@ -156,7 +163,7 @@ impl MemberState {
         self.unsigned = keys.unsigned();
     }
 
-    /// Notes the node's current secrets, and derives how `keys` are to use them.
+    /// Records the node's current secrets, and returns which of them are to wrap and unwrap `keys`.
     pub(crate) fn observe(&mut self, secrets: &Secrets, keys: &Keys) -> SecretPolicy {
         let bytes = |secret: &String| secret.as_bytes().to_vec();
         let accepted: Vec<_> = secrets.accepted.iter().map(bytes).collect();
@@ -165,8 +172,8 @@ impl MemberState {
             accepted.iter().map(|secret| secret_fingerprint(secret)).collect();
         let in_force = accepted.last().map(|secret| secret_fingerprint(secret));
         self.retired_secrets.extend(std::mem::replace(&mut self.secret_in_force, in_force.clone()));
-        // With format 1 keys the change may date from before the upgrade. A rotation now would lock out the nodes that have
-        // not been upgraded yet.
+        // With format 1 keys the change may date from before the upgrade. A rotation now would lock
+        // out the nodes that have not been upgraded yet.
         if keys.generation() > 0 {
             self.retired_secrets.extend(former.as_deref().map(secret_fingerprint));
         }
@@ -187,7 +194,8 @@ impl MemberState {
     }
 }
 
-/// Replaces the file in PGDATA. The temporary name is one that base backups leave out.
+/// Replaces the file of repository identities in PGDATA, through a temporary name that base backups
+/// leave out.
 fn write_inherited(member: &BackupMember, text: &str) -> io::Result<()> {
     let path = member.data.join(PGDATA_FILE);
     let temporary = member.data.join(format!("{PGDATA_FILE}.quorate-tmp"));

@@ -1,7 +1,7 @@
 //! Mutants: rules that the simulations disable, one at a time, to prove that they detect the
 //! resulting bug.
 
-/// A disabled rule.
+/// A deliberate bug that the backup simulations inject to prove that they detect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
     /// A new primary does not upload the WAL that its predecessors had not.
@@ -10,9 +10,10 @@ pub(crate) enum Mutant {
     HistoryNotSent,
     /// A new primary uploads its first segment only from the switch point on.
     FirstSegmentCut,
-    /// WAL that still exists locally is skipped if the start of its slice is gone.
+    /// Injected bug: WAL that still exists locally is not archived if the start of its upload slice
+    /// was removed.
     SliceIsAll,
-    /// WAL that a deposed primary uploaded is read.
+    /// Injected bug: recovery reads WAL that a deposed primary uploaded.
     NoCut,
     /// The end of a timeline counts as missing if only its successor's first segment has it.
     EndOfParentNeeded,
@@ -26,7 +27,7 @@ pub(crate) enum Mutant {
     DamagedIsBase,
     /// A backup counts for a timeline that forked before the backup's end.
     DivergedLeads,
-    /// Only the timeline with the highest number is kept.
+    /// Injected bug: retention keeps only the timeline with the highest number.
     NewestTimelineAlone,
     /// WAL is retained from the needed LSN instead of the start of its segment.
     SegmentCut,
@@ -42,9 +43,9 @@ pub(crate) enum Mutant {
     OwnerNotConfirmed,
     /// A write that a repository has missed is forgotten.
     LackForgotten,
-    /// A comparison of the repositories finds no differences.
+    /// Injected bug: comparing the repositories never finds a difference.
     NothingCompared,
-    /// A comparison restores deleted objects.
+    /// Injected bug: comparing the repositories brings deleted objects back.
     RemovedComesBack,
     /// A damaged object is not repaired.
     DamageStays,

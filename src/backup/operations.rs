@@ -33,11 +33,12 @@ use recover::RecoveryProgress;
 pub enum Step<'a> {
     /// The files of a base backup are restored.
     RestoreFiles(&'a Progress),
-    /// WAL is replayed to the recovery target. `total_segments` is the amount archived at the start.
+    /// WAL is replayed to the recovery target. `total_segments` is the amount archived at the
+    /// start.
     ReplayToTarget { replay: &'a RecoveryProgress, total_segments: u64 },
     /// A restore that an earlier promotion left incomplete is finished.
     FinishRestore,
-    /// The standby cluster's member stops following.
+    /// The standby cluster's member stops replaying the primary cluster's WAL.
     PauseFollower,
     /// PostgreSQL shuts down.
     StopServer,

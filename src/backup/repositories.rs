@@ -43,7 +43,7 @@ use store_error::{FailureKind, StoreError};
 
 /// Time for which a failed request is retried if no other repository can serve it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Wait for the remaining repositories in quorum-only mode, once enough have responded.
+/// Time to wait for the remaining repositories in quorum-only mode, once enough have responded.
 const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 /// Maximum attempts of a write to one repository after enough others have succeeded.
 const ATTEMPTS_AFTER_QUORUM: u32 = 3;
@@ -51,12 +51,12 @@ const ATTEMPTS_AFTER_QUORUM: u32 = 3;
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// An entry of a listing.
+/// The name and size of an object in a repository listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectInfo {
     /// The object's name, relative to the prefix.
     pub name: String,
-    /// The object's size.
+    /// Size of the object in bytes.
     pub bytes: u64,
 }
 
@@ -65,9 +65,9 @@ pub struct ObjectInfo {
 pub struct RepositoryHealth {
     /// The repository's configured address.
     pub address: String,
-    /// The current failure, with a hint if one is known.
+    /// The repository's current error, with a hint if one is known.
     pub failure: Option<String>,
-    /// Number of objects that it is known to lack and another repository has.
+    /// Number of objects that this repository is known to lack and another repository has.
     pub missing_objects: usize,
 }
 
@@ -75,7 +75,7 @@ pub struct RepositoryHealth {
 #[derive(Debug, Clone)]
 pub struct Repositories {
     repositories: Arc<[Repository]>,
-    /// The prefix of all names.
+    /// The path prefix of all object names accessed through this view of the repositories.
     base: String,
     /// Number of repositories that must have an object before it counts as written.
     write_quorum: usize,
@@ -86,9 +86,10 @@ pub struct Repositories {
     quorum_only: bool,
     /// The owner and identities that are checked before any write.
     claim: Option<Arc<OwnershipClaim>>,
-    /// Set for a selection of the repositories, which must not be written to.
+    /// Whether writes are refused because this view covers only some of the configured
+    /// repositories.
     read_only: bool,
-    /// One entry for each of `sites`.
+    /// Outages and damage that this process has observed, one entry per repository.
     observed: Arc<[SharedObservations]>,
 }
 
@@ -110,7 +111,7 @@ impl Backoff {
         }
     }
 
-    /// Waits for the next attempt. Returns false if the timeout allows none.
+    /// Sleeps until the next retry. Returns false if the total timeout allows no further retry.
     async fn wait(&mut self) -> bool {
         self.attempts += 1;
         if self.started.elapsed() + self.delay > self.timeout {
@@ -201,7 +202,8 @@ impl Repositories {
         Self { quorum_only, ..self.clone() }
     }
 
-    /// Checks whether a repository is avoided if the others suffice.
+    /// Checks whether requests should bypass a failing repository when the other repositories
+    /// suffice.
     fn is_avoided(&self, repository: &Repository) -> bool {
         repository.is_backing_off()
             || self.quorum_only && repository.is_unresponsive()
@@ -342,7 +344,8 @@ impl Repositories {
         }
     }
 
-    /// Writes to one repository, and retries as long as the result matters.
+    /// Writes an object to one repository, and retries as long as the result matters for the write
+    /// quorum.
     async fn write(
         &self,
         index: usize,
@@ -501,8 +504,8 @@ impl Repositories {
     /// name order.
     ///
     /// # Errors
-    /// A repository does not respond, so the listing could be incomplete. [`Repositories::reachable`]
-    /// leaves such repositories out.
+    /// A repository does not respond, so the listing could be incomplete.
+    /// [`Repositories::reachable`] leaves such repositories out.
     pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<ObjectInfo>, Error> {
         let prefix = &self.full_name(prefix);
         let after = &if after.is_empty() { String::new() } else { self.full_name(after) };

@@ -60,11 +60,12 @@ pub struct RestoreJob {
     /// The data directory. It must be missing, empty, or hold old data of the same cluster. No
     /// server may run there.
     pub data: PathBuf,
-    /// The name of the backup.
+    /// Name of the base backup to restore.
     pub backup: String,
     /// New locations of tablespaces, by OID. The default is the original location.
     pub tablespaces: BTreeMap<u32, PathBuf>,
-    /// Parent directory for all other tablespaces. Each gets a subdirectory named after its OID.
+    /// Parent directory for the tablespaces that have no explicit new location. Each gets a
+    /// subdirectory named after its OID.
     pub tablespaces_below: Option<PathBuf>,
     /// The WAL directory, if it is outside the data directory.
     pub wal: Option<PathBuf>,
@@ -80,7 +81,7 @@ pub struct RestoreJob {
     /// The recovery settings. Without them the caller must configure recovery before PostgreSQL
     /// starts.
     pub recovery: Option<RecoverySettings>,
-    /// Number of threads that fetch and write. Each takes 20 MB of memory.
+    /// Number of threads that fetch and write the restored files. Each takes 20 MB of memory.
     pub threads: usize,
     /// Maximum number of bytes processed per second. If it is set, the restore also yields the disk
     /// to other processes.

@@ -36,13 +36,13 @@ pub type TimelineAncestors = BTreeMap<Timeline, Vec<(Timeline, Lsn)>>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetentionBackup {
     pub id: String,
-    /// The backup needs the WAL from here on.
+    /// Timeline and LSN from which the base backup needs WAL.
     pub start: (Timeline, Lsn),
-    /// The backup is consistent from here on.
+    /// Timeline and LSN at which the base backup becomes consistent.
     pub stop: (Timeline, Lsn),
-    /// Start time.
+    /// Start time of the base backup.
     pub began: WallMillis,
-    /// End time. Later commits can be reached from this backup.
+    /// End time of the base backup. Later commits can be reached from this backup.
     pub ended: WallMillis,
     /// Whether the backup has no known damage.
     pub good: bool,
@@ -55,7 +55,7 @@ pub struct RetentionRules {
     pub window_ms: u64,
     /// Numbers of backups that are kept regardless of age.
     pub counts: RetentionCounts,
-    /// Backups that the operator keeps.
+    /// Backups that an operator has exempted from expiry.
     pub pinned: BTreeSet<String>,
     /// The last backup that passed a test restore.
     pub verified: Option<String>,
@@ -69,9 +69,9 @@ pub struct RetentionRules {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeepReason {
-    /// Point-in-time recovery within the window needs it.
+    /// The backup is needed for point-in-time recovery within the recovery window.
     Window,
-    /// The backup is one of the newest.
+    /// The backup is among the configured number of newest backups to keep.
     Count,
     /// The backup is the last of its week.
     Weekly,
@@ -79,14 +79,14 @@ pub enum KeepReason {
     Monthly,
     /// The backup is the last of its year.
     Yearly,
-    /// An operator keeps it.
+    /// An operator has exempted the backup from expiry.
     Manual,
     /// The backup is the last one that passed a test restore.
     Verified,
 }
 
 impl KeepReason {
-    /// The label shown in tables.
+    /// Returns the label that tables show for this reason to keep a backup.
     pub fn text(self) -> &'static str {
         match self {
             Self::Window => "recovery window",
@@ -105,7 +105,7 @@ impl KeepReason {
 pub struct RetainedSet {
     /// Backups by name, with the rules that keep them.
     pub backups: BTreeMap<String, BTreeSet<KeepReason>>,
-    /// WAL ranges by timeline. They may overlap.
+    /// WAL ranges that retention keeps, by timeline. They may overlap.
     pub wal: BTreeMap<Timeline, Vec<Range<Lsn>>>,
 }
 
@@ -121,7 +121,7 @@ fn replay_path(lineage: &TimelineAncestors, timeline: Timeline) -> Vec<(Timeline
     path
 }
 
-/// Checks whether a backup is on this path.
+/// Checks whether a backup lies on the timelines and WAL ranges that a restore replays.
 fn is_on_path(backup: &RetentionBackup, path: &[(Timeline, Range<Lsn>)]) -> bool {
     let ends_in = |part: &Range<Lsn>| backup.stop.1 <= part.end || without(Mutant::DivergedLeads);
     path.iter().any(|(timeline, part)| *timeline == backup.stop.0 && ends_in(part))
@@ -132,7 +132,8 @@ impl RetainedSet {
         self.backups.entry(backup.id.clone()).or_default().insert(reason);
     }
 
-    /// Keeps the WAL from `from` to `until`, or to the end of the path.
+    /// Marks the WAL along a replay path as retained, from `from` to `until` or to the end of the
+    /// path.
     fn keep_wal(
         &mut self,
         path: &[(Timeline, Range<Lsn>)],
@@ -245,7 +246,7 @@ pub fn compute_retained(
     retained
 }
 
-/// The next step for unneeded objects.
+/// Which unneeded repository objects to remove now, and which to mark for later removal.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExpiryPlan {
     /// Objects to remove now: they have been unneeded for the whole grace period.

@@ -63,8 +63,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial backoff after a failure. It doubles with each retry.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Maximum backoff while a location lacks its repository: status shows no recovery window until
-/// every member has seen it return.
+/// Maximum retry backoff while a configured location does not hold its backup repository. It is
+/// short because the status shows no recovery window until every member has seen the repository
+/// return.
 const WRONG_REPOSITORY_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Runs a test restore of the newest backup and records the result in the repositories. An error
@@ -135,9 +136,11 @@ struct BackupScheduler {
     signals: SchedulerSignals,
     status: BackupStatus,
     written_status: Option<BackupStatus>,
-    /// Present on the primary. It outlives the connection to the server, to archive the WAL of a shutdown.
+    /// The WAL archiver, present on the primary. It outlives the connection to PostgreSQL, to
+    /// archive the WAL of a shutdown.
     archiver: Option<Archiver>,
-    /// The last combined refresh token that was acted on.
+    /// The last cluster-wide refresh token that this member acted on. A new token asks it to read
+    /// the repositories again.
     cluster_token: Option<u64>,
     survey: SurveySchedule,
     /// Names of the backups and test restores at the primary's last survey.
@@ -151,7 +154,8 @@ struct BackupScheduler {
     /// Since when a new base backup is known to be needed at once; `None` while a usable one
     /// exists.
     backup_needed_since: Option<WallMillis>,
-    /// Problems that are reported until the next survey.
+    /// Problems found by the last survey of the backup repositories. They are reported until the
+    /// next one.
     survey_problems: Vec<String>,
     /// The running base backup. It yields an error message if it fails.
     backup: Option<JoinHandle<Option<String>>>,

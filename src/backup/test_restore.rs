@@ -24,14 +24,16 @@ pub use self::verification::Verification;
 use crate::base::BackupSummary;
 use crate::{Cipher, Error, Repositories};
 
-/// Repository folder of the records.
+/// Folder of a backup repository that holds the test restore records.
 const FOLDER: &str = "trial";
-/// Check reports share the folder, so that one listing finds both. They sort after all test restores.
+/// Name prefix of repository check reports. They share a folder with the test restore records, so
+/// that one listing finds both, and sort after them.
 pub(crate) const CHECK_PREFIX: &str = "trial/check-";
-/// Upper bound for a record. A check report lists all lost objects.
+/// Maximum size of a test restore record or repository check report. A check report lists all lost
+/// objects.
 const RECORD_BYTES_MAX: usize = 64 << 20;
-/// Number of records to retain, in addition to the last successful one. Decisions use the newest
-/// records; the older ones are for operators.
+/// Number of test restore records to retain, in addition to the last successful one. Decisions use
+/// the newest records; the older ones are for operators.
 const RETAINED_RECORDS: usize = 12;
 
 /// The result of one test restore.
@@ -45,19 +47,21 @@ pub struct TestRestoreRecord {
     pub ended: WallMillis,
     /// Timeline and LSN up to which WAL was replayed.
     pub until: (Timeline, Lsn),
-    /// Checks performed in addition to verifying that every block and all WAL are present.
+    /// Checks that the test restore performed in addition to verifying that every block and all WAL
+    /// are present.
     #[serde(default)]
     pub checked: Vec<String>,
     /// Description of the damage found, or `None` on success.
     #[serde(default)]
     pub damage: Option<String>,
-    /// The repositories that were configured. Empty in records of earlier versions.
+    /// The backup repositories that were configured at the time of the test restore. Empty in
+    /// records of earlier versions.
     #[serde(default)]
     pub repositories: Vec<String>,
     /// The repositories that were read completely and can each restore the backup alone.
     #[serde(default)]
     pub verified_repositories: Vec<String>,
-    /// Why the tables were not checked, if they were not.
+    /// Why the test restore did not check the tables with `pg_amcheck`, if it did not.
     #[serde(default)]
     pub skipped: Option<SkippedTableCheck>,
 }
@@ -146,7 +150,8 @@ async fn read_record<T: DeserializeOwned>(
     }
 }
 
-/// The names of the test restore records and of the check reports, oldest first.
+/// Lists the object names of the test restore records and of the repository check reports, oldest
+/// first.
 async fn list_names(repositories: &Repositories) -> Result<(Vec<String>, Vec<String>), Error> {
     let all = repositories
         .skip_unreachable()
@@ -161,13 +166,14 @@ pub(crate) async fn check_names(repositories: &Repositories) -> Result<Vec<Strin
     Ok(list_names(repositories).await?.1)
 }
 
-/// A name for a check report that sorts after the previous one, whatever the hosts' clocks say.
+/// Returns an object name for a repository check report that sorts after the previous report's,
+/// whatever the hosts' clocks say.
 pub(crate) fn check_name(ended: WallMillis, previous: Option<&String>) -> String {
     let previous = previous.and_then(|name| name.strip_prefix(CHECK_PREFIX)?.parse::<u64>().ok());
     format!("{CHECK_PREFIX}{:013}", ended.0.max(previous.map_or(0, |at| at.saturating_add(1))))
 }
 
-/// Returns the names of the records that are not about to be removed.
+/// Returns the object names of the test restore and check records that are not about to be removed.
 pub(crate) async fn current_names(repositories: &Repositories) -> Result<BTreeSet<String>, Error> {
     let (records, mut checks) = list_names(repositories).await?;
     Ok(records.into_iter().rev().take(RETAINED_RECORDS).chain(checks.pop()).collect())
@@ -204,7 +210,7 @@ pub fn failed(records: &[TestRestoreRecord]) -> BTreeSet<String> {
 pub struct TestRestoreVerdict {
     /// The last backup that was verified, and when.
     pub verified: Option<(String, WallMillis)>,
-    /// Description of the damage and of the next step.
+    /// Description of the backup damage that a test restore found, and of the next step.
     pub damage: Option<String>,
     /// Whether a full base backup, which reuses no stored data, must be taken immediately.
     pub needs_full_backup: bool,

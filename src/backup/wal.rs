@@ -36,10 +36,11 @@ use tracing::warn;
 use crate::keys::signature::unsigned_digest;
 use crate::{Error, Keys, ObjectInfo, Repositories};
 
-/// The folder of timeline histories. They are signed but not encrypted: they hold only numbers, which help in a disaster.
+/// The folder of timeline histories. They are signed but not encrypted: they hold only numbers,
+/// which help in a disaster.
 const HISTORY_FOLDER: &str = "timeline";
-/// Prefix of the last line of a signed history. PostgreSQL and versions that do not sign treat the
-/// line as a comment.
+/// Prefix of the signature line that ends a signed timeline history file. PostgreSQL, and Quorate
+/// versions that do not sign, treat the line as a comment.
 const SIGNATURE_PREFIX: &str = "# signature: ";
 
 fn history_name(timeline: Timeline) -> String {
@@ -97,7 +98,8 @@ pub fn open_history(
     Ok(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-/// The object under `timeline/` for a history.
+/// Returns the signed content of a timeline history, as stored under `timeline/` in a backup
+/// repository.
 pub fn signed_history(repositories: &Repositories, history: &TimelineHistory) -> Bytes {
     let text = history.render();
     let signature = |keys: &Keys| keys.sign(&history_name(history.timeline), text.as_bytes());
@@ -107,7 +109,8 @@ pub fn signed_history(repositories: &Repositories, history: &TimelineHistory) ->
     }
 }
 
-/// Stores the history of the primary's timeline, unless it is there. Replaces one that is damaged or forged.
+/// Stores the history of the primary's timeline in the repositories, unless they have it. Replaces
+/// a damaged or forged copy.
 async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Result<(), Error> {
     let (name, object) = (history_name(own.timeline), signed_history(repositories, own));
     // The reasons are free text, and may differ between members.
@@ -124,7 +127,8 @@ async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Re
     }
 }
 
-/// Digests of all intact histories, for the record of the first format 2 key.
+/// Returns the digests of all intact timeline histories in the repositories, for the record of the
+/// first format 2 encryption key.
 pub(crate) async fn history_digests(repositories: &Repositories) -> Result<Vec<String>, Error> {
     let mut digests = Vec::new();
     for ObjectInfo { name, .. } in repositories.list(HISTORY_FOLDER, "").await? {

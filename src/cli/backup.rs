@@ -55,7 +55,8 @@ enum BackupCommand {
     },
     /// List the timelines, with their parents, fork points and restorable times
     Timelines,
-    /// Read every object in each repository, and repair damaged or missing ones from another. Needs no PostgreSQL
+    /// Read every object in each repository, and repair damaged or missing ones from another. Needs
+    /// no PostgreSQL
     Check {
         /// Only report, and write nothing
         #[arg(long)]
@@ -100,13 +101,14 @@ pub(super) struct BackupConfigArgs {
     /// A file with the key as `hactl backup key` printed it, for when the secret is lost
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Read only this repository: its address, or its number in the configuration (from 1). Not for commands that write
+    /// Read only this repository: its address, or its number in the configuration (from 1). Not for
+    /// commands that write
     #[arg(long, global = true, value_name = "ADDRESS|NUMBER")]
     repository: Option<String>,
 }
 
 impl BackupCommand {
-    /// Whether the command accepts `--repository`.
+    /// Whether this `hactl backup` subcommand only reads, and so accepts `--repository`.
     fn is_read_only(&self) -> bool {
         matches!(
             self,
@@ -126,7 +128,7 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
 }
 
 impl BackupConfigArgs {
-    /// Reads the configuration for a command that writes to the repositories.
+    /// Reads the backup configuration for a command that writes to the repositories.
     pub(super) fn read(&self) -> Result<BackupContext, Failure> {
         match &self.repository {
             Some(name) => Err(Failure::Usage(format!(
@@ -137,7 +139,8 @@ impl BackupConfigArgs {
         }
     }
 
-    /// Reads the configuration for a command that may use a single repository.
+    /// Reads the backup configuration for a command that `--repository` may restrict to one
+    /// repository.
     pub(super) fn read_selected(&self) -> Result<BackupContext, Failure> {
         let usage = |error: quorate_config::Error| Failure::Usage(error.to_string());
         let secret_error =
@@ -258,7 +261,7 @@ pub(super) async fn run(
     result
 }
 
-/// Selects the member of this node that the command applies to.
+/// Selects the cluster member on this node to which a `hactl backup` command applies.
 fn select_member(
     backup_context: &BackupContext,
     cluster: Option<&str>,

@@ -251,7 +251,8 @@ fn change_text(c: &v1::SpecChange) -> String {
     }
 }
 
-/// Validates a document, shows the diff, asks for confirmation, and submits the change.
+/// Validates a new cluster configuration, shows the diff, asks for confirmation, and submits the
+/// change.
 async fn change(
     mut context: CommandContext,
     base: v1::GetSpecResponse,
@@ -301,7 +302,7 @@ async fn change(
     })
 }
 
-/// Formats the changes as lines with `-` and `+`.
+/// Formats changes to the cluster configuration as diff lines with `-` and `+`.
 fn diff(changes: &[v1::SpecChange]) -> String {
     let mut out = String::new();
     for c in changes {

@@ -2,8 +2,8 @@
 //!
 //! A command that interrupts, terminates or removes something uses this module in three steps:
 //! 1. Its arguments include `#[command(flatten)] consent: Consent`, which adds `--yes`.
-//! 2. It calls [`Consent::require_promptable`] before any request to the control plane. Without a terminal
-//!    and without `--yes`, the command exits there with code 2 and a hint.
+//! 2. It calls [`Consent::require_promptable`] before any request to the control plane. Without a
+//!    terminal and without `--yes`, the command exits there with code 2 and a hint.
 //! 3. Once it knows what would happen, it calls [`Consent::ask`], or [`Consent::ask_for_name`] if
 //!    data would be lost, with a question that states the risk.
 //!
@@ -43,7 +43,8 @@ impl Consent {
         require_yes(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"))
     }
 
-    /// Asks the operator to type the name of what would be lost, which cannot happen by accident.
+    /// Asks the operator to confirm data loss by typing the name of what would be lost, which rules
+    /// out an accidental confirmation.
     pub(super) fn ask_for_name(&self, question: &str, name: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());

@@ -54,15 +54,17 @@ pub(super) struct UnixMillis(pub(super) u64);
 /// The purpose of a time argument, which determines the parts that may be omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TimePurpose {
-    /// A recovery target: the zone is required, and `10m` is in the past.
+    /// The time is a recovery target: its zone is required, and `10m` means ten minutes ago.
     Target,
-    /// A scheduled action: the zone is required, and so is the sign of `+2h`.
+    /// The time is the start of a scheduled action: its zone is required, and so is the sign of
+    /// `+2h`.
     Schedule,
-    /// The start of a listing: the default zone is UTC, and `10m` is in the past.
+    /// The time is the start of a listing of events or log lines: the default zone is UTC, and
+    /// `10m` means ten minutes ago.
     Filter,
 }
 
-/// Parses a recovery target.
+/// Parses the target time of a point-in-time recovery.
 pub(super) fn parse_recovery_time(text: &str) -> Result<UnixMicros, String> {
     parse_now(text, TimePurpose::Target)
 }

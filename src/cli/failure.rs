@@ -15,7 +15,7 @@ pub(super) enum Failure {
     /// The command was refused by a local check.
     Refused {
         message: String,
-        /// Suggested fix. May be empty.
+        /// Suggested fix for the refused command. May be empty.
         hint: String,
     },
     /// A request to the control plane failed.
@@ -28,10 +28,11 @@ pub(super) enum Failure {
     NoTerminal,
     /// The operation had not completed at the deadline.
     StillRunning(u64),
-    /// A revision was committed, but not all members had applied it at the deadline.
+    /// A revision of the cluster configuration was committed, but not all members had applied it at
+    /// the deadline.
     RevisionPending {
         revision: u64,
-        /// Members that have not reported the revision.
+        /// Members that have not reported the new configuration revision.
         members: Vec<String>,
     },
     /// The operator interrupted the wait for an operation.
@@ -40,20 +41,20 @@ pub(super) enum Failure {
     Io(io::Error),
 }
 
-/// Success.
+/// Exit code of `hactl` on success.
 const SUCCESS: u8 = 0;
-/// The command was refused or failed.
+/// Exit code of `hactl` if the command was refused or failed.
 pub(super) const REFUSED: u8 = 1;
-/// The command line or the configuration is wrong.
+/// Exit code of `hactl` if the command line or the configuration is wrong.
 const USAGE: u8 = 2;
 /// `hactl doctor` found warnings. It uses the exit codes of monitoring plugins: 0, 1, 2, and 3 for
 /// unknown.
 pub(super) const WARNINGS: u8 = 1;
-/// `hactl doctor` found problems.
+/// Exit code if `hactl doctor` found problems.
 pub(super) const PROBLEMS: u8 = 2;
-/// No node responded, or there is no leader.
+/// Exit code of `hactl` if no node responded, or there is no Raft leader.
 pub(super) const UNREACHABLE: u8 = 3;
-/// The outcome is unknown.
+/// Exit code of `hactl` if the outcome of the command is unknown.
 pub(super) const UNKNOWN: u8 = 4;
 
 /// All exit codes with their meanings. Scripts can rely on them.
@@ -76,7 +77,8 @@ impl Failure {
         Failure::Refused { message: message.into(), hint: hint.into() }
     }
 
-    /// The refusal for failed checks of the control plane. Its hint names the first one's rule.
+    /// Builds the error for a command whose preconditions the control plane rejected. Its hint
+    /// names the rule of the first failed check.
     pub(super) fn from_checks(problems: &[v1::Check]) -> Self {
         let all: Vec<&str> = problems.iter().map(|p| p.message.as_str()).collect();
         let hint = problems.first().map(|first| format!("rule {}; see `hactl status`", first.rule));
@@ -168,7 +170,8 @@ impl Failure {
     }
 }
 
-/// Returns a hint on how to check an operation that is no longer waited for.
+/// Returns a hint on how to check the state of an operation after `hactl` has stopped waiting for
+/// it.
 fn operation_hint(id: u64) -> String {
     format!("see `hactl operation show {id}`, wait again by `hactl operation wait {id}`")
 }

@@ -30,9 +30,9 @@ use failure::Failure;
 use inspect::leaderless::{ControllerStates, LeaderResult};
 use render::output::{ColorMode, Format};
 
-/// Default timeout for a response.
+/// Default timeout of `hactl` for a response from the control plane.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default timeout for an operation to complete.
+/// Default time that `hactl` waits for an operation, such as a switchover, to complete.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Paths of the local node's API socket: with the `run_dir` of the example configuration, and with
@@ -339,7 +339,8 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     }
 }
 
-/// Returns the candidate settings files in order. Only the first that exists is read.
+/// Returns the paths at which `hactl` looks for its settings file, in order. Only the first that
+/// exists is read.
 fn settings_files() -> Vec<PathBuf> {
     let home = std::env::var_os("HOME").filter(|h| !h.is_empty());
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|c| !c.is_empty());

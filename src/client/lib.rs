@@ -22,7 +22,7 @@ use tonic::{Code, Response, Status};
 pub const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// Maximum wait for the response to one read before the next endpoint is tried.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum share of the timeout that each endpoint gets.
+/// Minimum time that each endpoint gets when a call's timeout is divided among the endpoints.
 const MIN_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Delay before all endpoints are tried again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -52,12 +52,12 @@ pub struct Refusal {
     pub infos: Vec<v1::ErrorInfo>,
 }
 
-/// An endpoint that did not respond.
+/// A control API endpoint that did not respond to a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Silence {
     /// The endpoint, as `host:port`.
     pub endpoint: String,
-    /// The cause, phrased as a clause.
+    /// Why the endpoint did not respond, phrased as a clause.
     pub why: String,
 }
 
@@ -67,7 +67,7 @@ pub enum Error {
     /// An endpoint is not `host:port`.
     #[error("{endpoint:?} is not an endpoint: host:port is wanted")]
     BadEndpoint {
-        /// The invalid text.
+        /// The text that is not a valid `host:port` endpoint.
         endpoint: String,
     },
     /// None of the endpoints responded.
@@ -82,7 +82,7 @@ pub enum Error {
     /// A change was sent, and it is unknown whether it takes effect.
     #[error("the outcome is unknown: {why}")]
     UnknownOutcome {
-        /// The cause.
+        /// Why the outcome of the change is unknown.
         why: String,
     },
 }
@@ -93,7 +93,8 @@ fn format_unreachable(unreachable: &[Silence]) -> String {
     each.join(", ")
 }
 
-/// A configuration with the flags that older servers omit when they are false.
+/// Returns a copy of a cluster configuration in which the flags that older nodes omit when false
+/// are explicitly set.
 fn with_flags(spec: &Option<v1::ClusterSpec>) -> Option<v1::ClusterSpec> {
     let mut spec = spec.clone()?;
     spec.encryption_required.get_or_insert(false);
@@ -111,11 +112,11 @@ enum CallKind {
     Once,
 }
 
-/// The next step after an error from one endpoint.
+/// What the API client does next after an error from one endpoint.
 enum NextStep {
-    /// Try the leader at this address.
+    /// Retry the call on the Raft leader at this address.
     Follow(String),
-    /// Try another endpoint.
+    /// Retry the call on another endpoint.
     Other,
     /// The endpoint runs a version without this call. Another endpoint may be newer.
     Older(Refusal),
@@ -123,7 +124,8 @@ enum NextStep {
     Stop(Error),
 }
 
-/// Separates a node's Unix socket from the address of another node that is called through it.
+/// Separator in a relayed endpoint, between the local node's Unix socket and the address of the
+/// node that is called through it.
 const RELAY_SEPARATOR: &str = " for ";
 
 /// Returns the endpoint by which a client of `endpoint` reaches the node at `address`. If
@@ -183,12 +185,12 @@ impl Client {
         Self { limit, ..self }
     }
 
-    /// Sets the credentials to present, if any.
+    /// Sets the credentials, if any, with which the client authenticates to the control API.
     pub fn holding(self, credentials: Option<Holder>) -> Self {
         Self { holder: credentials, ..self }
     }
 
-    /// Returns a client with the same endpoints and credentials but its own connections.
+    /// Returns a copy of this API client with its own connections and the call timeout `limit`.
     pub fn anew(&self, limit: Duration) -> Self {
         let Self { endpoints, holder: credentials, .. } = self.clone();
         let (channels, operation_timeout) = (BTreeMap::new(), limit);
@@ -202,7 +204,7 @@ impl Client {
         }
     }
 
-    /// Returns a client with the same credentials that calls only `endpoint`.
+    /// Returns an API client that uses this client's credentials but calls only `endpoint`.
     pub fn of_one(&self, endpoint: &str, limit: Duration) -> Self {
         Self { endpoints: vec![endpoint.to_owned()], ..self.anew(limit) }
     }
@@ -344,7 +346,7 @@ impl Client {
         self.once(&request.cluster, false, &request, call).await
     }
 
-    /// Pauses a cluster.
+    /// Pauses automatic actions in a cluster, including failover.
     pub async fn pause(
         &mut self,
         mut request: v1::PauseRequest,
@@ -411,7 +413,7 @@ impl Client {
         Ok(response.operation.unwrap_or_default())
     }
 
-    /// Returns the call timeout.
+    /// Returns the timeout of one control API call.
     pub fn limit(&self) -> Duration {
         self.limit
     }
@@ -550,8 +552,8 @@ impl Client {
         }
     }
 
-    /// Makes a call with a request. A call without side effects may be retried; a change is sent
-    /// once.
+    /// Sends a request to the control API. A call without side effects may be retried; a change is
+    /// sent once.
     ///
     /// # Errors
     /// [`Error::UnknownOutcome`] if a change was sent and got no definite response.

@@ -45,7 +45,8 @@ pub struct BackupConfig {
     pub verify_database: String,
     /// The operator's custom base backup command, run on the base backup schedule.
     pub command: Option<String>,
-    /// Timeout of the custom command, after which it is terminated.
+    /// Timeout of the operator's custom base backup command, in hours, after which it is
+    /// terminated.
     pub command_hours_max: u64,
     /// Commands that restore a member's data with the operator's own tool.
     pub restore: Option<RestoreCommands>,
@@ -56,9 +57,9 @@ pub struct BackupConfig {
 /// Commands that restore a backup with an external tool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreCommands {
-    /// Restores the newest base backup into the directory `$QUORATE_DATA`.
+    /// Command that restores the newest base backup into the directory `$QUORATE_DATA`.
     pub files: String,
-    /// Fetches the WAL file `%f` to `%p`.
+    /// Command that fetches the archived WAL file `%f` to `%p`.
     pub wal: String,
 }
 

@@ -18,14 +18,16 @@ use toml::{Table, Value};
 use crate::section::{Section, describe_type};
 use crate::{ConfigProblem, timing};
 
-/// Keys that cannot be changed and so must not appear in a document, each with the reason.
+/// Cluster options that cannot be changed and so must not appear in an edited cluster
+/// configuration, each with the reason.
 const IMMUTABLE_KEYS: [(&str, &str); 3] = [
     ("name", "is the name of the cluster, which never changes"),
     ("bootstrap_members", "counted before there was data, and never changes"),
     ("timing", "never changes: leases that are held rest on it"),
 ];
 
-/// Returns all keys that a document may have, and those that are refused with a reason.
+/// Returns all keys that a cluster configuration document may have, and those that are refused with
+/// a reason.
 pub fn spec_keys() -> impl Iterator<Item = &'static str> {
     let fixed = IMMUTABLE_KEYS.iter().map(|(key, _)| *key);
     SPEC_OPTIONS.iter().map(|key| key.name).chain(fixed).chain(["strict"])
@@ -247,7 +249,7 @@ fn read_database(mut s: Section, found: &mut Vec<ConfigProblem>) -> DatabaseSpec
     database
 }
 
-/// Converts a spec to a TOML document with every key that has a value.
+/// Converts a cluster configuration to a TOML document with every key that has a value.
 pub fn spec_to_document(spec: &ClusterSpec) -> Table {
     let value = |key: &spec::SpecOption| match &key.kind {
         OptionKind::Mode => Some(mode_name(spec.synchronous).into()),

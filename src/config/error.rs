@@ -12,11 +12,11 @@ pub enum Error {
     #[error("{}:{line}:{column}: not valid TOML: {problem}. To mend it: correct this line", file.display())]
     Syntax {
         file: PathBuf,
-        /// Line, counted from 1.
+        /// Line of the syntax error in the configuration file, counted from 1.
         line: usize,
-        /// Column in bytes, counted from 1.
+        /// Column of the syntax error in bytes, counted from 1.
         column: usize,
-        /// The parser's message.
+        /// The TOML parser's error message.
         problem: String,
     },
     /// The file is valid TOML but not a safe configuration. Contains every problem found, in
@@ -24,7 +24,7 @@ pub enum Error {
     #[error("{}", format_problems(file, problems))]
     Invalid {
         file: PathBuf,
-        /// At least one problem.
+        /// The validation problems found in the configuration file; never empty.
         problems: Vec<ConfigProblem>,
     },
 }

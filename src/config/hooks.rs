@@ -24,15 +24,15 @@ pub struct Hooks {
     pub on_role_change: Option<PathBuf>,
     /// Run before a promotion, which waits for it: `<program> cluster member epoch`.
     pub before_promotion: Option<PathBuf>,
-    /// Whether the member abandons the epoch if `before_promotion` fails. Otherwise it is promoted
-    /// anyway.
+    /// Whether the member abandons its promotion if the `before_promotion` hook fails. Otherwise it
+    /// is promoted anyway.
     pub before_promotion_required: bool,
     /// Timeout of `before_promotion`.
     pub before_promotion_timeout_ms: u64,
     /// Run once, on the member that created the first data directory, as soon as it accepts writes:
     /// `<program> cluster member connection-string`.
     pub after_bootstrap: Option<PathBuf>,
-    /// Timeout of the other hooks.
+    /// Timeout of all hooks except `before_promotion`, in milliseconds.
     pub timeout_ms: u64,
     /// The user that hooks run as; `None` for the user that PostgreSQL runs as.
     pub run_as: Option<String>,
@@ -65,7 +65,7 @@ impl Hooks {
     }
 }
 
-/// Reads a hooks section.
+/// Reads a `[hooks]` or `[member.hooks]` section of the configuration file.
 pub(super) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
     let mut program = |key: &'static str| {
         let text = s.text(key, "\"/etc/quorate/hooks/program\"")?;

@@ -15,7 +15,8 @@ use crate::{
     Secret,
 };
 
-/// The longest socket name that a guard creates in its directory.
+/// The longest socket name that a member's guard process creates in its directory, for checking the
+/// length limit of socket paths.
 const GUARD_SOCKET_FILE: &str = "guard.sock";
 
 /// Checks `config` against this machine and the current user. Returns all problems; any of them
@@ -223,7 +224,8 @@ mod tests {
 
     use super::*;
 
-    /// Creates a configuration in `dir`, with a valid secret, that the current user can run.
+    /// Creates a test configuration in `dir`, with a valid secret file, that the current user can
+    /// run.
     fn config(dir: &Path) -> Config {
         let text = r#"
             control_plane = "demo"

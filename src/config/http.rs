@@ -12,11 +12,11 @@ pub const HTTP_PORT: u16 = 8008;
 /// Settings of a node's HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// Listen address; `None` disables the server.
+    /// Listen address of the node's HTTP server; `None` disables it.
     pub listen: Option<SocketAddr>,
-    /// Whether `listen` was set explicitly.
+    /// Whether the HTTP listen address was set in the configuration file rather than defaulted.
     pub listen_is_explicit: bool,
-    /// Additional host names of the node under which clients may read more than health checks.
+    /// Additional host names of the node under which HTTP clients may read more than health checks.
     pub names: Vec<String>,
     /// Whether cluster status and configuration are readable without authentication even if the
     /// control API is closed.

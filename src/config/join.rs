@@ -32,15 +32,15 @@ pub struct JoinFile {
     pub authority: Option<String>,
     /// Time after which the node can no longer join, in milliseconds since 1970.
     pub expires_unix_ms: u64,
-    /// The new node.
+    /// The node that joins the control plane with this file.
     pub node: JoiningNode,
-    /// Timing options of section `[raft]`.
+    /// Timing options for section `[raft]` of the joining node's configuration.
     #[serde(default)]
     pub raft: BTreeMap<String, u64>,
-    /// Options of section `[timing]`.
+    /// Options for section `[timing]` of the joining node's configuration.
     #[serde(default)]
     pub timing: BTreeMap<String, u64>,
-    /// The existing controllers.
+    /// The controllers of the control plane that the new node joins.
     pub controller: Vec<KnownController>,
 }
 
@@ -53,7 +53,7 @@ impl std::fmt::Debug for JoinFile {
     }
 }
 
-/// The new node of a join file.
+/// Identity and address of the node that a join file admits to the control plane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoiningNode {
@@ -74,28 +74,29 @@ fn is_zero(id: &u64) -> bool {
 /// Local settings of the joining machine, which the join file does not contain.
 #[derive(Debug, Clone)]
 pub struct JoinOptions {
-    /// Path to which the configuration is written.
+    /// Path to which the joining node's configuration file is written.
     pub config: PathBuf,
-    /// Path to which the secret is written.
+    /// Path to which the joining node writes the control plane's shared secret.
     pub secret: PathBuf,
     /// The node's data directory.
     pub data_dir: PathBuf,
     /// Listen address. Defaults to the node's address if that is an IP address, else to all
     /// interfaces with the same port.
     pub listen: Option<SocketAddr>,
-    /// Additional sections, such as `[[cluster]]` and `[[member]]`.
+    /// Additional TOML sections for the joining node's configuration, such as `[[cluster]]` and
+    /// `[[member]]`.
     pub sections: String,
 }
 
 /// Error from loading a join file. It never contains the secret.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The file cannot be read, or is accessible to other users.
+    /// The join file cannot be read, or is accessible to other users.
     #[error("{0}")]
     File(crate::ConfigProblem),
     #[error("{file}: this is no join file of `hactl node add`: {problem}")]
     Syntax { file: PathBuf, problem: String },
-    /// A field has an invalid value.
+    /// A field of the join file has an invalid value.
     #[error("{file}: {field}: {problem}")]
     Field { file: PathBuf, field: &'static str, problem: String },
 }

@@ -82,7 +82,7 @@ pub const RUN_AS_DEFAULT: &str = "postgres";
 
 /// Name of the status file that the backup process writes to a member's state directory.
 pub const BACKUP_STATUS_FILE: &str = "backup.json";
-/// Name of the status file for the operator's custom base backup command.
+/// Name of the file that records the status of the operator's custom base backup command.
 pub const COMMAND_STATUS_FILE: &str = "backup-command.json";
 
 /// A role of a node.
@@ -108,19 +108,20 @@ pub enum LogFormat {
 /// Policy for hosts whose kernel cannot guarantee that a whole process tree terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FencingPolicy {
-    /// A member on such a host never gets a lease.
+    /// A member never gets a primary lease on a host that cannot guarantee that all PostgreSQL
+    /// processes terminate.
     Required,
-    /// The member gets a lease, and the status shows the weaker fencing. Two primaries are briefly
-    /// possible.
+    /// A member gets a primary lease even on a host that cannot guarantee fencing, and the status
+    /// shows the weaker fencing. Two primaries are briefly possible.
     BestEffort,
 }
 
-/// Section `[node]`.
+/// Section `[node]`: the name, roles, addresses and directories of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
     /// Name of the node, unique in the control plane.
     pub name: NodeName,
-    /// At least one role.
+    /// The roles of this node: at least one of controller, agent and proxy.
     pub roles: BTreeSet<Role>,
     /// Listen address of the gRPC server.
     pub listen: SocketAddr,
@@ -147,9 +148,9 @@ pub struct TlsFiles {
 pub struct ControllerConfig {
     /// Raft node ID.
     pub id: NodeId,
-    /// Node name.
+    /// Name of the node that runs this controller.
     pub name: NodeName,
-    /// gRPC address, equal to that node's `advertise`.
+    /// gRPC address of this controller, equal to the `advertise` option of its node.
     pub address: Address,
 }
 
@@ -159,7 +160,7 @@ pub struct VirtualAddress {
     pub address: Ipv4Addr,
     /// Network prefix length.
     pub prefix: u8,
-    /// The local network interface that gets the address.
+    /// The local network interface to which the virtual IP is assigned.
     pub interface: String,
 }
 
@@ -169,7 +170,7 @@ pub struct MemberConfig {
     pub cluster: ClusterName,
     /// Member name, unique in the cluster.
     pub name: MemberName,
-    /// The address at which other members and clients reach the server.
+    /// The address at which other members and clients reach this member's PostgreSQL server.
     pub address: Address,
     /// PostgreSQL's `listen_addresses`. Defaults to the IP address in `address`, or `*` if that is
     /// a host name.
@@ -178,9 +179,10 @@ pub struct MemberConfig {
     pub virtual_address: Option<VirtualAddress>,
     /// Listen address for this member's health checks, in addition to the node's HTTP port.
     pub http_listen: Option<SocketAddr>,
-    /// Additional host names and IP addresses that clients use for the server.
+    /// Additional host names and IP addresses that clients use for this member, for its TLS
+    /// certificate.
     pub certificate_names: Vec<String>,
-    /// PGDATA.
+    /// The member's PostgreSQL data directory (PGDATA).
     pub data_dir: PathBuf,
     /// Server log directory. Defaults to `<node.data_dir>/log/<cluster>.<name>`.
     pub log_dir: PathBuf,
@@ -193,15 +195,18 @@ pub struct MemberConfig {
     pub run_as: Option<String>,
     /// File with the superuser's password; `None` derives the password from the shared secret.
     pub superuser_password_file: Option<PathBuf>,
-    /// File with the replication role's password; `None` derives it.
+    /// File with the replication role's password; `None` derives the password from the shared
+    /// secret.
     pub replication_password_file: Option<PathBuf>,
-    /// File with the password of the `pg_rewind` role; `None` derives it.
+    /// File with the password of the `pg_rewind` role; `None` derives the password from the shared
+    /// secret.
     pub rewind_password_file: Option<PathBuf>,
-    /// Policy if fencing cannot be guaranteed.
+    /// Whether this member may become primary on a host that cannot guarantee fencing.
     pub fencing: FencingPolicy,
     /// Tags that control what the member may be used for.
     pub tags: Tags,
-    /// Whether the data of an existing server in `data_dir` may be adopted, see `hactl cluster adopt`.
+    /// Whether the data of an existing server in `data_dir` may be adopted, see `hactl cluster
+    /// adopt`.
     pub adopt: bool,
     /// Whether the member belongs to a standby cluster, which replays the backups of a cluster in
     /// another data center.
@@ -210,15 +215,16 @@ pub struct MemberConfig {
     pub stream: Option<StreamConfig>,
     /// Among equally good candidates, the one with the highest priority is promoted.
     pub failover_priority: i32,
-    /// Maximum number of replaced data directories to keep.
+    /// Maximum number of old data directories to keep after the member's data was replaced.
     pub aside_count_max: u32,
-    /// Maximum total size of the replaced data directories; 0 means no limit.
+    /// Maximum total size of the old data directories kept after the member's data was replaced; 0
+    /// means no limit.
     pub aside_bytes_max: u64,
     /// Hook programs: the member's own, or else the node's.
     pub hooks: Hooks,
 }
 
-/// A valid configuration.
+/// The validated configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Path of the configuration file.
@@ -227,9 +233,9 @@ pub struct Config {
     pub control_plane: String,
     /// File of the secret that all nodes of the control plane share; read by [`Secret::load`].
     pub secret_file: PathBuf,
-    /// The operator's own certificate, if any.
+    /// The operator's own TLS certificate, presented to clients instead of the node's, if any.
     pub tls: Option<TlsFiles>,
-    /// This node.
+    /// Settings of this node, from section `[node]`.
     pub node: NodeConfig,
     /// Raft timing and this node's Raft ID.
     pub raft: RaftConfig,
@@ -248,7 +254,7 @@ pub struct Config {
     pub proxy: Option<ProxyConfig>,
     /// Backup settings.
     pub backup: Option<BackupConfig>,
-    /// Health checks and metrics.
+    /// Settings of the HTTP server for health checks and metrics.
     pub http: HttpConfig,
     /// Settings that are allowed but questionable, to be logged at startup.
     pub warnings: Vec<ConfigProblem>,

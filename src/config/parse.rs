@@ -261,7 +261,7 @@ fn read_clusters(
     clusters
 }
 
-/// Narrows a number whose range was already checked.
+/// Converts a configuration value to `u32`. Its range must already have been checked.
 fn narrow_u32(n: u64) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use quorate_host::atomic_file;
 use serde::{Deserialize, Serialize};
 
-/// File name of the cache in the node's data directory.
+/// Name of the file in the node's data directory that caches the known controllers.
 pub const PEER_CACHE_FILE: &str = "controllers.toml";
 
 /// ID, name and address of a known controller.
@@ -18,9 +18,9 @@ pub const PEER_CACHE_FILE: &str = "controllers.toml";
 pub struct KnownController {
     /// Raft node ID.
     pub id: u64,
-    /// Node name.
+    /// Name of the node that runs the controller.
     pub name: String,
-    /// `host:port`.
+    /// The controller's address, as `host:port`.
     pub address: String,
 }
 

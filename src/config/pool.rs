@@ -8,13 +8,14 @@ use quorate_pgwire::protocol::NAME_BYTES_MAX;
 use crate::section::Section;
 use crate::{ConfigProblem, PoolOverride, PoolSettings};
 
-/// Range of a limit over several pools.
+/// Allowed range of the server connection limits that span several pools, such as `servers_max`.
 const SERVERS: RangeInclusive<u64> = 1..=1_000_000;
-/// Range of `pool_size`.
+/// Allowed range of `pool_size`, the number of server connections in one pool.
 pub(super) const POOL_SIZE: RangeInclusive<u64> = 1..=10_000;
-/// Range of `pinned_max`.
+/// Allowed range of `pinned_max`, the number of pinned server connections that do not count against
+/// the pool size.
 const PINNED: RangeInclusive<u64> = 0..=10_000;
-/// Range of a timeout, up to 30 days.
+/// Allowed range of the connection pool timeouts, in milliseconds: up to 30 days.
 const TIMEOUT_MS: RangeInclusive<u64> = 100..=2_592_000_000;
 
 /// Reads the pooling options from `[proxy]`.
@@ -89,7 +90,7 @@ fn read_name(s: &mut Section, key: &'static str, example: &str) -> Option<String
     Some(name)
 }
 
-/// Refuses a section that would have no effect.
+/// Refuses a `[[proxy.pool]]` section that would have no effect.
 fn check_override(s: &mut Section, entry: &PoolOverride, earlier: &[PoolOverride]) {
     if entry.user.is_none() && entry.database.is_none() {
         let hint = "add user, database or both; limits for all pools belong in [proxy]";

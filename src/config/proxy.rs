@@ -29,7 +29,7 @@ pub struct ProxyConfig {
     pub pool_size: u64,
     /// Further limits and timeouts of transaction pooling.
     pub pool: PoolSettings,
-    /// Maximum time that a client waits for a server, in milliseconds.
+    /// Maximum time that a client of the proxy waits for a PostgreSQL server, in milliseconds.
     pub wait_ms: u64,
     /// Timeout for a client's startup packet and for its authentication, in milliseconds.
     pub login_ms: u64,
@@ -42,7 +42,7 @@ pub struct ProxyConfig {
     pub certificate: Option<TlsFiles>,
     /// Whether only TLS connections are accepted.
     pub encryption_required: bool,
-    /// TLS mode for connections to servers.
+    /// TLS mode for the proxy's connections to PostgreSQL servers.
     pub server_encryption: ServerEncryption,
     /// Load balancers that send a PROXY protocol header.
     pub proxy_protocol_from: Vec<Network>,
@@ -50,7 +50,7 @@ pub struct ProxyConfig {
     pub clusters: Vec<ProxyClusterConfig>,
 }
 
-/// One `[[proxy.cluster]]`.
+/// One `[[proxy.cluster]]` section: the proxy's ports and routing options for one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyClusterConfig {
     pub name: ClusterName,
@@ -66,7 +66,8 @@ pub struct ProxyClusterConfig {
     pub consistency: Consistency,
     /// Whether the proxy terminates TLS or passes it through.
     pub encryption: Encryption,
-    /// Whether the proxy checks the cluster's `hba` rules against each client's own address and encryption.
+    /// Whether the proxy checks the cluster's `hba` rules against each client's own address and
+    /// encryption.
     pub enforce_hba: bool,
     /// Maximum lag, in bytes of WAL, of a standby that serves reads.
     pub lag_bytes_max: Option<u64>,
@@ -82,7 +83,8 @@ pub struct ProxyHostConfig {
     pub proxy: ProxyConfig,
     /// Nodes from which the proxy gets its routes, as `host:port`.
     pub endpoints: Vec<String>,
-    /// Credentials for those nodes, if configured.
+    /// API credentials with which a proxy-only host fetches its routes from the nodes, if
+    /// configured.
     pub key: Option<ApiCredentials>,
 }
 
@@ -221,7 +223,7 @@ impl ProxyConfig {
         certificate.flat_map(|tls| crate::validate::check_tls_files(tls, keys)).collect()
     }
 
-    /// Returns the listen address for a port.
+    /// Returns the socket address on which the proxy listens for `port`.
     pub fn address(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.listen, port)
     }

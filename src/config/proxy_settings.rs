@@ -1,11 +1,13 @@
-//! Values of proxy and pool options that the proxy uses unchanged.
+//! Types for the proxy and connection pool options, shared by the configuration parser and the
+//! proxy.
 
 use std::time::Duration;
 
 /// Limits and timeouts of transaction pooling. Every limit applies per member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSettings {
-    /// Maximum number of pinned server connections per user and database that do not count against the pool size.
+    /// Maximum number of pinned server connections per user and database that do not count against
+    /// the pool size.
     pub pinned_max: usize,
     /// Maximum number of server connections to one database, across all users.
     pub database_servers_max: Option<usize>,
@@ -13,17 +15,20 @@ pub struct PoolSettings {
     pub user_servers_max: Option<usize>,
     /// Maximum number of server connections across all pools.
     pub servers_max: Option<usize>,
-    /// Limits of particular users and databases. The first entry that matches and sets a limit decides it.
+    /// Pool limits for particular users and databases. For each limit, the first matching entry
+    /// that sets it applies.
     pub overrides: Vec<PoolOverride>,
     /// An unused server connection is closed after this time.
     pub server_idle_timeout: Duration,
-    /// A server connection is closed at the first transaction boundary after this time, unless it is pinned.
+    /// A server connection is closed at the first transaction boundary after this time, unless it
+    /// is pinned.
     pub server_lifetime: Duration,
     /// A client that is idle outside a transaction is disconnected after this time.
     pub client_idle_timeout: Option<Duration>,
     /// A client that is idle inside a transaction is disconnected after this time.
     pub idle_in_transaction_timeout: Option<Duration>,
-    /// How long a client that sends transactions back to back keeps its server connection while others wait.
+    /// How long a client that sends transactions back to back keeps its server connection while
+    /// others wait.
     pub time_slice: Duration,
     /// Extensions that the operator declares to keep no state in a session.
     pub stateless_extensions: Vec<String>,
@@ -50,9 +55,9 @@ impl Default for PoolSettings {
 /// Limits of the pools that match a user, a database, or both.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PoolOverride {
-    /// The user; `None` matches every user.
+    /// The user whose connection pools get these limits; `None` matches every user.
     pub user: Option<String>,
-    /// The database; `None` matches every database.
+    /// The database whose connection pools get these limits; `None` matches every database.
     pub database: Option<String>,
     /// Replaces `pool_size` for each matching pool.
     pub pool_size: Option<usize>,
@@ -65,9 +70,9 @@ pub struct PoolOverride {
 /// Whether the primary serves read-only clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrimaryReads {
-    /// Only if no standby can.
+    /// The primary serves read-only clients only if no standby can.
     Fallback,
-    /// Always, like a standby.
+    /// The primary always serves read-only clients, like a standby.
     Always,
     Never,
 }
@@ -75,13 +80,13 @@ pub enum PrimaryReads {
 /// Selects where a client's TLS connection ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encryption {
-    /// At the proxy.
+    /// The proxy terminates the client's TLS connection.
     Terminate,
-    /// At the server (passthrough).
+    /// The proxy passes the client's TLS connection through to the PostgreSQL server.
     Passthrough,
 }
 
-/// TLS mode for connections to servers.
+/// TLS mode for the proxy's connections to PostgreSQL servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerEncryption {
     /// Never use TLS.
@@ -95,8 +100,9 @@ pub enum ServerEncryption {
 /// Read-your-writes scope: the writes that a client is guaranteed to see on a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// The session's own writes.
+    /// Reads on a standby see the session's own earlier writes.
     Session,
-    /// The writes of all clients of this proxy with the same user and database.
+    /// Reads on a standby see the earlier writes of all clients of this proxy with the same user
+    /// and database.
     User,
 }

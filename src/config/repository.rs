@@ -22,18 +22,20 @@ pub struct RepositoryConfig {
     pub region: Option<String>,
     /// S3: the ID of the access key. Azure: the storage account.
     pub account: Option<String>,
-    /// S3: the secret access key. Google: the key of a service account, as JSON. Azure: an access key, or a SAS.
+    /// S3: the secret access key. Google: the key of a service account, as JSON. Azure: an access
+    /// key, or a SAS.
     pub secret: Option<String>,
-    /// A file with the secret, reread whenever the store rejects it. For S3 it may be in the format
-    /// of `~/.aws/credentials`, with access key ID and session token.
+    /// A file with the object store's secret, reread whenever the store rejects it. For S3 it may
+    /// be in the format of `~/.aws/credentials`, with access key ID and session token.
     pub secret_file: Option<PathBuf>,
     /// The profile to use from a `secret_file` in the format of `~/.aws/credentials`.
     pub profile: Option<String>,
-    /// The source of temporary credentials: `instance`, or for S3 also `web_identity` or `container`.
+    /// The source of temporary credentials: `instance`, or for S3 also `web_identity` or
+    /// `container`.
     pub credentials: Option<String>,
-    /// S3: the URL of that source, if it is not the default.
+    /// S3: the URL from which temporary credentials are fetched, if it is not the default.
     pub credentials_endpoint: Option<String>,
-    /// The role to assume with a web identity.
+    /// ARN of the AWS role to assume with a web identity token.
     pub role_arn: Option<String>,
     /// A file with the web identity token, or with the authorization token of a container endpoint.
     pub token_file: Option<PathBuf>,
@@ -42,19 +44,19 @@ pub struct RepositoryConfig {
     /// Allows `http://` to other machines. Anyone on the network path can then see object names and
     /// sizes, and delete objects.
     pub plain_http: bool,
-    /// An HTTP proxy: `http://HOST:PORT`.
+    /// An HTTP proxy for requests to the object store: `http://HOST:PORT`.
     pub proxy: Option<String>,
-    /// A file with `USER:PASSWORD` for the proxy.
+    /// A file with `USER:PASSWORD` for the HTTP proxy in front of the object store.
     pub proxy_secret_file: Option<PathBuf>,
     /// S3: put the bucket into the host name instead of the path.
     pub virtual_hosted: bool,
-    /// S3: `AES256`, `aws:kms` or `aws:kms:dsse`.
+    /// S3: the server-side encryption mode, `AES256`, `aws:kms` or `aws:kms:dsse`.
     pub server_side_encryption: Option<String>,
-    /// S3: the KMS key. Implies `aws:kms`.
+    /// S3: the KMS key for server-side encryption. Implies `aws:kms`.
     pub kms_key_id: Option<String>,
     /// The storage class (Azure: access tier) of new objects.
     pub storage_class: Option<String>,
-    /// Never delete objects.
+    /// Whether objects are never deleted from this backup repository.
     pub append_only: bool,
 }
 
@@ -82,7 +84,7 @@ pub struct RepositoryAddress {
     pub kind: RepositoryKind,
     /// Bucket or container; empty for a directory.
     pub bucket: String,
-    /// Prefix of all object names.
+    /// Prefix of all object names in the backup repository.
     pub path: String,
 }
 

@@ -47,7 +47,7 @@ impl PasswordRole {
 pub struct Password(String);
 
 impl Password {
-    /// Returns the plaintext, for the code that sends it.
+    /// Returns the password or token in plaintext, for the code that sends it.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -93,7 +93,7 @@ impl Secret {
         })
     }
 
-    /// Returns the plaintext, for writing the secret file and for a joining node.
+    /// Returns the shared secret in plaintext, for writing the secret file and for a joining node.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -104,7 +104,8 @@ impl Secret {
         bytes.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
-    /// Derives the secret from which private standby names are made; see [`Self::standby_name_token`].
+    /// Derives the secret from which private standby names are made; see
+    /// [`Self::standby_name_token`].
     pub fn standby_names_secret(&self, control_plane: &str) -> Self {
         Self(self.derive(&["names", control_plane]).0)
     }
@@ -137,7 +138,7 @@ impl Secret {
         self.derive_bytes(&["authority", control_plane])
     }
 
-    /// Derives a value from `parts`, as 64 hexadecimal digits.
+    /// Derives a password or token from the shared secret and `parts`, as 64 hexadecimal digits.
     fn derive(&self, parts: &[&str]) -> Password {
         Password(hex::encode(self.derive_bytes(parts)))
     }

@@ -10,21 +10,24 @@ use tracing::warn;
 
 use crate::{Config, ConfigProblem, Secret};
 
-/// File in the data directory that stores the active secret.
+/// File in the node's data directory that stores the control plane's active shared secret.
 const STATE_FILE: &str = "secret.json";
 
-/// The secrets that a node currently holds.
+/// The versions of the control plane's shared secret that a node holds. There are several during a
+/// rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSecrets {
     pub control_plane: String,
-    /// The secret in `secret_file`.
+    /// The shared secret that is currently in this node's `secret_file`.
     pub configured: Secret,
     /// The previous content of `secret_file`, kept until another secret is committed. Other nodes,
     /// and this one, may already have proven it to the leader.
     previously_configured: Option<Secret>,
-    /// The active secret, which all nodes have. It equals `wanted` except during a rotation.
+    /// The active shared secret, which all nodes have. It equals the one in `secret_file` except
+    /// during a rotation.
     pub active: Secret,
-    /// The previously active secret, from which passwords may still be derived.
+    /// The shared secret that was active before the last rotation, from which passwords may still
+    /// be derived.
     pub former: Option<Secret>,
     /// Secret from which the private names of standbys are derived.
     pub names: Secret,
@@ -35,7 +38,7 @@ pub struct NodeSecrets {
     pub is_committed: bool,
 }
 
-/// Contents of `secret.json`.
+/// The shared secrets that a node saves in `secret.json` in its data directory.
 #[derive(Serialize, Deserialize)]
 pub struct SavedSecrets {
     used: String,
@@ -61,7 +64,7 @@ pub fn known_secrets(config: &Config) -> Result<Vec<Secret>, ConfigProblem> {
 }
 
 impl NodeSecrets {
-    /// Creates the state for a single secret, as at a node's first start.
+    /// Creates a node's set of shared secrets from a single one, as at the node's first start.
     pub fn initial(control_plane: &str, secret: Secret) -> Self {
         let names = secret.standby_names_secret(control_plane);
         let (used, control_plane) = (secret.clone(), control_plane.to_owned());
@@ -124,12 +127,12 @@ impl NodeSecrets {
         secret.id(&self.control_plane)
     }
 
-    /// Checks whether the active secret is being replaced.
+    /// Checks whether a rotation of the control plane's shared secret is in progress.
     pub fn is_rotating(&self) -> bool {
         self.configured != self.active
     }
 
-    /// Records the current content of `secret_file`.
+    /// Records the shared secret that was just read from `secret_file`.
     pub fn set_configured(&mut self, file: Secret) {
         if !self.is_committed || file == self.configured {
             return;
@@ -139,7 +142,8 @@ impl NodeSecrets {
             Some(before).filter(|before| *before != self.active && *before != self.configured);
     }
 
-    /// Returns all accepted secrets, with the configured one first and the active one last.
+    /// Returns all shared secrets that this node accepts, with the one in `secret_file` first and
+    /// the active one last.
     pub fn accepted(&self) -> Vec<&Secret> {
         let changes = self.is_rotating().then_some(&self.active);
         [Some(&self.configured), self.previously_configured.as_ref(), changes]
@@ -148,7 +152,8 @@ impl NodeSecrets {
             .collect()
     }
 
-    /// Applies the committed secret. Returns false if this node does not have it.
+    /// Activates the shared secret that was committed through Raft. Returns false if this node does
+    /// not have it.
     pub fn apply_committed(&mut self, agreed: &CurrentSecret) -> bool {
         self.is_committed = true;
         if let Some(names) = Secret::new(&agreed.names) {

@@ -42,17 +42,18 @@ impl Section {
         self.table.contains_key(key)
     }
 
-    /// Sets the path used in messages to one that the operator recognizes.
+    /// Sets the name under which error messages refer to this configuration section, to one that
+    /// the operator recognizes.
     pub(super) fn rename(&mut self, path: String) {
         self.path = path;
     }
 
-    /// Returns true if no problem has been found so far.
+    /// Returns true if no problem has been found in this configuration section so far.
     pub(super) fn is_clean(&self) -> bool {
         self.problems.is_empty()
     }
 
-    /// Records a problem of `key`.
+    /// Records a validation problem for the configuration option `key`.
     pub(super) fn refuse(
         &mut self,
         key: &str,
@@ -69,8 +70,8 @@ impl Section {
         self.table.remove(key)
     }
 
-    /// Records a type error. The hint must repeat the operator's value in the right form or propose
-    /// none, because people paste hints.
+    /// Records that a configuration option has the wrong type. The hint must repeat the operator's
+    /// value in the right form or propose none, because people paste hints.
     fn wrong_type(&mut self, key: &str, value: &Value, expected: &str, hint: String) {
         let problem = format!("is {}, and {expected} is needed", describe_type(value));
         self.refuse(key, displayable_value(value), problem, hint);
@@ -80,7 +81,7 @@ impl Section {
         self.refuse(key, "", "is missing", format!("add it, for example {key} = {example}"));
     }
 
-    /// Reads an optional string.
+    /// Reads an optional string option from this configuration section.
     pub(super) fn text(&mut self, key: &'static str, example: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(s) if s.trim().is_empty() => {
@@ -103,7 +104,7 @@ impl Section {
         }
     }
 
-    /// Reads a required string.
+    /// Reads a required string option from this configuration section.
     pub(super) fn required_text(&mut self, key: &'static str, example: &str) -> Option<String> {
         if self.table.contains_key(key) {
             return self.text(key, example);
@@ -113,7 +114,7 @@ impl Section {
         None
     }
 
-    /// Reads and parses an optional string.
+    /// Reads an optional string option from this configuration section and parses it as `T`.
     pub(super) fn parsed<T>(&mut self, key: &'static str, example: &str) -> Option<T>
     where
         T: FromStr,
@@ -123,7 +124,7 @@ impl Section {
         self.parse(key, text, example)
     }
 
-    /// Reads and parses a required string.
+    /// Reads a required string option from this configuration section and parses it as `T`.
     pub(super) fn required<T>(&mut self, key: &'static str, example: &str) -> Option<T>
     where
         T: FromStr,
@@ -173,7 +174,8 @@ impl Section {
         self.required_text(key, example).map(|p| resolve(base, &p))
     }
 
-    /// Reads one of a fixed set of words; `default` if the key is absent.
+    /// Reads a configuration option whose value is one of a fixed set of words; `default` if the
+    /// key is absent.
     pub(super) fn choice<T: Copy>(
         &mut self,
         key: &'static str,
@@ -238,7 +240,7 @@ impl Section {
         None
     }
 
-    /// Reads an integer, with a default.
+    /// Reads an integer configuration option, with a default.
     pub(super) fn number_or(
         &mut self,
         key: &'static str,
@@ -248,7 +250,7 @@ impl Section {
         self.number(key, range).unwrap_or(default)
     }
 
-    /// Reads a boolean, with a default.
+    /// Reads a boolean configuration option, with a default.
     pub(super) fn flag(&mut self, key: &'static str, default: bool) -> bool {
         match self.take(key) {
             None => default,
@@ -352,8 +354,8 @@ impl Section {
         std::mem::take(&mut self.table)
     }
 
-    /// Finishes reading and reports every key that was not requested. Their values are not shown,
-    /// because one may be a misplaced password.
+    /// Finishes reading a configuration section and reports every key that was not requested as
+    /// unknown. Their values are not shown, because one may be a misplaced password.
     pub(super) fn finish(mut self, problems: &mut Vec<ConfigProblem>) {
         let unknown: Vec<String> = self.table.keys().cloned().collect();
         for key in unknown {
@@ -369,7 +371,8 @@ impl Section {
     }
 }
 
-/// Shows the form of a value without proposing the example as the value.
+/// Returns an error hint that shows the form of an option's value, without proposing the example as
+/// the value.
 fn form_hint(key: &str, example: &str) -> String {
     format!("give {key} your own value in the form of {example}")
 }

@@ -11,9 +11,10 @@ use crate::{Address, ConfigProblem};
 pub struct StreamConfig {
     /// Addresses of the upstream members. The member streams from whichever is the primary.
     pub from: Vec<Address>,
-    /// A role with the replication privilege.
+    /// The PostgreSQL role, with the replication privilege, used to stream from the other data
+    /// center.
     pub user: String,
-    /// File with the role's password.
+    /// File with the password for streaming replication from the other data center.
     pub password_file: PathBuf,
     /// Whether the upstream must use TLS and prove that it knows the password.
     pub encryption_required: bool,

@@ -54,7 +54,7 @@ fn only_cluster(config: &Config) -> &ClusterSpec {
     config.clusters.values().next().unwrap()
 }
 
-/// The valid file with the first `from` replaced by `to`.
+/// Returns the valid test configuration with the first occurrence of `from` replaced by `to`.
 fn edited(from: &str, to: &str) -> String {
     assert!(VALID_CONFIG.contains(from), "the test edits what is not there: {from}");
     VALID_CONFIG.replacen(from, to, 1)

@@ -15,7 +15,7 @@ use quorate_types::NodeId;
 use crate::ConfigProblem;
 use crate::section::Section;
 
-/// Section `[raft]`.
+/// Section `[raft]`: this node's Raft ID, and the heartbeat and election timing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftConfig {
     /// Raft ID of this node's controller; `None` if the node is not a controller.
@@ -37,7 +37,7 @@ fn reelection_ms(raft: &RaftConfig) -> u64 {
     raft.election_max_ms.saturating_mul(2).saturating_add(raft.heartbeat_ms.saturating_mul(2))
 }
 
-/// Reads `[raft]`.
+/// Reads the `[raft]` section of the configuration file.
 pub(super) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<RaftConfig> {
     let raft = RaftConfig {
         join: s.flag("join", false),

@@ -1,10 +1,12 @@
-//! Durations and sizes with units, such as `"4h"` and `"64MiB"`. The name of an option gives its base unit.
+//! Durations and sizes with units, such as `"4h"` and `"64MiB"`. The name of an option gives its
+//! base unit.
 
 const DAY_MS: u64 = 86_400_000;
 const HOUR_MS: u64 = 3_600_000;
 const TIME_UNITS: &[(&str, u64)] =
     &[("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", HOUR_MS), ("d", DAY_MS)];
-/// As in PostgreSQL, `MB` is 1024 `kB`.
+/// Size units accepted in the configuration, with their values in bytes. As in PostgreSQL, `MB` is
+/// 1024 `kB`.
 const SIZE_UNITS: &[(&str, u64)] = &[
     ("B", 1),
     ("kB", 1 << 10),
@@ -17,20 +19,21 @@ const SIZE_UNITS: &[(&str, u64)] = &[
     ("TB", 1 << 40),
     ("TiB", 1 << 40),
 ];
-/// With three, `"1.000s"` could be meant as a thousand seconds.
+/// Maximum number of decimal places in a value with a unit. With three, `"1.000s"` could be meant
+/// as a thousand seconds.
 const DECIMALS_MAX: usize = 2;
 
-/// The base unit of an option.
+/// The unit of a configuration option's value when it is given as a bare number.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BaseUnit {
-    /// Plural name, for messages.
+    /// Plural name of the unit, for error messages.
     pub(super) name: &'static str,
     size: u64,
     units: &'static [(&'static str, u64)],
 }
 
 impl BaseUnit {
-    /// The unit of an option; `None` for a plain number.
+    /// Derives a configuration option's unit from its name; `None` for a plain number.
     pub(super) fn from_option_name(key: &str) -> Option<Self> {
         key.split('_').find_map(|word| {
             let (name, size, units) = match word {
@@ -44,12 +47,13 @@ impl BaseUnit {
         })
     }
 
-    /// The accepted units, for messages.
+    /// Lists the units that a configuration option accepts, for error messages.
     pub(super) fn units(&self) -> String {
         self.units.iter().map(|(unit, _)| *unit).collect::<Vec<_>>().join(", ")
     }
 
-    /// Converts a number with a unit. `None` unless the result is a whole number: nothing is rounded.
+    /// Converts a value with a unit, such as `4h`, to the option's base unit. `None` unless the
+    /// result is a whole number: nothing is rounded.
     pub(super) fn convert(&self, text: &str) -> Option<u64> {
         let (number, unit) = split(text)?;
         let (_, size) = self.units.iter().find(|(name, _)| *name == unit)?;
@@ -63,7 +67,8 @@ impl BaseUnit {
     }
 }
 
-/// Splits text that looks like a number with an optional unit. Other text could be a misplaced password.
+/// Splits a configuration value into a number and an optional unit. Returns `None` for other text,
+/// which could be a misplaced password.
 pub(super) fn split(text: &str) -> Option<(&str, &str)> {
     let text = text.trim();
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());

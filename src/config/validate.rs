@@ -12,7 +12,7 @@ use quorate_types::ClusterName;
 use crate::secret::read_private;
 use crate::{Config, ConfigProblem, ProxyConfig, Role, TlsFiles};
 
-/// Reports each value that duplicates an earlier one.
+/// Reports each configuration value, such as a name or port, that duplicates an earlier one.
 pub(super) struct UniqueCheck<K> {
     what: &'static str,
     hint: &'static str,
@@ -133,7 +133,7 @@ fn check_data_dir_overlap(
     }
 }
 
-/// Checks that the sections are consistent with each other.
+/// Checks that the sections of a node's configuration are consistent with each other.
 pub(super) fn check_consistency(config: &Config, problems: &mut Vec<ConfigProblem>) {
     check_controllers(config, problems);
     check_members(config, problems);

@@ -19,8 +19,8 @@ const BARRIER_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct BarrierBatcher(Mutex<BootTime>);
 
 impl BarrierBatcher {
-    /// Returns how long a renewal that arrived at `now` waits for its batch. The first after an
-    /// idle period does not wait.
+    /// Returns how long a lease renewal that arrived at `now` waits to share a Raft read barrier
+    /// with others. The first after an idle period does not wait.
     pub(super) fn delay(&self, now: BootTime) -> Duration {
         let mut next_start = self.0.lock_unpoisoned();
         if *next_start <= now {

@@ -19,15 +19,16 @@ pub(super) struct ChangeIndex(Mutex<Inner>);
 
 struct Inner {
     last_applied: Arc<AppliedState>,
-    /// Last change that concerns every agent.
+    /// Raft log index of the last change that concerns every agent.
     common: watch::Sender<u64>,
-    /// Last change to the set of clusters, for agents that ask for one that does not exist.
+    /// Raft log index of the last change to the set of clusters, for agents that ask for a cluster
+    /// that does not exist.
     cluster_set: watch::Sender<u64>,
     clusters: BTreeMap<ClusterName, watch::Sender<u64>>,
 }
 
 impl ChangeIndex {
-    /// Creates an index in which everything counts as just changed.
+    /// Creates a change index in which every cluster counts as changed at `last_applied`.
     pub(super) fn new(last_applied: Arc<AppliedState>) -> Self {
         let changed = || watch::Sender::new(last_applied.index);
         let clusters =
@@ -40,8 +41,8 @@ impl ChangeIndex {
         }))
     }
 
-    /// Records the changes since the last seen state. Several callers may supply states in any
-    /// order.
+    /// Records which clusters have changed since the last applied Raft state seen. Several callers
+    /// may supply states in any order.
     pub(super) fn update(&self, latest: Arc<AppliedState>) {
         let inner = &mut *self.0.lock_unpoisoned();
         if latest.index <= inner.last_applied.index {
@@ -89,7 +90,8 @@ impl ChangeIndex {
     }
 }
 
-/// Checks whether anything that agents receive has changed outside the clusters.
+/// Checks whether the control plane state that agents receive has changed outside any cluster,
+/// which concerns every agent.
 fn concerns_all(before: &ControlState, after: &ControlState) -> bool {
     before.level != after.level
         || before.access.revision != after.access.revision
@@ -97,7 +99,8 @@ fn concerns_all(before: &ControlState, after: &ControlState) -> bool {
         || before.removed_clusters != after.removed_clusters
 }
 
-/// Feeds applied states into the index until it is dropped or the Raft store closes.
+/// Feeds each applied Raft state into the change index, until the index is dropped or the Raft
+/// store closes.
 pub(super) async fn track_applied(
     changes: Weak<ChangeIndex>,
     mut applied: watch::Receiver<Arc<AppliedState>>,
@@ -114,16 +117,16 @@ pub(super) async fn track_applied(
     }
 }
 
-/// One agent's subscription to changes.
+/// One agent's subscription to the control plane changes that concern its members.
 pub(super) struct ChangeSubscription(Vec<watch::Receiver<u64>>);
 
 impl ChangeSubscription {
-    /// Returns the Raft log index of the last change.
+    /// Returns the Raft log index of the last change that concerns the subscribed agent.
     pub(super) fn last_change(&self) -> u64 {
         self.0.iter().map(watch::Receiver::get).max().unwrap_or_default()
     }
 
-    /// Waits for the next change. Cancel-safe.
+    /// Waits for the next control plane change that concerns the subscribed agent. Cancel-safe.
     pub(super) async fn next_change(&mut self) {
         let each = self.0.iter_mut().map(|one| Box::pin(one.changed_or_pending()) as Boxed<'_, ()>);
         runtime::first_of(each.collect()).await;
@@ -144,7 +147,7 @@ mod tests {
         ClusterName::new(format!("c{n}")).unwrap()
     }
 
-    /// Returns the state after one more entry.
+    /// Returns the applied test state after one more Raft log entry.
     fn next_state(
         before: &Arc<AppliedState>,
         change: impl FnOnce(&mut ControlState),

@@ -20,7 +20,8 @@ use quorate_raft::{
 /// The simulator has a second implementation, which replaces openraft with a much faster model.
 pub trait Consensus: Clone + Send + Sync + 'static {
     type Runtime: Runtime;
-    /// Identifies one term and one membership, so that a change applies only to those.
+    /// Identifies one Raft term and membership, so that a membership change applies only while both
+    /// are unchanged.
     type Anchor: Copy + PartialEq + Send + Sync;
 
     fn term(anchor: Self::Anchor) -> u64;

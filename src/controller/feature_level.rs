@@ -16,7 +16,8 @@ use tracing::{info, warn};
 
 use crate::{Consensus, LeaderMemory};
 
-/// Interval between checks while this node supports a higher level than the one in use.
+/// Interval between attempts to raise the control plane's feature level, while this node supports a
+/// higher one than is in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -24,15 +25,15 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct LevelRaiser {
     checked_at: Option<BootTime>,
-    /// The highest level proposed so far. It may take effect at any time.
+    /// The highest feature level proposed to Raft so far. It may take effect at any time.
     proposed: FeatureLevel,
-    /// The last logged reason why the level was not raised.
+    /// The last logged reason why the feature level was not raised.
     wait_reason: String,
 }
 
 impl LevelRaiser {
-    /// Raises the level if possible. `anchor` identifies the leadership and Raft membership under
-    /// which this attempt started.
+    /// Raises the control plane's feature level if all nodes support a higher one. `anchor`
+    /// identifies the leadership and Raft membership under which this attempt started.
     pub(super) async fn try_raise<R: Consensus>(
         &mut self,
         raft: &R,
@@ -102,13 +103,13 @@ impl LevelRaiser {
     }
 }
 
-/// Returns the level in use as the leader of `term` knows it. It is unknown until the leader has
-/// applied an entry of its own term, because an earlier entry may have raised the level.
+/// Returns the feature level in use as the Raft leader of `term` knows it. It is unknown until the
+/// leader has applied an entry of its own term, because an earlier entry may have raised the level.
 fn level_in_use(applied: &AppliedState, term: u64) -> Option<FeatureLevel> {
     (applied.term == term).then_some(applied.state.level)
 }
 
-/// Returns the highest level that all members of the Raft group support.
+/// Returns the highest feature level that all members of the Raft group support.
 async fn common_level<R: Consensus>(raft: &R) -> Result<FeatureLevel, String> {
     let answers = raft.peer_levels(None).await;
     let metrics = raft.metrics();

@@ -41,7 +41,8 @@ pub(super) struct Leadership {
     pub(super) catalogs: BTreeMap<ClusterName, Arc<SettingsCatalog>>,
 }
 
-/// How long a refused registration is shown. The member retries much more often.
+/// How long a member's refused registration is shown as a finding. The member retries much more
+/// often.
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
 
 impl Leadership {
@@ -107,7 +108,8 @@ impl LeaderMemory {
         role.established
     }
 
-    /// Records a member's report. Returns `false` if this node is not the leader.
+    /// Records a member's status report in the Raft leader's memory. Returns `false` if this node
+    /// is not the leader.
     pub(super) fn record_report(
         &self,
         cluster: ClusterName,
@@ -133,7 +135,8 @@ impl LeaderMemory {
         major > 0 && leadership.catalogs.get(cluster).is_none_or(|stored| major < stored.major)
     }
 
-    /// Stores a parameter catalog. Returns `false` if this node is not the leader.
+    /// Stores a cluster's catalog of PostgreSQL parameters in the Raft leader's memory. Returns
+    /// `false` if this node is not the leader.
     pub(super) fn store_catalog(&self, cluster: ClusterName, catalog: SettingsCatalog) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return false };
@@ -165,7 +168,7 @@ impl LeaderMemory {
         Ok(level)
     }
 
-    /// Records the outcome of a registration.
+    /// Records whether a member's registration with the control plane was accepted or refused.
     pub(super) fn record_registration(
         &self,
         cluster: &ClusterName,
@@ -197,8 +200,8 @@ impl LeaderMemory {
         Some((leadership.ledger.term(), tickets))
     }
 
-    /// Acknowledges or refuses pending renewals. Returns `false` if the leadership in which they
-    /// arrived has ended; none may be acknowledged then.
+    /// Acknowledges or refuses pending lease renewals. Returns `false` if the Raft leadership in
+    /// which they arrived has ended; none may be acknowledged then.
     pub(super) fn resolve_renewals(&self, term: u64, verdicts: &[(RenewalTicket, bool)]) -> bool {
         let mut inner = self.lock();
         let Some(leadership) = inner.as_mut().filter(|l| l.ledger.term() == term) else {

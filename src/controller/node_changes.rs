@@ -20,16 +20,19 @@ use tracing::{info, warn};
 use crate::feature_level::LevelRaiser;
 use crate::{Consensus, LeaderMemory};
 
-/// Poll interval while a node change is in progress. A longer one applies otherwise.
+/// Poll interval while a node is being added to or removed from the control plane. A longer one
+/// applies otherwise.
 const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of one step. The step may still complete later; the next pass sees the result.
+/// Timeout of one step of adding or removing a node. The step may still complete later; the next
+/// pass sees the result.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay after a step that could not be taken.
+/// Delay before retrying a step of a node addition or removal that could not be taken.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Runs until the future is dropped.
+/// Carries out node additions and removals whenever this node is the Raft leader. Runs until the
+/// future is dropped.
 pub async fn change_nodes<R: Consensus, C: Clock>(
     raft: R,
     memory: Arc<LeaderMemory>,
@@ -62,7 +65,8 @@ pub async fn change_nodes<R: Consensus, C: Clock>(
     }
 }
 
-/// Runs one pass. Returns `false` if a step could not be taken.
+/// Takes the next step of a pending node addition or removal. Returns `false` if the step could not
+/// be taken.
 async fn run_pass<R: Consensus>(
     raft: &R,
     memory: &LeaderMemory,

@@ -19,21 +19,23 @@ use tracing::{info, warn};
 
 use crate::{Consensus, LeaderMemory, decision_log};
 
-/// Maximum number of Raft log entries that the next leader may lag behind.
+/// Maximum number of Raft log entries by which the target of a leadership transfer may lag behind.
 const LAG_ENTRIES_MAX: u64 = 10;
 /// Timeout of a Raft leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Disk write latency above which informational entries are postponed; a small fraction of a lease.
+/// Disk write latency above which purely informational Raft log entries are postponed; a small
+/// fraction of the lease duration.
 const INFORMATIONAL_WRITE_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// A scan of all clusters may use a twentieth of a core, but the interval between scans is capped
-/// regardless. Each cluster is also examined on every report of a member.
+/// Ratio of the pause after a planner scan of all clusters to the scan's duration, so that scans
+/// use a twentieth of a core. The interval between scans is capped regardless. Each cluster is also
+/// examined on every report of a member.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of clusters planned while holding the lock on the leader's memory.
 const PLAN_BATCH_SIZE: usize = 64;
-/// Maximum number of concurrent proposals.
+/// Maximum number of changes that the planning loop proposes to Raft concurrently.
 const PROPOSAL_BATCH_SIZE: usize = 64;
 
 /// Settings of the planning loop.
@@ -41,7 +43,7 @@ const PROPOSAL_BATCH_SIZE: usize = 64;
 pub struct Options {
     /// Interval at which the planner runs without being woken.
     pub tick: Duration,
-    /// Timeout of a proposal.
+    /// Timeout for proposing one change to Raft.
     pub propose_timeout: Duration,
     /// Name of this node, used to move Raft leadership away from a node that hosts a primary.
     pub node: String,
@@ -50,7 +52,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the default settings for the named node.
+    /// Returns the default settings of the planning loop for the named node.
     pub fn new(node: String) -> Self {
         Self {
             tick: Duration::from_millis(100),
@@ -61,7 +63,7 @@ impl Options {
     }
 }
 
-/// Runs until the future is dropped.
+/// Runs the Raft leader's planning loop until the future is dropped.
 pub async fn run<R: Consensus, C: Clock>(
     options: Options,
     raft: R,
@@ -114,18 +116,18 @@ struct PlanLoop<R: Consensus, C> {
     memory: Arc<LeaderMemory>,
     clock: Arc<C>,
     stable_since: Option<BootTime>,
-    /// The state used in the previous pass.
+    /// The control plane state that the planner examined in its previous pass.
     planned: Arc<ControlState>,
-    /// Time of the next scan of all clusters, changed or not.
+    /// Time of the planner's next scan of all clusters, changed or not.
     next_full_scan: BootTime,
 }
 
-/// A proposal: the cluster, the change and the reason.
+/// A change that the planner wants to propose to Raft: the cluster, the change and the reason.
 type PlannedChange = (ClusterName, Change, String);
 
 impl<R: Consensus, C: Clock> PlanLoop<R, C> {
-    /// Runs one pass over the clusters that have changed or reported, and periodically over all.
-    /// Returns `true` if a proposal made progress.
+    /// Runs the planner once over the clusters that have changed or whose members have reported,
+    /// and periodically over all. Returns `true` if a proposal made progress.
     async fn run_pass(&mut self) -> bool {
         let state = self.raft.applied().get().state.clone();
         let before = std::mem::replace(&mut self.planned, state.clone());
@@ -210,8 +212,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         Some(proposals)
     }
 
-    /// Proposes concurrently, so that no cluster waits for another's disk writes. Returns `true` if
-    /// anything was committed.
+    /// Proposes the planned changes to Raft concurrently, so that no cluster waits for another's
+    /// disk writes. Returns `true` if anything was committed.
     async fn propose_all(&self, mut proposals: Vec<PlannedChange>) -> bool {
         let mut progress = false;
         while !proposals.is_empty() {
@@ -315,7 +317,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
     }
 }
 
-/// Checks whether a finding explains a proposal, rather than only reporting a problem.
+/// Checks whether a planner finding is the reason for a proposed change, rather than only reporting
+/// a problem.
 fn is_decisive(finding: &Finding) -> bool {
     !matches!(
         finding,

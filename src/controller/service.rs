@@ -28,21 +28,21 @@ use crate::barrier_batch::BarrierBatcher;
 use crate::change_index::{self, ChangeIndex};
 use crate::{Consensus, LeaderMemory};
 
-/// Maximum number of claims in one renewal.
+/// Maximum number of lease claims in one renewal request from an agent.
 const CLAIMS_MAX: usize = 10_000;
-/// Maximum wait of a long poll.
+/// Maximum time for which the controller holds an agent's long poll before it replies.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Upper bound for a read barrier. The caller's own timeout, which follows from its lease, normally
 /// cancels the request first.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of the Raft proposal for a registration.
+/// Timeout of the Raft proposal that registers a cluster member.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Callback that names the proxies for which the primary of a cluster and epoch must still wait,
 /// given how long it has waited.
 pub type AwaitedProxies = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
 
-/// Sends a request to the controller at an address.
+/// Callback that forwards an agent's request to the controller at a given address.
 type Forwarder =
     Arc<dyn Fn(String, Method, Vec<u8>, Duration) -> Boxed<'static, Option<Vec<u8>>> + Send + Sync>;
 
@@ -78,8 +78,8 @@ impl<R: Consensus, C> Clone for ControllerService<R, C> {
 }
 
 impl<R: Consensus, C: Clock> ControllerService<R, C> {
-    /// Creates a service that shares `memory` with the planning loop. Must be called inside a
-    /// runtime.
+    /// Creates the controller's RPC service, which shares the Raft leader's `memory` with the
+    /// planning loop. Must be called inside an async runtime.
     pub fn new(raft: R, memory: Arc<LeaderMemory>, clock: Arc<C>) -> Self {
         let changes = Arc::new(ChangeIndex::new(raft.applied().get()));
         // Dropping the handle detaches the task, which ends with the service.
@@ -105,8 +105,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         Self { address, ..self }
     }
 
-    /// Sets the callback that names the proxies a primary waits for. It is called again on each
-    /// notification from the channel.
+    /// Sets the callback that names the proxies for which a primary must still wait while draining.
+    /// It is called again on each notification from `updates`.
     pub fn with_proxies(self, awaited: AwaitedProxies, updates: watch::Receiver<()>) -> Self {
         Self { proxies: Some((awaited, updates)), ..self }
     }
@@ -127,8 +127,9 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         Self { forwarder: Some(forwarder), ..self }
     }
 
-    /// Returns the leader's reply if the caller asked for forwarding. Leases stay safe: the agent counts
-    /// from before it sent a renewal, and the leader from after it arrived.
+    /// Forwards an agent's request to the Raft leader and returns the reply, if the agent asked for
+    /// forwarding. Leases stay safe: the agent counts from before it sent a renewal, and the leader
+    /// from after it arrived.
     async fn forward(&self, method: Method, body: &[u8]) -> Option<Vec<u8>> {
         let forwarder = self.forwarder.as_ref().filter(|_| !without(Mutant::NoForwarding))?;
         let leader = self.raft.known_leader()?;
@@ -142,7 +143,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             .await
     }
 
-    /// Handles one request. Application errors are encoded in the reply.
+    /// Handles one RPC request from an agent. Application errors are encoded in the reply.
     pub async fn handle(&self, method: Method, body: &[u8]) -> Result<Vec<u8>, TransportError> {
         if let Some(reply) = self.forward(method, body).await {
             return Ok(reply);
@@ -295,8 +296,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
     }
 
-    /// Replies as soon as no proxy remains to be waited for. This only spares clients disruption;
-    /// safety does not depend on it.
+    /// Handles a primary's drain request: replies as soon as no proxy remains to be waited for, or
+    /// the wait times out. Draining only spares clients disruption; safety does not depend on it.
     async fn drain(&self, request: DrainRequest) -> Result<DrainReply, RpcError> {
         let Some((awaited, mut updates)) = self.proxies.clone() else {
             return Ok(DrainReply { proxies: Vec::new() });
@@ -486,8 +487,9 @@ fn barrier_error(error: BarrierError) -> RpcError {
     }
 }
 
-/// Renewals in progress. A caller that disconnects can cancel its handler at any point; renewals
-/// still unresolved are then refused on drop, because no reply can be sent.
+/// Lease renewals that an RPC handler has not answered yet. A caller that disconnects can cancel
+/// its handler at any point; renewals still unresolved are then refused on drop, because no reply
+/// can be sent.
 struct PendingRenewals {
     memory: Arc<LeaderMemory>,
     term: u64,
@@ -504,8 +506,8 @@ impl PendingRenewals {
         Some(Self { memory, term, tickets })
     }
 
-    /// Resolves the renewals. Returns `false` if leadership has ended, so that none may be
-    /// acknowledged.
+    /// Records each pending lease renewal as acknowledged or refused. Returns `false` if Raft
+    /// leadership has ended, so that none may be acknowledged.
     fn resolve(mut self, acknowledged: impl Fn(usize) -> bool) -> bool {
         let tickets = std::mem::take(&mut self.tickets);
         let verdicts: Vec<_> =
@@ -523,8 +525,8 @@ impl Drop for PendingRenewals {
     }
 }
 
-/// Acknowledges a claim if the replicated state names this member, this incarnation of its guard
-/// and this epoch, and the epoch is not closed.
+/// Acknowledges a lease claim if the replicated state names the claim's member, guard incarnation
+/// and epoch, and the epoch is not closed.
 fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
     let refused = |reason: String| Renewal::Refused { why: reason };
     let Some(cluster) = applied.state.cluster(&claim.cluster) else {

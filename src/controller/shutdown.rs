@@ -6,9 +6,10 @@ use tracing::warn;
 
 use crate::Consensus;
 
-/// Maximum number of Raft log entries that a successor may lag behind.
+/// Maximum number of Raft log entries by which a follower may lag and still be handed the
+/// leadership at shutdown.
 const LAG_ENTRIES_MAX: u64 = 10;
-/// Maximum time that shutdown waits for the transfer.
+/// Maximum time that shutdown waits for the transfer of Raft leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Transfers leadership if this node is the leader, so that followers need not wait for an election

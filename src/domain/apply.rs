@@ -35,7 +35,8 @@ pub use spec::check_spec;
 
 /// Maximum number of synchronous configurations in force at once.
 pub const SYNCS_MAX: usize = 32;
-/// Maximum number of crash timestamps kept.
+/// Maximum number of PostgreSQL crash timestamps kept per cluster, for the limit on crash
+/// failovers.
 const CRASHES_MAX: usize = 100;
 /// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 64;
@@ -48,7 +49,7 @@ pub struct RaftPosition {
     pub index: u64,
 }
 
-/// Applies one command.
+/// Applies one Raft command to the replicated state, and returns the reply.
 pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command) -> CommandReply {
     if let Change::CreateCluster { spec } = &command.change {
         return clusters::create_on_registration(state, command.at, &command.cluster, spec)
@@ -634,7 +635,8 @@ fn apply_grant(
     Ok(APPLIED)
 }
 
-/// During a restore, rejects any grant except to the restoring member for its restored data.
+/// During an in-place restore, rejects granting an epoch to anything but the restoring member's
+/// restored data.
 fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
     let Some((op, member)) = state.pending_restore() else { return Ok(()) };
     let restored = grant.member == *member
@@ -643,9 +645,9 @@ fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Reject
     if restored { Ok(()) } else { Err(Rejection::OperationUnderWay { id: op.id }) }
 }
 
-/// Drops the synchronous configurations that the evidence does not cover. Covered ones stay in
-/// force: if the chosen member is lost before it becomes active, the next failover must cover them
-/// too.
+/// Drops the synchronous configurations for which a failover's sealed members (`evidence`) form no
+/// read quorum. The others stay in force: if the chosen member is lost before it becomes active,
+/// the next failover must cover them too.
 fn drop_uncovered_syncs(
     state: &mut ClusterState,
     evidence: &[SealedState],

@@ -1,4 +1,4 @@
-//! Durations in messages.
+//! Formatting of durations for user-facing messages.
 
 use std::time::Duration;
 

@@ -27,12 +27,13 @@ use crate::state::{
 
 /// System identifier of every test cluster.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);
-/// Default wall-clock time of commands.
+/// Default wall-clock time of Raft commands in tests.
 pub const WALL: WallMillis = WallMillis(1_700_000_000_000);
-/// Default Raft term of entries and ledgers.
+/// Default Raft term of log entries and lease ledgers in tests.
 pub const TERM: u64 = 4;
 
-/// A time in milliseconds that exceeds the initial wait of a new leader.
+/// Time in milliseconds by which tests advance the clock to get past a new Raft leader's initial
+/// wait.
 pub const QUIET_MS: u64 = 4_000;
 
 pub fn cluster() -> ClusterName {
@@ -55,7 +56,7 @@ pub fn names(list: &str) -> BTreeSet<MemberName> {
     list.split_whitespace().map(m).collect()
 }
 
-/// Builds `ANY w (list)` for an epoch, with sequence number 0.
+/// Builds the synchronous configuration `ANY w (list)` for an epoch, with sequence number 0.
 pub fn any(epoch: u64, w: u32, list: &str) -> SyncConfig {
     SyncConfig {
         epoch: Epoch(epoch),
@@ -67,7 +68,7 @@ pub fn any(epoch: u64, w: u32, list: &str) -> SyncConfig {
     }
 }
 
-/// Returns the configurations with their sequence numbers set to 0.
+/// Returns the synchronous configurations with their sequence numbers set to 0.
 pub fn without_seq(syncs: &[SyncConfig]) -> Vec<SyncConfig> {
     syncs.iter().map(|c| SyncConfig { seq: 0, ..c.clone() }).collect()
 }
@@ -132,7 +133,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
     }
 }
 
-/// A standby that streams from the primary of `epoch`.
+/// Builds the status report of a standby that streams from the primary of `epoch`.
 pub fn standby(name: &str, epoch: u64, lsn: u64) -> MemberReport {
     let view = StandbyView {
         streaming: Some(Epoch(epoch)),
@@ -149,7 +150,7 @@ pub fn standby(name: &str, epoch: u64, lsn: u64) -> MemberReport {
     report(name, MemberCondition::Standby(view))
 }
 
-/// A sealed standby.
+/// Builds the status report of a standby that is sealed for a failover.
 pub fn sealed_report(s: &SealedState) -> MemberReport {
     let view = StandbyView {
         streaming: None,
@@ -166,7 +167,7 @@ pub fn sealed_report(s: &SealedState) -> MemberReport {
     report(s.member.as_str(), MemberCondition::Standby(view))
 }
 
-/// A primary of `epoch` with these standbys streaming.
+/// Builds the status report of the primary of `epoch`, with the given standbys streaming.
 pub fn primary(
     name: &str,
     epoch: u64,
@@ -198,13 +199,13 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// No cluster exists.
+    /// Creates a test harness in which no cluster exists.
     pub fn empty() -> Self {
         let at = RaftPosition { term: TERM, index: 0 };
         Self { control: ControlState::default(), at, wall: WALL }
     }
 
-    /// The cluster exists, its members are registered, and there is no data.
+    /// Creates a test harness whose cluster has registered members but no data.
     pub fn registered(list: &str, mode: SynchronousMode, w: u32) -> Self {
         let mut bench = Self::empty();
         bench.ok(Change::CreateCluster { spec: spec(list, mode, w) });
@@ -214,7 +215,8 @@ impl Bench {
         bench
     }
 
-    /// The first member of `list` has run `initdb`. Epoch 1 is closed.
+    /// Creates a test harness in which the first member of `list` has run `initdb` and epoch 1 is
+    /// closed.
     pub fn initial(list: &str, mode: SynchronousMode, w: u32) -> Self {
         let mut bench = Self::registered(list, mode, w);
         let first = m(list.split_whitespace().next().unwrap());
@@ -223,7 +225,8 @@ impl Bench {
         bench
     }
 
-    /// The first of `list` is active in epoch 2 with `ANY w` of the others.
+    /// Creates a test harness in which the first member of `list` is the active primary of epoch 2,
+    /// with `ANY w` of the others as synchronous standbys.
     pub fn active(list: &str, w: u32) -> Self {
         let mut bench = Self::initial(list, SynchronousMode::Quorum, w);
         let mut members = list.split_whitespace();
@@ -299,7 +302,7 @@ pub fn tagged(name: &str) -> Change {
     change
 }
 
-/// Builds the duty of a standby of `b`, the active primary of `epoch`.
+/// Builds the desired state of a standby that follows `b`, the active primary of `epoch`.
 pub fn standby_duty(epoch: u64) -> StandbyDuty {
     StandbyDuty {
         epoch: Epoch(epoch),
@@ -319,12 +322,13 @@ pub fn standby_duty(epoch: u64) -> StandbyDuty {
     }
 }
 
-/// Gives the configuration the next sequence number.
+/// Gives a synchronous configuration the test cluster's next sequence number.
 pub fn numbered(bench: &Bench, config: SyncConfig) -> SyncConfig {
     SyncConfig { seq: bench.state().next_sync, ..config }
 }
 
-/// Builds a grant that matches the current state.
+/// Builds the command that grants the test cluster's next epoch to member `to`, matching the
+/// current state.
 pub fn grant(bench: &Bench, to: &str, evidence: Vec<SealedState>, sync: SyncConfig) -> Change {
     let state = bench.state();
     let stopped = state.tenure.as_ref().is_some_and(|t| t.stopped);
@@ -343,7 +347,7 @@ pub fn grant(bench: &Bench, to: &str, evidence: Vec<SealedState>, sync: SyncConf
     })
 }
 
-/// The holder's promotion at `start`.
+/// Builds the command that records the promotion of the current epoch's holder at LSN `start`.
 pub fn promotion(bench: &Bench, start: u64) -> Change {
     let state = bench.state();
     Change::RecordPromotion {
@@ -353,7 +357,8 @@ pub fn promotion(bench: &Bench, start: u64) -> Change {
     }
 }
 
-/// Builds the holder's activation for the configurations in force.
+/// Builds the command that opens the promoted primary for writes under the synchronous
+/// configurations in force.
 pub fn activation(bench: &Bench) -> Change {
     let state = bench.state();
     Change::Activate {
@@ -374,7 +379,8 @@ pub struct TestLeader {
 }
 
 impl TestLeader {
-    /// Creates a leader that was elected an hour after boot and has observed nothing.
+    /// Creates a simulated Raft leader that was elected an hour after boot and has observed
+    /// nothing.
     pub fn new() -> Self {
         let now = at_ms(3_600_000);
         Self {
@@ -407,7 +413,7 @@ impl TestLeader {
     }
 }
 
-/// The rules of a plan's findings, in order.
+/// Returns the rule names of the planner's findings in `plan`, in order.
 pub fn rules(plan: &Plan) -> Vec<&'static str> {
     plan.findings.iter().map(|f| f.rule().name).collect()
 }

@@ -11,31 +11,36 @@
 /// A protocol rule to disable. Each variant describes the resulting faulty behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutant {
-    /// An epoch may run again after its stop was reported.
+    /// Injected fault: a primary may run an epoch again after it reported that it had stopped.
     StopNotFinal,
     /// A new leader does not wait a full lease period from its election.
     NoFullWindow,
-    /// A grant replaces the synchronous configurations in force.
+    /// Injected fault: granting an epoch replaces the synchronous configurations in force.
     GrantReplacesSyncs,
-    /// A WAL record of a later epoch does not cover a configuration.
+    /// Injected fault: a sealed member's WAL record of a later epoch does not satisfy the read
+    /// quorum of an older synchronous configuration.
     NoCoverageByRecord,
-    /// The holder of any epoch covers every configuration.
+    /// Injected fault: the primary of any epoch satisfies the read quorum of every synchronous
+    /// configuration.
     AnyHolderCovers,
-    /// The weakest combination of two configurations of an epoch need not be covered.
+    /// Injected fault: a failover needs no read quorum for the weakest combination of two
+    /// synchronous configurations of an epoch.
     NoMixture,
-    /// WAL with an epoch that is not in the lineage is treated as a prefix.
+    /// Injected fault: WAL with an epoch that is not in the cluster's timeline history is treated
+    /// as a prefix of that history.
     ForeignEpochIsPrefix,
     /// A clone counts in quorums as soon as it is finished.
     CopyCountsAtOnce,
     /// A data directory that is being replaced counts in quorums.
     ReplacedCounts,
-    /// Candidates are ranked by LSN alone.
+    /// Injected fault: failover candidates are ranked by LSN alone, ignoring the epoch.
     OrderByPosition,
     /// A change of the synchronous configuration replaces the old one at once.
     NoJointChange,
-    /// A grant is not compared with the configurations in force.
+    /// Injected fault: the grant of an epoch is not checked against the synchronous configurations
+    /// in force.
     NoCompareAndSet,
-    /// A grant needs no read quorum.
+    /// Injected fault: a failover grants the next epoch without a read quorum.
     NoReadQuorum,
     /// A sealed standby may keep receiving WAL of an older epoch.
     NoSeal,
@@ -43,9 +48,11 @@ pub enum Mutant {
     NoBarrier,
     /// A change of the synchronous configuration ends without a barrier.
     ChangeEndsUnconfirmed,
-    /// A configuration ends as soon as an epoch with another one is granted and none is changing.
+    /// Injected fault: a synchronous configuration is dropped as soon as an epoch with another one
+    /// is granted and no configuration change is in progress.
     OlderIsImplied,
-    /// The grantee of a closed epoch counts as its holder only if it knew of the grant.
+    /// Injected fault: the member that was granted a closed epoch counts as that epoch's primary in
+    /// a read quorum only if it knew of the grant.
     GranteeIsNoHolder,
     /// A member is removed although it is in a synchronous configuration.
     CountingMemberLeaves,
@@ -56,20 +63,22 @@ pub enum Mutant {
     NoLease,
     /// A lease expiry that was determined in another Raft term is accepted.
     ExpiryOfAnyTerm,
-    /// A proof of stop is accepted from any guard instance.
+    /// Injected fault: proof that the old primary has stopped is accepted from any guard instance.
     ProofOfAnyGuard,
-    /// A renewal that was not answered yet does not count in the leader's ledger.
+    /// Injected fault: the Raft leader ignores lease renewals that it has not answered yet when it
+    /// computes lease expiry.
     PendingNotCounted,
     /// The leader waits exactly one lease by its own clock, as if all clocks ran at the same rate.
     NoClockFactor,
-    /// The holder does not check the clock before it acts.
+    /// Injected fault: the primary does not check its lease against the clock before it acts.
     LeaseNeverEnds,
     /// Any guard instance of a member may run an epoch that was granted to another instance.
     GuardNotCompared,
-    /// A primary opens for writes before it is active.
+    /// Injected fault: a primary opens for writes before the control plane has recorded it as
+    /// active.
     OpensBeforeActive,
-    /// A primary opens for writes with the newest configuration, not with the one that its barrier
-    /// used.
+    /// Injected fault: a primary opens for writes with the newest synchronous configuration, not
+    /// with the one that its barrier confirmed.
     OpensWithNewest,
     /// A member with diverged WAL streams anyway.
     FollowsDiverged,
@@ -96,7 +105,7 @@ pub enum Mutant {
     // ---- Raft ----
     /// A restarted leader resumes leading without an election.
     LeaderRestored,
-    /// A vote is given before it is on disk.
+    /// Injected fault: a controller gives a Raft vote before the vote is on disk.
     VoteNotSynced,
     /// Raft log entries are reported as stored before they are on disk.
     AppendNotSynced,
@@ -118,36 +127,42 @@ pub enum Mutant {
     // ---- controller, agent and RPC ----
     /// A re-elected leader counts leases from the start of its previous term.
     LedgerKept,
-    /// The agent counts a lease from the reply, not from before the request.
+    /// Injected fault: the agent counts its lease from the renewal's reply, not from before it sent
+    /// the request.
     LeaseFromAnswer,
-    /// The agent treats a grant that it learns of as a first lease.
+    /// Injected fault: the agent treats learning that it was granted an epoch as a first lease.
     GrantIsLease,
-    /// Renewals do not move the guard's kernel timer.
+    /// Injected fault: lease renewals do not move the guard's kernel timer, which kills PostgreSQL
+    /// before the lease ends.
     GuardNotArmed,
     /// The exit of the postmaster is taken as proof that its whole process tree has exited.
     DeathIsProof,
-    /// The replacement of a data directory is not recorded.
+    /// Injected fault: a member does not record that its data directory is being replaced.
     ReplacingNotMarked,
     /// A primary that hangs keeps its lease.
     FrozenKeepsLease,
     /// An agent contacts only the first controller that it tried.
     AsksOneController,
-    /// Replies that take longer than a fixed timeout are discarded.
+    /// Injected fault: the agent discards controller replies that take longer than a fixed timeout.
     LateReplyDropped,
     /// Followers do not forward requests to the leader.
     NoForwarding,
 
     // ---- failsafe ----
-    /// A primary extends its lease although one of its peers has not promised.
+    /// Injected fault: a primary in failsafe mode extends its lease although one of its peers has
+    /// not promised to abstain from a failover.
     PeerMissing,
-    /// A peer takes part in a grant while its promise is still in force.
+    /// Injected fault: a peer takes part in a failover while its failsafe promise to abstain is
+    /// still in force.
     PromiseNotKept,
-    /// A restarted agent takes part in a grant immediately, as if it had promised nothing.
+    /// Injected fault: a restarted agent takes part in a failover immediately, as if it had made no
+    /// failsafe promise.
     PromiseForgotten,
     /// Any sealed member shows that the failsafe promises have lapsed, even one that was not a
     /// peer.
     AnyMemberIsPeer,
-    /// The primary asks the cluster's initial members, not the members at the time of the grant.
+    /// Injected fault: the primary asks the cluster's initial members for failsafe promises, not
+    /// the members at the time its epoch was granted.
     OldPeersAsked,
 
     // ---- behind the agent's interface to the database ----
@@ -163,19 +178,22 @@ pub enum Mutant {
     WalsendersNotRefreshed,
     /// The epoch that a standby followed is used in place of the epoch of its last WAL record.
     FollowedEpochCounts,
-    /// The member's record is not synced before it is acted on.
+    /// Injected fault: the agent acts on the member's durable record before the record is fsynced.
     RecordNotSynced,
 
     // ---- cross-checks of two reports ----
-    /// A member counts although it cannot replay all WAL that it has flushed.
+    /// Injected fault: a member counts in quorums although it cannot replay all WAL that it has
+    /// flushed.
     UnreadableWalCounts,
-    /// A member counts although its WAL ends before an LSN that it was known to have flushed.
+    /// Injected fault: a member counts in quorums although its WAL ends before an LSN that it was
+    /// known to have flushed.
     RegressedCounts,
     /// A server that streams under a member's name and slot is always taken for the member.
     CloneCounts,
 }
 
-/// Whether this build can disable rules.
+/// Whether this build can disable protocol rules, for mutation testing in the model checker and the
+/// simulator.
 pub const MUTANTS_ENABLED: bool = cfg!(feature = "mutants");
 
 #[cfg(feature = "mutants")]
@@ -183,19 +201,20 @@ mod switch {
     use super::Mutant;
     use std::sync::atomic::{AtomicU8, Ordering};
 
-    /// Discriminant of the disabled rule plus one; 0 for none.
+    /// Discriminant of the protocol rule disabled for mutation testing, plus one; 0 for none.
     static ACTIVE: AtomicU8 = AtomicU8::new(0);
 
     fn number(mutant: Mutant) -> u8 {
         mutant as u8 + 1
     }
 
-    /// Disables a rule for the whole process. `None` enables all rules again.
+    /// Disables one protocol rule in the whole process, for mutation testing. `None` enables all
+    /// rules again.
     pub fn disable_rule(mutant: Option<Mutant>) {
         ACTIVE.store(mutant.map_or(0, number), Ordering::SeqCst);
     }
 
-    /// Whether this rule is disabled.
+    /// Whether the given protocol rule is disabled for mutation testing.
     pub fn without(mutant: Mutant) -> bool {
         ACTIVE.load(Ordering::Relaxed) == number(mutant)
     }
@@ -204,7 +223,8 @@ mod switch {
 #[cfg(feature = "mutants")]
 pub use switch::{disable_rule, without};
 
-/// Whether this rule is disabled: never in this build.
+/// Whether the given protocol rule is disabled for mutation testing: always `false` without the
+/// `mutants` feature.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
 pub const fn without(_: Mutant) -> bool {

@@ -53,7 +53,7 @@ pub use restore::check_restore;
 pub use slots::slots_missing_on;
 pub use successors::{Successor, successors};
 
-/// Maximum age of a report that still counts as current.
+/// Maximum age at which the planner still treats a member's status report as current.
 pub const REPORT_TTL: Duration = Duration::from_secs(2);
 /// How long to wait for an epoch's initial synchronous standbys before choosing others.
 pub const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +69,8 @@ pub const TARGET_SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub const PRIMARY_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a switchover waits for the primary to stop.
 pub const SWITCHOVER_DEADLINE: Duration = Duration::from_secs(20);
-/// Maximum time for the promotion of a granted member, even if it renews its lease.
+/// Maximum time for the promotion of a member that was granted an epoch, even if it renews its
+/// lease.
 pub const PROMOTION_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a manual failover waits for its target to be sealed.
 pub const FAILOVER_TARGET_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,9 +89,9 @@ pub const SWITCHOVER_LAG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Result of one planning pass.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
-    /// The change to propose, if any.
+    /// The change to the cluster state that the planner proposes to Raft, if any.
     pub proposal: Option<Change>,
-    /// Reasons for acting or not acting.
+    /// The planner's reasons for acting or not acting.
     pub findings: Vec<Finding>,
 }
 
@@ -179,8 +180,8 @@ impl<'a> PlanPass<'a> {
         findings
     }
 
-    /// Clamps `at` to no earlier than this leader's election, since it observed nothing before
-    /// that.
+    /// Clamps the time `at` to no earlier than this Raft leader's election, since it observed
+    /// nothing before that.
     fn clamp_to_election(&self, at: Option<BootTime>) -> BootTime {
         at.unwrap_or(self.now).max(self.ledger.elected())
     }

@@ -4,10 +4,10 @@
 //! returned to callers are defined only here. The troubleshooting guide explains each rule, and a
 //! test checks it against this table.
 
-/// A named reason for a refusal or a wait.
+/// A named reason why a request is refused or the planner waits, with its error code and hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
-    /// Name for programs and the manual. Stable across versions.
+    /// The rule's name, used by programs and in the manual. Stable across versions.
     pub name: &'static str,
     /// Hint for the operator; empty if the condition resolves itself or the message already says
     /// what to do.
@@ -20,11 +20,11 @@ pub struct Rule {
 pub enum RuleCode {
     /// The request is malformed.
     Invalid,
-    /// The target does not exist.
+    /// The object that the request refers to does not exist.
     Missing,
     /// The object to create already exists.
     Exists,
-    /// A precondition failed.
+    /// The request was refused because one of its preconditions failed.
     Refused,
     /// The request was based on an outdated state; read the state again.
     Stale,
@@ -32,7 +32,7 @@ pub enum RuleCode {
     Unavailable,
     /// The request may or may not take effect.
     Unknown,
-    /// A limit was reached.
+    /// The request was refused because a limit was reached.
     Exhausted,
     /// The request is for another control plane, or the caller lacks permission.
     Denied,
@@ -44,7 +44,7 @@ pub enum RuleCode {
 /// only these names.
 macro_rules! rules {
     ($($($name:tt)|+ => $code:ident $hint:literal;)+) => {
-        /// Expands to the rule with this name.
+        /// Expands to the entry of the rule table (name, error code and hint) with the given name.
         #[macro_export]
         macro_rules! rule {
             $($(($name) => {
@@ -53,7 +53,7 @@ macro_rules! rules {
         }
 
         impl Rule {
-            /// All rules.
+            /// The rules of all refusals and planner findings.
             pub const ALL: &[Self] = &[$($(rule!($name)),+),+];
         }
     };

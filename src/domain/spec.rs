@@ -39,7 +39,7 @@ use crate::state::{ClusterSpec, SynchronousMode};
 
 /// Maximum number of retained spec revisions, including the newest.
 pub const REVISIONS_MAX: usize = 10;
-/// Maximum number of changes in one event.
+/// Maximum number of cluster configuration changes listed in one history event.
 pub const CHANGES_MAX: usize = 20;
 /// Maximum number of pending-restart settings in a member's report.
 pub const PENDING_SETTINGS_MAX: usize = 16;
@@ -49,26 +49,26 @@ pub const SPEC_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of roles, and of databases, in a spec.
 pub const OBJECTS_MAX: usize = 100;
 
-/// A database that must exist.
+/// A database that the cluster configuration declares, to be created if it is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseSpec {
     pub name: String,
     /// Owner when the database is created; `None` for the superuser.
     #[serde(default)]
     pub owner: Option<String>,
-    /// Extensions that must be installed in it.
+    /// Extensions that must be installed in the database.
     #[serde(default)]
     pub extensions: Vec<String>,
 }
 
-/// A role that must exist.
+/// A PostgreSQL role that the cluster configuration declares, to be created if it is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleSpec {
     pub name: String,
     /// Whether the role has `LOGIN`.
     #[serde(default)]
     pub login: bool,
-    /// Roles that it is a member of.
+    /// PostgreSQL roles that this role is a member of.
     #[serde(default)]
     pub in_roles: Vec<String>,
     /// Path of the password file on the nodes, read when the role is created. The password itself
@@ -77,7 +77,7 @@ pub struct RoleSpec {
     pub password_file: Option<String>,
 }
 
-/// One revision of a spec.
+/// One revision of a cluster's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SpecRevision {
     /// Sequential revision number, starting at 1.
@@ -91,19 +91,19 @@ pub struct SpecRevision {
     /// Reason for an automatic revision (a rollback).
     #[serde(default)]
     pub why: Option<String>,
-    /// The complete spec.
+    /// The complete cluster configuration at this revision.
     pub spec: ClusterSpec,
 }
 
-/// One difference between two specs.
+/// One difference between two cluster configurations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpecChange {
     /// Option name, such as `parameters.work_mem` or `hba`.
     pub key: String,
-    /// Previous value; `None` if it was added.
+    /// The option's previous value; `None` if the option was added.
     #[serde(default)]
     pub old: Option<String>,
-    /// New value; `None` if it was removed.
+    /// The option's new value; `None` if the option was removed.
     #[serde(default)]
     pub new: Option<String>,
 }
@@ -140,9 +140,9 @@ impl SpecChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingSetting {
     pub name: String,
-    /// Current value.
+    /// The setting's value in the running PostgreSQL.
     pub running: String,
-    /// Value after the restart.
+    /// The setting's value after PostgreSQL restarts.
     pub wanted: String,
     /// Action required before the restart; empty if a restart is enough.
     #[serde(default)]
@@ -160,19 +160,20 @@ impl PendingSetting {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedSpec {
     pub revision: u64,
-    /// Last revision that ran on this member; 0 if unknown.
+    /// Last cluster configuration revision that this member's PostgreSQL ran with; 0 if unknown.
     pub last_good: u64,
     /// Setting named in PostgreSQL's error; empty if none.
     #[serde(default)]
     pub setting: String,
-    /// PostgreSQL's error message.
+    /// Error message with which PostgreSQL rejected the configuration revision.
     pub why: String,
 }
 
 /// A member's report on the spec that its PostgreSQL runs with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsReport {
-    /// Revision written to its configuration files; 0 if unknown.
+    /// Cluster configuration revision written to the member's PostgreSQL configuration files; 0 if
+    /// unknown.
     #[serde(default)]
     pub revision: u64,
     /// PostgreSQL major version; 0 if unknown.
@@ -196,7 +197,8 @@ pub struct SettingsReport {
 }
 
 impl SettingsReport {
-    /// Truncates lists and texts to the limits for storage and transmission.
+    /// Truncates the lists and texts in a member's settings report to the limits for storage and
+    /// transmission.
     pub fn bounded(mut self) -> Self {
         self.pending.truncate(PENDING_SETTINGS_MAX);
         for p in &mut self.pending {
@@ -267,7 +269,8 @@ pub fn diff_specs(old: &ClusterSpec, new: &ClusterSpec) -> Vec<SpecChange> {
     changes
 }
 
-/// Returns every option except the line lists, with its value as text.
+/// Returns every option of a cluster configuration except the `hba` and `ident` lines, with its
+/// value as text.
 fn keys(spec: &ClusterSpec) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     let mut put = |key: &str, value: String| _ = all.insert(key.to_owned(), value);
@@ -336,7 +339,7 @@ fn lines(key: &str, old: &[String], new: &[String], changes: &mut Vec<SpecChange
     }
 }
 
-/// Returns the mode's name as written in a configuration file.
+/// Returns the synchronous replication mode's name as written in a configuration file.
 pub fn mode_name(mode: SynchronousMode) -> &'static str {
     match mode {
         SynchronousMode::Quorum => "quorum",

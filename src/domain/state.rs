@@ -159,7 +159,7 @@ pub struct ClusterState {
     /// Completed idempotent requests, oldest first, bounded by `REQUESTS_MAX`.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub requests: VecDeque<CompletedRequest>,
-    /// Times of the most recent epochs that ended in a crash, by the proposers' wall clocks.
+    /// Times of the most recent primary crashes that ended an epoch, by the proposers' wall clocks.
     #[serde(default)]
     pub crashes: Vec<WallMillis>,
     /// Cluster events, oldest first, bounded by [`HISTORY_MAX`].
@@ -174,7 +174,8 @@ pub struct ClusterState {
     /// Last recorded epoch and LSN of the primary. Maintained only if `max_lag_bytes` is set.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
-    /// The catch-up that was ordered for the closed epoch, until the next one is granted.
+    /// The order for a standby to fetch missing WAL during the current failover, kept until the
+    /// next epoch is granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catch_up: Option<crate::protocol::catch_up::CatchUp>,
     /// When `primary_end` was recorded, by the proposer's wall clock.
@@ -183,10 +184,10 @@ pub struct ClusterState {
     /// Set after a control plane recovery, while this state is not proven to be the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verification>,
-    /// ID of the next event.
+    /// ID to assign to the next event in the cluster's history.
     #[serde(default)]
     pub next_event: u64,
-    /// ID of the next operation.
+    /// ID to assign to the cluster's next operation, such as a switchover or restart.
     #[serde(default)]
     pub next_operation: u64,
     /// Sequence number of the next synchronous configuration.
@@ -324,10 +325,10 @@ pub struct ClusterSpec {
     /// The operator's `pg_ident.conf` lines.
     #[serde(default)]
     pub ident: Vec<String>,
-    /// Roles that must exist.
+    /// PostgreSQL roles to create in the cluster if they are missing.
     #[serde(default)]
     pub roles: Vec<RoleSpec>,
-    /// Databases that must exist.
+    /// Databases to create in the cluster if they are missing.
     #[serde(default)]
     pub databases: Vec<DatabaseSpec>,
 }
@@ -418,23 +419,23 @@ pub enum ClusterPhase {
         /// The member that has the primary's data.
         member: MemberName,
         system_id: SystemId,
-        /// Current timeline of the data.
+        /// Current timeline of the data being adopted.
         epoch: Epoch,
-        /// Start LSN of each of its timelines.
+        /// Start LSN of each timeline of the data being adopted.
         lineage: Lineage,
     },
     /// Data exists, and `initdb` never runs again.
     Running,
 }
 
-/// A registered member.
+/// A registered cluster member: one PostgreSQL instance on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The node that the member is bound to.
     pub node: NodeName,
     /// Advertised PostgreSQL address for other members and clients, as `host:port`.
     pub address: String,
-    /// Address of its agent for other agents, as `host:port`, if known.
+    /// Address at which other agents reach this member's agent, as `host:port`, if known.
     #[serde(default)]
     pub agent_address: Option<String>,
     /// Breaks ties between equally advanced candidates; greater is better.
@@ -463,9 +464,9 @@ impl Member {
 /// The right of one member, under one guard incarnation, to be primary in one epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
-    /// The fencing token.
+    /// The epoch in which the member may be primary. It serves as the fencing token.
     pub epoch: Epoch,
-    /// The holder.
+    /// The member that holds the right to be primary in this epoch.
     pub member: MemberName,
     /// The only guard incarnation that may run this epoch.
     pub guard: GuardId,
@@ -473,14 +474,16 @@ pub struct Tenure {
     /// Set when the epoch is closed. No lease renewal is acknowledged after that.
     #[serde(default)]
     pub closed: Option<EpochClosure>,
-    /// Whether the holder proved that it stopped, so that its lease need not expire first.
+    /// Whether the primary of this epoch proved that it stopped, so that a failover need not wait
+    /// for its lease to expire.
     #[serde(default)]
     pub stopped: bool,
     /// Whether promises from all `peers` may extend the lease while no controller answers. Copied
     /// from the spec at the grant; a later change applies from the next grant.
     #[serde(default)]
     pub failsafe: bool,
-    /// All other members that were registered at the grant and have not been removed since.
+    /// The primary's failsafe peers: all other members that were registered when the epoch was
+    /// granted and have not been removed since.
     #[serde(default)]
     pub peers: BTreeSet<MemberName>,
     /// Whether the epoch was granted to uncounted data because the operator accepted data loss. The
@@ -493,11 +496,11 @@ pub struct Tenure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TenureStage {
-    /// Granted; PostgreSQL is still a sealed standby.
+    /// The epoch is granted to the member, but its PostgreSQL is still a sealed standby.
     Granted,
     /// Promoted to the epoch's timeline; writes are held back until the barrier.
     Promoted,
-    /// Open for writes.
+    /// The promoted primary is open for writes.
     Active {
         /// Start time of the active postmaster, in microseconds since 1970 by its own clock. Any
         /// other postmaster, even of the same member, is not active.
@@ -509,7 +512,7 @@ pub enum TenureStage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochClosure {
     pub reason: CloseReason,
-    /// Time of the closure, by the proposer's wall clock.
+    /// Time at which the epoch was closed, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
@@ -531,23 +534,24 @@ pub enum CloseReason {
     Failover,
     /// The control plane was manually recovered from a possibly stale state.
     Recovered,
-    /// Commits waited because the standbys could not connect to the primary. Needs `FeatureLevel::THIRD`.
+    /// Commits waited because the standbys could not connect to the primary. Needs
+    /// `FeatureLevel::THIRD`.
     Unreachable,
 }
 
 /// A running or scheduled operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// ID, unique within the cluster.
+    /// ID of the operation, unique within the cluster.
     pub id: u64,
     pub kind: OperationKind,
-    /// Epoch in which it started. It is done once a later epoch is active.
+    /// Epoch in which the operation started. The operation is done once a later epoch is active.
     pub epoch: Epoch,
-    /// User who requested it.
+    /// User who requested the operation.
     pub by: String,
     /// Time of the request, by the proposer's wall clock.
     pub at: WallMillis,
-    /// Deadline in milliseconds; 0 for the default of its kind.
+    /// Deadline of the operation in milliseconds; 0 for the default of its kind.
     #[serde(default)]
     pub deadline_ms: u64,
 }
@@ -557,7 +561,7 @@ pub struct Operation {
 pub struct ClusterPause {
     /// User who requested the pause.
     pub by: String,
-    /// Start time, by the proposer's wall clock.
+    /// When automatic failover was paused, by the proposer's wall clock.
     pub at: WallMillis,
     /// Time at which the pause expires, by the leader's wall clock; `None` for never.
     #[serde(default)]
@@ -598,16 +602,16 @@ pub enum OperationKind {
     /// Job that sets a standby's data aside and clones it again.
     Reinitialise {
         member: MemberName,
-        /// Whether its data may be discarded. From then on it acknowledges no commit until the
-        /// clone has caught up, whatever the operation's outcome.
+        /// Whether the standby's data may be discarded for the re-clone. From then on the standby
+        /// acknowledges no commit until the clone has caught up, whatever the operation's outcome.
         begun: bool,
     },
-    /// Make this member primary with data restored from a backup. Requires [`FeatureLevel::SECOND`]. See
-    /// [`crate::member::restore`].
+    /// Make this member primary with data restored from a backup. Requires
+    /// [`FeatureLevel::SECOND`]. See [`crate::member::restore`].
     Restore { member: MemberName },
     /// Start an operation at a later time.
     Later {
-        /// Start time, by the leader's wall clock.
+        /// When the scheduled operation starts, by the Raft leader's wall clock.
         at: WallMillis,
         what: ScheduledAction,
     },
@@ -617,7 +621,7 @@ pub enum OperationKind {
 pub struct FinishedOperation {
     pub operation: Operation,
     pub outcome: OperationOutcome,
-    /// Finish time, by the proposer's wall clock.
+    /// When the operation finished, by the proposer's wall clock.
     pub at: WallMillis,
 }
 
@@ -625,7 +629,7 @@ pub struct FinishedOperation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationOutcome {
-    /// This member is primary in a new epoch.
+    /// The operation succeeded, and `primary` is primary in a new epoch.
     Done {
         /// The new primary.
         primary: MemberName,
@@ -633,13 +637,13 @@ pub enum OperationOutcome {
     /// The operation completed without changing the primary.
     Completed,
     Cancelled {
-        /// User who canceled it.
+        /// User who canceled the operation.
         by: String,
     },
     /// The operation was aborted before changing anything, or a different member than requested
     /// became primary.
     Failed {
-        /// Human-readable reason.
+        /// Human-readable reason why the operation failed.
         why: String,
     },
 }

@@ -35,7 +35,7 @@ use crate::archive::retry::{ArchiverStats, MaybeArchived};
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
-/// Interval between archive checks.
+/// Interval between checks of the member's WAL archiving state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the previous primary's final archive report. Its node may be down.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ pub(super) enum ArchiveMode {
 /// Oldest WAL that must be retained for the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WalRetention {
-    /// Not reported yet. The retained WAL may be the only copy.
+    /// The WAL archive progress was not reported yet, so the retained WAL may be the only copy.
     Unknown,
     Nothing,
     From(Lsn),
@@ -68,14 +68,15 @@ pub(super) struct ArchiveRecord {
     pub(super) system_id: Option<SystemId>,
     /// Archive progress, from the newest primary that has reported it.
     pub(super) known: Option<ArchiveProgress>,
-    /// Last epoch in which this member queued the earlier timeline history files.
+    /// Last epoch in which this member queued earlier timeline history files for archiving.
     pub(super) histories_of: Epoch,
-    /// Last epoch in which this member queued the earlier WAL segments.
+    /// Last epoch in which this member queued earlier primaries' WAL segments for archiving.
     pub(super) segments_of: Epoch,
-    /// WAL that was missing when the segments were queued.
+    /// Gap in the archive: WAL that this member lacked when it queued earlier primaries' segments
+    /// for archiving.
     #[serde(default)]
     pub(super) hole: Option<ArchiveGap>,
-    /// Queued files that may already be in the archive.
+    /// WAL files queued for archiving that may already be in the archive.
     #[serde(default)]
     pub(super) doubts: MaybeArchived,
     /// Directory with copies of the files that the archive has permanently rejected.
@@ -96,7 +97,7 @@ pub(super) struct ArchiveState {
     pub(super) mode: Option<ArchiveMode>,
     /// Epoch in which this member is primary, and since when.
     primary_since: Option<(Epoch, Instant)>,
-    /// Alarms about missing and rejected files.
+    /// Alarms about WAL files that the archive lacks or has rejected.
     alarms: Vec<Alarm>,
     /// Whether this member has none of the WAL that is missing from the archive.
     pub(super) lacks_hole: bool,
@@ -153,8 +154,8 @@ impl PgDatabase {
         self.settings.state_dir.join("archive.json")
     }
 
-    /// Loads the archive record. An unreadable record is discarded, which only causes more files to
-    /// be queued.
+    /// Loads the member's persistent WAL archive state. An unreadable record is discarded, which
+    /// only causes more files to be queued for archiving.
     async fn archive_record(&self) -> Result<ArchiveRecord> {
         if let Some(record) = &self.state.lock_unpoisoned().archive.record {
             return Ok(record.clone());
@@ -282,7 +283,8 @@ impl PgDatabase {
         }
     }
 
-    /// On the primary of `epoch`, queues missed files and determines the archive progress.
+    /// On the primary of `epoch`, queues the WAL files that earlier primaries did not archive, and
+    /// determines the archive progress.
     async fn maintain_archive_as_primary(
         &self,
         session: &mut SqlSession,

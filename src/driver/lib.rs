@@ -100,7 +100,8 @@ pub struct PgDatabase {
     tree: Arc<watch::Sender<ProcessTree>>,
     /// Whether a clean shutdown was requested and is making progress.
     stopping: AtomicBool,
-    /// The running guard, if any. Arming and killing need nothing else.
+    /// Handle to the running guard, if any. Arming its lease timer and killing its process tree
+    /// need no other state.
     guarded: Mutex<Option<GuardHandle>>,
     state: Arc<Mutex<DriverState>>,
     /// How the agent's own sessions authenticate.
@@ -130,13 +131,13 @@ struct DriverState {
     process: ProcessCache,
     /// WAL segment size in bytes; 0 until it is read.
     segment_bytes: u64,
-    /// Validation state of the operator's parameters.
+    /// Validation state of the PostgreSQL parameters that the operator configured.
     settings_validation: parameters::validation::SettingsValidator,
     /// Settings made with `ALTER SYSTEM`, and whether a server starts with them.
     alter_system: parameters::alter_system::AlterSystemState,
     /// Listen addresses that this host did not have when the server started.
     absent_addresses: Vec<String>,
-    /// Whether the last server started by this agent never responded.
+    /// Whether the last PostgreSQL server started by this agent never responded.
     never_answered: bool,
     /// Settings that are raised on the command line at start: see `start::raise_to_floor`.
     raised: std::collections::BTreeMap<String, u64>,
@@ -148,7 +149,8 @@ struct DriverState {
     addresses_resolved_at: Option<Instant>,
     /// Notices to report with the next maintenance run.
     notices: VecDeque<(NoticeCode, String)>,
-    /// Whether the data was marked as foreign when its rewind was requested.
+    /// Whether the data directory was marked as being on a foreign (never granted) timeline when
+    /// its rewind was requested.
     foreign: bool,
     /// A rewind that is prepared and only has to run, with its epoch.
     prepared_rewind: Option<(Epoch, rewind::RewindJob, rewind::PreparedRewind)>,
@@ -167,7 +169,7 @@ struct DriverState {
 /// Cached state of one PostgreSQL process tree. It is discarded as a whole when the tree exits.
 #[derive(Default)]
 struct ProcessCache {
-    /// The setting that the walsenders run with.
+    /// The `synchronous_standby_names` setting that the walsenders run with.
     walsenders: WalsenderState,
     /// Whether the first checkpoint after becoming primary was requested.
     checkpointed: bool,
@@ -177,7 +179,8 @@ struct ProcessCache {
     started: bool,
     /// The running standby's upstream, and the progress of streaming from it.
     following: Option<FollowProgress>,
-    /// Whether the server is known to have been sealed ever since its start.
+    /// Whether PostgreSQL is known to have been sealed (accepting no WAL from older epochs) ever
+    /// since it started.
     only_sealed: bool,
     /// Configuration to install once the running standby has reached its primary.
     conf_once_streaming: Option<parameters::conf::ConfigFiles>,
@@ -197,7 +200,7 @@ struct ProcessCache {
     role_at_reattach: Option<RunRole>,
     /// Replication slots of the other members.
     slots: quorate_agent::steps::slots::SlotState,
-    /// State of the readiness checks.
+    /// State of the failover readiness checks.
     readiness: monitoring::readiness::ReadinessCache,
     /// Replication slots of other tools.
     external_slots: slots::external::ExternalSlotState,
@@ -209,7 +212,7 @@ struct ProcessCache {
     canceled_commits: monitoring::canceled_commits::CanceledCommitState,
     /// Logins that a failover needs.
     logins: security::logins::LoginState,
-    /// Findings of weakened commit durability, and the time of the last check.
+    /// Cached findings of weak `synchronous_commit` settings, and when they were last checked.
     weakened: maintenance::WeakCommitCache,
     /// Unlogged tables, by database.
     unlogged: monitoring::unlogged::Scans,
@@ -252,7 +255,7 @@ impl SessionSlot {
         *self.0.lock_unpoisoned() = None;
     }
 
-    /// Takes the session only if its connection is open.
+    /// Takes the cached SQL session out of its slot, but only if its connection is open.
     fn take_open(&self) -> Option<SqlSession> {
         self.0.lock_unpoisoned().take_if(|session| session.is_open())
     }
@@ -354,7 +357,8 @@ impl PgDatabase {
         self.state.lock_unpoisoned().queue_notice(code, text);
     }
 
-    /// Takes the session used for changes. Put it back once its statement has completed.
+    /// Takes the cached SQL session for statements that make changes. Put it back once its
+    /// statement has completed.
     fn take_worker_session(&self) -> SqlSession {
         self.worker_session.take(|| self.target())
     }

@@ -23,9 +23,10 @@ use crate::{PgDatabase, awake};
 
 /// Interval between checks for weak `synchronous_commit` settings.
 const WEAK_COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of roles and databases that get their own alarm.
+/// Maximum number of roles and databases that get their own alarm for a weak `synchronous_commit`
+/// setting.
 const WEAK_COMMIT_ALARMS_MAX: usize = 12;
-/// Maximum number of names in one message.
+/// Maximum number of settings, slots or configuration errors listed in one maintenance message.
 const NAMES_MAX: usize = 8;
 
 /// Cached result of the check for weak `synchronous_commit` settings.

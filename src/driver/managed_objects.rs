@@ -21,26 +21,30 @@ use tracing::info;
 
 use crate::PgDatabase;
 
-/// Timeout of one statement. A new database is a copy of a small template.
+/// Timeout of one statement that creates a role, database or extension. A new database is a copy of
+/// a small template.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between checks that all objects exist, and between retries after a failure.
+/// Interval between checks that all configured roles, databases and extensions exist, and between
+/// retries after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of failures that are reported.
+/// Maximum number of reported failures to create a role, database or extension.
 const PROBLEMS_MAX: usize = 8;
 
-/// State of the background object creation.
+/// State of the background task that creates the configured roles, databases and extensions.
 #[derive(Default)]
 pub(super) struct ManagedObjectState {
-    /// Input and start time of the last run.
+    /// Roles, databases and extensions that the last creation run had to ensure, and when it
+    /// started.
     last_run: Option<(DesiredObjects, Instant)>,
-    /// Whether a run is in progress.
+    /// Whether roles, databases and extensions are being created in the background.
     running: bool,
-    /// Failures of the last run.
+    /// Errors from the last attempt to create the configured roles, databases and extensions.
     problems: Vec<String>,
 }
 
-/// Objects that must exist, and the extensions that have to wait.
+/// Roles, databases and extensions that must exist, and the extensions that wait for their library
+/// to be preloaded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct DesiredObjects {
     roles: Vec<RoleSpec>,
@@ -50,7 +54,8 @@ struct DesiredObjects {
 }
 
 impl PgDatabase {
-    /// Starts a run that creates missing objects, if one is due. Returns the alarm of the last run.
+    /// Starts a background run that creates missing roles, databases and extensions, if one is due.
+    /// Returns the alarm of the last run.
     pub(super) fn maintain_objects(
         &self,
         duty: &MaintenanceInput,
@@ -165,8 +170,9 @@ async fn create_objects(target: &LocalTarget, wanted: &DesiredObjects) -> Vec<St
     problems
 }
 
-/// Sets a server-side statement timeout. Also switches to the operator's superuser, if it still is
-/// one, so that it owns the new objects.
+/// Prepares a session for creating roles, databases and extensions. Sets a server-side statement
+/// timeout, and switches to the operator's superuser, if it still is one, so that it owns the new
+/// objects.
 async fn prepare_session(session: &mut SqlSession, extra_sql: &str) -> Result<(), Error> {
     let (limit, owner) =
         (STATEMENT_TIMEOUT.as_millis(), quote::literal(session.target().login.user()));

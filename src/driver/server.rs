@@ -32,17 +32,19 @@ pub struct PgServer<'a> {
     session: &'a mut SqlSession,
     layout: &'a Layout,
     user: &'a OsUser,
-    /// The member's database, unless this is a standalone server.
+    /// Driver of the member that this PostgreSQL server belongs to; `None` for a standalone server.
     database: Option<&'a PgDatabase>,
 }
 
 impl<'a> PgServer<'a> {
-    /// Wraps the server behind `session`, which runs as `user` with its files at `layout`.
+    /// Creates the failover step interface for a standalone PostgreSQL server that is reached
+    /// through `session` and runs as `user` with its files at `layout`.
     pub fn new(session: &'a mut SqlSession, layout: &'a Layout, user: &'a OsUser) -> Self {
         Self { session, layout, user, database: None }
     }
 
-    /// Wraps the server of `database`.
+    /// Creates the failover step interface for the member's PostgreSQL server, reached through
+    /// `session`.
     pub(super) fn for_database(session: &'a mut SqlSession, database: &'a PgDatabase) -> Self {
         let (layout, user) = (&database.settings.layout, &database.user);
         Self { database: Some(database), ..Self::new(session, layout, user) }

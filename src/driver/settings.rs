@@ -28,7 +28,7 @@ pub enum Error {
     /// A role name is invalid.
     #[error(transparent)]
     Login(#[from] credentials::Error),
-    /// A path is invalid.
+    /// A path in the member's PostgreSQL directory layout is invalid.
     #[error(transparent)]
     Layout(#[from] layout::Error),
     #[error("the path of this program is not known: {0}")]
@@ -155,12 +155,12 @@ impl Settings {
         self.state_dir.join("hook.pgpass")
     }
 
-    /// The member's durable record.
+    /// Returns the path of the member's durable record, which holds its epoch promises.
     pub(super) fn record_file(&self) -> PathBuf {
         self.state_dir.join("member.json")
     }
 
-    /// The file that holds the run state.
+    /// Returns the path of the file that holds the state of the current PostgreSQL run.
     pub(super) fn run_file(&self) -> PathBuf {
         self.guard_dir.join("run.json")
     }

@@ -58,7 +58,7 @@ fn reserved_prefix_alarm(name: &str) -> Alarm {
     Alarm::with_subject(AlarmCode::SlotHoldsWal, format!("reserved name {name}"), text)
 }
 
-/// Slot operations on one session.
+/// Replication slot operations, executed on one SQL session.
 struct SessionSlots<'a> {
     database: &'a PgDatabase,
     session: &'a mut SqlSession,

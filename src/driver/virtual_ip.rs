@@ -33,16 +33,17 @@ pub(super) struct VirtualIp(Arc<(Mutex<VirtualIpState>, Condvar)>);
 struct VirtualIpState {
     /// Whether the member is a primary that accepts writes.
     open: bool,
-    /// Time at which the process tree is killed unless the lease is renewed.
+    /// Lease deadline that limits the virtual IP's lifetime: PostgreSQL is killed at this time
+    /// unless the lease is renewed.
     until: BootTime,
-    /// Whether the state has changed since the thread last read it.
+    /// Whether the desired state has changed since the virtual IP thread last read it.
     changed: bool,
-    /// Error that keeps this host from holding the address.
+    /// Error that keeps this host from holding the virtual IP.
     problem: Option<String>,
 }
 
 impl VirtualIp {
-    /// Spawns the thread that manages `link` for the lifetime of this process.
+    /// Spawns the thread that manages the virtual IP `link` for the lifetime of this process.
     pub(super) fn spawn(link: VirtualAddress) -> Self {
         let address = Self::default();
         let shared = address.0.clone();
@@ -61,7 +62,7 @@ impl VirtualIp {
         wakeup.notify_one();
     }
 
-    /// Extends the address lifetime to the new lease deadline.
+    /// Extends the virtual IP's lifetime to the new lease deadline.
     pub(super) fn extend(&self, until: BootTime) {
         self.change(|wanted| wanted.until = wanted.until.max(until));
     }
@@ -76,7 +77,8 @@ impl VirtualIp {
     }
 }
 
-/// Returns the address lifetime in seconds, allowing for the kernel's delay.
+/// Returns the virtual IP's lifetime in seconds, allowing for the kernel's delay in removing an
+/// expired address.
 fn lifetime_seconds(until: BootTime, now: BootTime) -> u32 {
     let left = until.remaining_from(now).saturating_sub(KERNEL_EXPIRY_DELAY);
     u32::try_from(left.as_secs()).unwrap_or(u32::MAX)

@@ -21,7 +21,7 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Opens `dir`. Requires `cgroup.kill`, available since Linux 5.14.
+    /// Opens the cgroup v2 directory `dir`. Requires `cgroup.kill`, available since Linux 5.14.
     pub fn open(dir: &Path) -> io::Result<Cgroup> {
         let kill = File::options().write(true).open(dir.join("cgroup.kill"))?;
         let events = File::open(dir.join("cgroup.events"))?;
@@ -108,7 +108,7 @@ pub struct CgroupWatcher {
 }
 
 impl CgroupWatcher {
-    /// Returns a pidfd that becomes readable when the watcher exits.
+    /// Returns a pidfd that becomes readable when the cgroup watcher process exits.
     pub fn pidfd(&self) -> BorrowedFd<'_> {
         self.pidfd.as_fd()
     }

@@ -28,17 +28,18 @@ use crate::spec::StartSpec;
 use crate::status::{FencingKind, GuardStatus, TreeState};
 use crate::{LOG_FILE, SOCKET_FILE, cgroup, socket};
 
-/// Timeout for the reply to a request.
+/// Timeout for the guard's reply to a request from the agent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for a start request, which includes writing the guard's record to disk and executing the
-/// program.
+/// Timeout for asking the guard to start PostgreSQL, which includes writing the guard's record to
+/// disk and executing the program.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks of whether a cgroup is empty.
 const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The guard's log file is truncated when it exceeds this size, in bytes. A guard writes only a few
 /// lines.
 const LOG_BYTES_MAX: u64 = 256 * 1024;
-/// Maximum reply size in bytes, with headroom for fields that later versions add.
+/// Maximum size in bytes of a reply from the guard, with headroom for fields that later versions
+/// add.
 const REPLY_BYTES_MAX: usize = 4096;
 
 /// An error in the communication between the agent and the guard.
@@ -79,7 +80,7 @@ pub enum Error {
     /// A system call or file operation failed.
     #[error("{what}: {source}")]
     Io {
-        /// The operation that failed.
+        /// The system call or file operation that failed.
         what: &'static str,
         source: io::Error,
     },
@@ -92,19 +93,20 @@ fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> Error {
 type ReplyWithFd = (Reply, Option<OwnedFd>);
 type PendingRequests = Option<BTreeMap<u32, oneshot::Sender<ReplyWithFd>>>;
 
-/// State shared between requests and the reader task.
+/// State of a guard connection, shared between requests and the task that reads the replies.
 struct ClientState {
     fd: AsyncFd<OwnedFd>,
-    /// Requests awaiting a reply. `None` once the connection is lost.
+    /// Requests awaiting the guard's reply. `None` once the connection is lost.
     pending: Mutex<PendingRequests>,
     tree: watch::Sender<TreeState>,
     next_id: AtomicU32,
-    /// Set when the guard reports the tree as empty. It remains valid after the connection is lost.
+    /// Set when the guard reports that all processes of its tree have exited. It remains valid
+    /// after the connection is lost.
     tree_exited: AtomicBool,
     proof: Mutex<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>>,
 }
 
-/// Aborts the reader task when the last client is dropped.
+/// Aborts the task that reads the guard's replies when the last client is dropped.
 struct ReaderTask(tokio::task::JoinHandle<()>);
 
 impl Drop for ReaderTask {
@@ -250,7 +252,8 @@ impl GuardClient {
         self.expect_done(Request::Signal(sig)).await
     }
 
-    /// Kills every process of the tree. Use [`GuardClient::wait_empty`] to wait until they have exited.
+    /// Kills every process of the tree. Use [`GuardClient::wait_empty`] to wait until they have
+    /// exited.
     pub async fn kill(&self) -> Result<(), Error> {
         self.expect_done(Request::Kill).await
     }
@@ -330,8 +333,8 @@ impl GuardClient {
         }
     }
 
-    /// Fetches and caches the descriptor used to prove that the tree is empty. Returns `None` if it
-    /// is already empty.
+    /// Fetches from the guard, and caches, the file descriptor used to prove that its process tree
+    /// is empty. Returns `None` if the tree is already empty.
     async fn fetch_proof(&self) -> Result<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>, Error> {
         let (kind, fd) = match self.shared.request(Request::PidFd, REQUEST_TIMEOUT).await {
             Ok((Reply::PidFd(kind), Some(fd))) => (kind, fd),
@@ -379,8 +382,8 @@ impl Drop for PendingRequestGuard<'_> {
 }
 
 impl ClientState {
-    /// Sends a request without waiting for other pending ones, then waits for its reply. A refusal
-    /// is returned as an error.
+    /// Sends a request to the guard without waiting for other pending ones, then waits for its
+    /// reply. A refusal is returned as an error.
     async fn request(&self, request: Request, wait: Duration) -> Result<ReplyWithFd, Error> {
         let id = loop {
             match self.next_id.fetch_add(1, Ordering::Relaxed) {
@@ -425,7 +428,7 @@ impl ClientState {
     }
 }
 
-/// Dispatches replies to pending requests until the connection closes.
+/// Dispatches the guard's replies to pending requests until the connection closes.
 async fn read_replies(shared: Arc<ClientState>) {
     let mut buf = vec![0u8; REPLY_BYTES_MAX];
     loop {

@@ -13,13 +13,15 @@ use crate::{init, sys};
 
 /// Exit codes of the process that launches the guard. 0 means that the guard is ready.
 pub mod exit_code {
-    /// Any other failure. See the guard's log file.
+    /// Exit code for a guard startup failure that has no code of its own. The guard's log file has
+    /// the cause.
     pub const FAILED: i32 = 1;
     /// Invalid arguments.
     pub const USAGE: i32 = 64;
     /// Another guard or its init holds the lock of the run directory.
     pub const LOCKED: i32 = 65;
-    /// A previous guard's process tree is not proven empty.
+    /// The guard cannot start, because the PostgreSQL processes of a previous guard are not proven
+    /// to have exited.
     pub const EARLIER_TREE: i32 = 66;
 }
 
@@ -72,7 +74,7 @@ pub fn main(args: &[OsString]) -> i32 {
     }
 }
 
-/// Logs `what` and returns `code`.
+/// Logs the error message `what` and returns the process exit code `code`.
 pub fn fail(code: i32, what: &str) -> i32 {
     sys::log(what);
     code
@@ -134,7 +136,8 @@ pub fn protect_from_oom() -> Option<String> {
     Some(before.trim().to_owned())
 }
 
-/// Locks the run directory. The error is an exit code.
+/// Takes the file lock that allows only one guard per run directory. The error is a process exit
+/// code.
 pub fn lock(path: &Path) -> Result<Flock<File>, i32> {
     let file = File::options()
         .write(true)

@@ -9,12 +9,12 @@ use crate::spec::{Credentials, StartSpec};
 /// NUL-terminated strings and null-terminated arrays for exec. They are built before the fork, so
 /// the child only reads them.
 pub struct ExecArgs {
-    /// Path of the program.
+    /// Path of the program to execute.
     pub program: CString,
     pub argv: CStringArray,
     /// Environment, as `NAME=value`.
     pub env: CStringArray,
-    /// User and groups to switch to.
+    /// User and groups that the child process switches to before exec.
     pub credentials: Option<Credentials>,
     pub working_dir: CString,
     /// File for standard output and error.

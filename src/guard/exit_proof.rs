@@ -17,14 +17,14 @@ use crate::{LOCK_FILE, RECORD_FILE, cgroup, sys};
 /// Interval between checks of whether a cgroup is empty.
 const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The outcome of checking a previous process tree. It covers only the tree: the guard itself may
-/// still be alive.
+/// The outcome of checking that the PostgreSQL process tree of a previous guard has exited. The
+/// guard itself may still be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeExitProof {
     /// No guard started a tree in this run directory, and no guard that could is alive. This trusts
     /// the directory: it does not prove that the directory was not wiped.
     NeverRan,
-    /// The tree ran, and all its processes have exited.
+    /// The PostgreSQL process tree was started, and all its processes have exited.
     Empty,
     /// Every recorded process has exited, but others may remain. Either fencing was best-effort, or
     /// the record comes from another PID namespace (a stopped container), so only the lock could be
@@ -33,21 +33,22 @@ pub enum TreeExitProof {
     Assumed,
 }
 
-/// The reason why the tree is not proven empty. It must then be treated as alive.
+/// The reason why a guard's PostgreSQL process tree is not proven to have exited. The tree must
+/// then be treated as alive.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
-    /// The guard is alive and could still start a tree.
+    /// The previous guard is alive and could still start PostgreSQL.
     #[error("guard {pid} is alive")]
     GuardAlive { pid: i32 },
-    /// The tree was not empty at the deadline.
+    /// Some PostgreSQL processes of the previous guard were still running when the wait timed out.
     #[error("processes of the tree of init {pid} are still alive")]
     TreeAlive {
-        /// PID of the init.
+        /// PID of the init process, the postmaster's parent.
         pid: i32,
     },
     #[error("a guard in another PID namespace holds {}", path.display())]
     Locked { path: PathBuf },
-    /// The record or a process could not be inspected.
+    /// The guard's record file (`guard.json`) or a process could not be inspected.
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
@@ -59,7 +60,8 @@ pub fn prove(run_dir: &Path, kill: bool, wait: Duration) -> Result<TreeExitProof
     prove_unless_locked(run_dir, kill, wait, is_locked)
 }
 
-/// Like `prove`, for a new guard that already holds the lock. It neither waits nor kills.
+/// Checks that a previous guard's process tree has exited, for a new guard that already holds the
+/// run directory's lock. Unlike `prove`, it neither waits nor kills.
 pub fn prove_holding_lock(run_dir: &Path) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, false, Duration::ZERO, |_| Ok(false))
 }

@@ -15,9 +15,10 @@ use crate::sys::{self, Forked};
 
 /// Maximum size of a message between the guard and the init, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 8;
-/// Message from the guard: the init is recorded and may start the postmaster.
+/// Message from the guard to the init process: the init is recorded in `guard.json` and may start
+/// the postmaster.
 pub const GO: [u8; 1] = [1];
-/// Descriptor number of the init's end of the socket pair.
+/// File descriptor number of the init process's control socket to the guard.
 const CONTROL_FD: i32 = 3;
 /// Descriptor number of the run directory's lock file in the init.
 const LOCK_FD: i32 = 4;

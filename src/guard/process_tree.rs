@@ -18,15 +18,15 @@ use crate::sys::{self, Forked};
 pub struct StartContext<'a> {
     /// Directory that holds the guard's record.
     pub run_dir: &'a Path,
-    /// The guard's record from before the start.
+    /// Contents of `guard.json` from before the process tree is started.
     pub record: &'a GuardRecord,
-    /// The locked file, which the init keeps open.
+    /// The run directory's lock file, which the init process keeps open.
     pub lock: BorrowedFd<'a>,
     /// The guard's original `oom_score_adj`.
     pub oom_score_adj: Option<&'a str>,
 }
 
-/// A started process tree.
+/// A process tree that the guard has started: the init process, the postmaster and its children.
 pub struct ProcessTree {
     kind: FencingKind,
     init_pid: i32,
@@ -247,7 +247,8 @@ impl ProcessTree {
         self.init_dead && !matches!(self.state, TreeState::Empty(_))
     }
 
-    /// Returns the descriptor with which a client proves that the tree is empty.
+    /// Returns the file descriptor with which the guard's client proves that all PostgreSQL
+    /// processes have exited.
     pub fn proof_fd(&self) -> BorrowedFd<'_> {
         match &self.fence {
             Some((cgroup, _)) => cgroup.events(),
@@ -311,7 +312,7 @@ impl ProcessTree {
             .map_err(|e| GuardRefusal::System { errno: sys::errno_of(&e) })
     }
 
-    /// Kills the whole tree. [`ProcessTree::reap`] detects when it has exited.
+    /// Kills the postmaster's whole process tree. [`ProcessTree::reap`] detects when it has exited.
     pub fn kill(&self) -> Result<(), GuardRefusal> {
         if self.init_dead {
             return Ok(());

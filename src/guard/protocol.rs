@@ -31,19 +31,19 @@ pub const EVENT_ID: u32 = 0;
 /// A request from the client to the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// Start the tree.
+    /// Start the PostgreSQL process tree.
     Start(Box<StartSpec>),
-    /// Extend the deadline.
+    /// Extend the fencing deadline, at which the kernel kills the guard and PostgreSQL.
     Arm(BootTime),
     /// Send a signal to the postmaster.
     Signal(i32),
-    /// Kill the whole tree.
+    /// Kill the whole PostgreSQL process tree.
     Kill,
     /// Report the status of the guard and its tree.
     Status,
-    /// Pass the descriptor used to prove that the tree is empty.
+    /// Request the file descriptor used to prove that all PostgreSQL processes have exited.
     PidFd,
-    /// Exit the guard. Its tree must be empty.
+    /// Make the guard exit. All its PostgreSQL processes must have exited first.
     Exit,
 }
 
@@ -52,15 +52,16 @@ pub enum Request {
 pub enum Reply {
     /// Successful reply to `Signal`, `Kill` and `Exit`.
     Done,
-    /// Reply to `Start` and `Status`.
+    /// The guard's status, in reply to a `Start` or `Status` request.
     Status(Box<GuardStatus>),
-    /// Reply to `Arm`, with the deadline now in force.
+    /// Reply to an `Arm` request, with the fencing deadline now in force.
     Armed(BootTime),
-    /// The descriptor is passed with the packet. The fencing kind determines how to use it.
+    /// Reply whose packet carries the file descriptor for proving that the process tree has exited.
+    /// The fencing kind determines how to use it.
     PidFd(FencingKind),
-    /// The request was not executed.
+    /// The guard refused the request, for the given reason.
     Refused(GuardRefusal),
-    /// Unsolicited notification that the tree's state has changed.
+    /// Unsolicited notification that the state of the PostgreSQL process tree has changed.
     Event(TreeState),
 }
 
@@ -122,8 +123,8 @@ impl<'a> PayloadReader<'a> {
         if self.flag()? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// Reads a list. The packet size bounds its length, because each element takes at least one
-    /// byte.
+    /// Decodes a list from a packet's payload. The packet size bounds the list's length, because
+    /// each element takes at least one byte.
     fn list<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, InvalidPayload>,

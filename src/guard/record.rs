@@ -17,25 +17,26 @@ use crate::{RECORD_FILE, sys};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardRecord {
     pub guard_id: GuardId,
-    /// ID of the boot in which the PIDs are valid.
+    /// The kernel's boot ID. The recorded PIDs are valid only during that boot.
     pub boot_id: String,
     /// The guard's PID namespace, in which the PIDs are valid.
     pub pid_namespace: String,
     pub guard_pid: i32,
     /// Start time of the guard, in clock ticks since boot.
     pub guard_starttime: u64,
-    /// PID of the init. `None` before a start.
+    /// PID of the guard's init process. `None` until a process tree is started.
     pub init_pid: Option<i32>,
     /// Start time of the init, in clock ticks since boot.
     pub init_starttime: Option<u64>,
-    /// Fencing method in use. `None` before a start.
+    /// Method used to fence PostgreSQL. `None` until a process tree is started.
     pub fencing: Option<FencingKind>,
     /// The cgroup directory, if a cgroup is used for fencing.
     pub cgroup: Option<PathBuf>,
 }
 
 impl GuardRecord {
-    /// Builds the record for the current process, as a guard that has not started a tree.
+    /// Builds the `guard.json` record for the current process, a guard that has not started
+    /// PostgreSQL yet.
     pub fn for_current_process(guard_id: GuardId) -> io::Result<GuardRecord> {
         let guard_pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
         let gone = || io::Error::other("this process is not in /proc");
@@ -52,7 +53,7 @@ impl GuardRecord {
         })
     }
 
-    /// Reads the record in `run_dir`. Returns `None` if it does not exist.
+    /// Reads the guard's record (`guard.json`) in `run_dir`. Returns `None` if it does not exist.
     pub fn read(run_dir: &Path) -> io::Result<Option<GuardRecord>> {
         match fs::read(run_dir.join(RECORD_FILE)) {
             Ok(bytes) => {
@@ -80,7 +81,7 @@ impl GuardRecord {
         }
     }
 
-    /// Atomically and durably replaces the record in `run_dir`.
+    /// Atomically and durably replaces the guard's record (`guard.json`) in `run_dir`.
     pub fn write(&self, run_dir: &Path) -> io::Result<()> {
         let temporary = run_dir.join(format!("{RECORD_FILE}.new"));
         let mut file =

@@ -4,7 +4,7 @@ use std::io;
 
 use quorate_types::BootTime;
 
-/// The step at which a start failed.
+/// The step at which the guard failed to start PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartStage {
     /// Creating the init process.
@@ -25,7 +25,7 @@ pub enum StartStage {
     WorkingDirectory,
     /// Opening the log file of the postmaster.
     LogFile,
-    /// Executing the program.
+    /// Executing the postmaster program.
     Exec,
 }
 
@@ -80,24 +80,24 @@ pub enum GuardRefusal {
     /// A guard starts only one process tree.
     #[error("the guard has started its process tree already; a new tree needs a new guard")]
     AlreadyStarted,
-    /// No tree was started, or the postmaster is not running.
+    /// The guard has not started a process tree, or the postmaster is not running.
     #[error("the postmaster does not run under this guard")]
     NotRunning,
-    /// The tree has exited permanently, so no lease can depend on it.
+    /// The PostgreSQL process tree has exited permanently, so no lease can depend on it.
     #[error("the guard's process tree has ended")]
     TreeEnded,
-    /// The guard exits only when its tree is empty.
+    /// The guard refuses to exit while any of its PostgreSQL processes is running.
     #[error("processes of the guard's tree are still alive")]
     TreeAlive,
     #[error("the deadline has passed")]
     DeadlinePassed,
-    /// A deadline more than an hour away is treated as a mistake.
+    /// The requested fencing deadline is more than an hour away, which is treated as a mistake.
     #[error("the deadline is more than an hour away")]
     DeadlineTooFar,
-    /// A deadline can only be extended.
+    /// The requested fencing deadline is earlier than the current one, which can only be extended.
     #[error("the deadline is earlier than the one in force, {} ns after boot", in_force.as_nanos())]
     DeadlineBackwards {
-        /// The deadline that stays in force.
+        /// The fencing deadline that stays in force.
         in_force: BootTime,
     },
     /// A system call failed, such as setting the timer or sending a signal.
@@ -111,16 +111,17 @@ pub enum GuardRefusal {
         describe_errno(*pid_namespace), describe_errno(*user_namespace), describe_errno(*cgroup)
     )]
     NoFencing {
-        /// `errno` of the attempt with a PID namespace alone, or 0 if it was not tried.
+        /// `errno` of the attempt to fence with a PID namespace alone, or 0 if it was not tried.
         pid_namespace: i32,
         /// `errno` of the attempt with a PID namespace inside a user namespace, or 0 if it was not
         /// tried.
         user_namespace: i32,
-        /// `errno` of the attempt with a cgroup, or 0 if it was not tried.
+        /// `errno` of the attempt to fence with a cgroup, or 0 if it was not tried.
         cgroup: i32,
     },
-    /// The start failed partway. If the init was already running, its tree exits and the guard
-    /// cannot start another. A retry is possible if the status is `Idle`.
+    /// Starting PostgreSQL failed partway. If the init process was already running, its process
+    /// tree exits and the guard cannot start another. A retry is possible if the guard's status is
+    /// `Idle`.
     #[error("{} failed: {}", stage.description(), io::Error::from_raw_os_error(*errno))]
     Failed { stage: StartStage, errno: i32 },
 }

@@ -25,7 +25,8 @@ use crate::{LOCK_FILE, SOCKET_FILE, exit_proof, socket, sys};
 
 /// A guard with no client and no running tree exits after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Interval between checks of whether a tree without a PID namespace is empty.
+/// Interval between checks of whether all processes have exited, for a process tree without a PID
+/// namespace.
 const EXIT_POLL_INTERVAL_MS: i32 = 5;
 /// Maximum number of requests served before the other descriptors are polled again.
 const MAX_REQUESTS_PER_POLL: u32 = 16;

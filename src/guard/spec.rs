@@ -32,20 +32,20 @@ impl Credentials {
     }
 }
 
-/// The program to run in the tree, and its execution environment. The program inherits nothing from
-/// the guard.
+/// The program that the guard starts (the postmaster), and its execution environment. The program
+/// inherits nothing from the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StartSpec {
-    /// Absolute path of the program.
+    /// Absolute path of the program that the guard starts.
     pub program: PathBuf,
     /// Arguments, starting with the program name. PostgreSQL locates its installation from that
     /// name, so it must be the absolute path.
     pub argv: Vec<String>,
-    /// The whole environment.
+    /// All environment variables of the started program.
     pub env: Vec<(String, String)>,
-    /// User and groups to switch to. `None` keeps the guard's.
+    /// User and groups that the started program runs as. `None` keeps the guard's.
     pub credentials: Option<Credentials>,
-    /// Working directory, opened with the new credentials.
+    /// Working directory of the started program, opened after switching to its user and groups.
     pub working_dir: PathBuf,
     /// File to which standard output and error are appended. It is created with mode 0600 as the
     /// new user.

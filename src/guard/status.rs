@@ -22,7 +22,8 @@ pub enum FencingKind {
 }
 
 impl FencingKind {
-    /// Checks whether a lease may rely on this method without the operator's consent.
+    /// Checks whether this fencing method is strong enough for a primary's lease to rely on it
+    /// without the operator's consent.
     pub fn is_fence(self) -> bool {
         self != FencingKind::BestEffort
     }
@@ -74,7 +75,7 @@ impl fmt::Display for ProcessExit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TreeState {
-    /// Nothing was started yet.
+    /// The guard has not started a process tree yet.
     Idle,
     /// The init exists, but the postmaster has not been executed yet.
     Starting,
@@ -85,11 +86,12 @@ pub enum TreeState {
     /// All processes of the tree have exited. Holds the postmaster's exit status, or `None` if it
     /// never ran or was killed together with the init before it was reaped.
     Empty(Option<ProcessExit>),
-    /// Client side only: the connection closed, so the state is unknown. The tree may be alive.
+    /// The client's connection to the guard closed, so the process tree's state is unknown and it
+    /// may be alive. The guard never sends this state.
     Lost,
 }
 
-/// Reply to a status request.
+/// The status of the guard and its PostgreSQL process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuardStatus {
     pub guard_id: GuardId,
@@ -103,6 +105,6 @@ pub struct GuardStatus {
     /// Time at which the kernel will kill the guard. `None` if the timer was never armed or the
     /// tree is empty.
     pub deadline: Option<BootTime>,
-    /// Fencing method in use. `None` before a start.
+    /// Method used to fence PostgreSQL. `None` until a process tree is started.
     pub fencing: Option<FencingKind>,
 }

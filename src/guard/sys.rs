@@ -50,7 +50,7 @@ pub fn pidfd_pid(pidfd: BorrowedFd<'_>) -> io::Result<Option<i32>> {
 /// The result of a fork, in the parent or in the child.
 pub enum Forked {
     Child,
-    /// Holds the child's PID and pidfd.
+    /// The parent's side of a fork, with the child's PID and pidfd.
     Parent(i32, OwnedFd),
 }
 

@@ -10,7 +10,7 @@ use quorate_types::BootTime;
 
 use crate::refusal::GuardRefusal;
 
-/// A deadline further ahead than this is rejected as a likely unit error.
+/// A fencing deadline further ahead than this is rejected as a likely unit error.
 const DEADLINE_AHEAD_MAX: Duration = Duration::from_secs(3600);
 
 /// The current deadline and its kernel timer. The kernel sends SIGKILL on expiry, so even a stopped
@@ -33,8 +33,8 @@ impl FenceTimer {
         self.in_force
     }
 
-    /// Extends the deadline to `deadline`. It never moves back, so a delayed request cannot shorten
-    /// a lease that was already promised.
+    /// Extends the fencing deadline to `deadline`. It never moves back, so a delayed request cannot
+    /// shorten a lease that was already promised.
     pub fn arm(&mut self, deadline: BootTime, now: BootTime) -> Result<BootTime, GuardRefusal> {
         if deadline <= now {
             return Err(GuardRefusal::DeadlinePassed);
@@ -51,7 +51,8 @@ impl FenceTimer {
         Ok(deadline)
     }
 
-    /// Cancels the timer, once the tree is empty and there is nothing left to fence.
+    /// Cancels the fencing timer, once all PostgreSQL processes have exited and there is nothing
+    /// left to fence.
     pub fn disarm(&mut self) {
         // Ignoring a failure is safe: the guard then dies at its deadline.
         let _ = self.set(Duration::ZERO);

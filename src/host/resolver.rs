@@ -72,7 +72,7 @@ pub async fn resolve_socket_addrs(address: &str) -> io::Result<Vec<SocketAddr>> 
     Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
-/// Loads the cache from `dir` and saves future results there.
+/// Loads the DNS cache from `dir` and saves future lookup results there.
 pub fn enable_persistence(dir: &Path) {
     let file = dir.join(CACHE_FILE);
     match atomic_file::read(&file) {
@@ -98,7 +98,7 @@ struct DnsCacheState {
     /// Lookups in flight. The C library can take long to time out, and blocks a thread meanwhile.
     in_flight: BTreeMap<String, PendingLookup>,
     file: Option<PathBuf>,
-    /// Whether the cache is being saved.
+    /// Whether the DNS cache is being written to disk.
     writing: bool,
 }
 
@@ -136,7 +136,8 @@ impl DnsCache {
         }
     }
 
-    /// Starts a lookup unless one is in flight. The result is cached, however late it arrives.
+    /// Starts a DNS lookup of `host` unless one is in flight. The result is cached, however late it
+    /// arrives.
     fn lookup<F>(&self, host: &str, query: impl FnOnce(String) -> F) -> PendingLookup
     where
         F: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,

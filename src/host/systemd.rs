@@ -43,7 +43,7 @@ fn watchdog(var: impl Fn(&str) -> Option<String>) -> Option<Duration> {
 
 /// The first descriptor that the service manager passes (`sd_listen_fds(3)`).
 const LISTEN_FDS_START: RawFd = 3;
-/// Maximum number of passed descriptors. The daemon never stores more.
+/// Maximum number of file descriptors taken over from systemd. The daemon never stores more.
 const STORED_FDS_MAX: RawFd = 64;
 
 /// Named descriptors that the service manager stored for an earlier run of the daemon.
@@ -51,8 +51,8 @@ const STORED_FDS_MAX: RawFd = 64;
 pub struct StoredFds(Vec<(String, OwnedFd)>);
 
 impl StoredFds {
-    /// Takes ownership of the passed descriptors and sets close-on-exec. Call once, before starting
-    /// any child.
+    /// Takes ownership of the file descriptors that systemd passed to this process, and sets
+    /// close-on-exec. Call once, before starting any child.
     pub fn from_env() -> Self {
         Self::new(|name| std::env::var(name).ok(), LISTEN_FDS_START)
     }
@@ -75,20 +75,20 @@ impl StoredFds {
         Self((first..first + count).filter_map(take).collect())
     }
 
-    /// Removes and returns the descriptor called `name`.
+    /// Removes and returns the file descriptor that systemd passed under `name`.
     pub fn take(&mut self, name: &str) -> Option<OwnedFd> {
         let at = self.0.iter().position(|(stored_name, _)| stored_name == name)?;
         Some(self.0.swap_remove(at).1)
     }
 
-    /// Returns the names of the remaining descriptors.
+    /// Returns the names of the file descriptors from systemd that have not been taken yet.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 }
 
 impl ServiceManager {
-    /// Uses the service manager named in the environment.
+    /// Creates a client for notifying systemd at the socket in `NOTIFY_SOCKET`.
     pub fn from_env() -> Self {
         let var = |name: &str| std::env::var(name).ok();
         Self::new(std::env::var_os("NOTIFY_SOCKET"), watchdog(var))
@@ -106,8 +106,8 @@ impl ServiceManager {
         Self { socket, watchdog }
     }
 
-    /// Sends newline-separated assignments. Never blocks: the message is lost if the manager is
-    /// busy.
+    /// Sends newline-separated `sd_notify` assignments to systemd. Never blocks: the message is
+    /// lost if systemd is busy.
     fn send(&self, text: &str) {
         let Some((socket, address)) = &self.socket else { return };
         if let Err(error) = socket.send_to_addr(text.as_bytes(), address) {
@@ -139,17 +139,17 @@ impl ServiceManager {
         }
     }
 
-    /// Removes a descriptor from the manager's store.
+    /// Removes the descriptor called `name` from systemd's file descriptor store.
     pub fn remove_fd(&self, name: &str) {
         self.send(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
     }
 
-    /// Reports readiness with a human-readable status line.
+    /// Tells systemd that the service is ready, with a human-readable status line.
     pub fn ready(&self, status: &str) {
         self.send(&format!("READY=1\nSTATUS={status}"));
     }
 
-    /// Reports that shutdown has started.
+    /// Tells systemd that the service has started shutting down.
     pub fn stopping(&self, status: &str) {
         self.send(&format!("STOPPING=1\nSTATUS={status}"));
     }

@@ -20,7 +20,7 @@ pub struct Closed;
 #[derive(Debug)]
 struct Inner<T> {
     value: T,
-    /// Incremented on every change.
+    /// Version of the watch channel's value, incremented on every change.
     version: u64,
     senders: usize,
     next_waiter: u64,
@@ -105,12 +105,12 @@ impl<T> Sender<T> {
         Receiver { shared: self.0.clone(), seen }
     }
 
-    /// Borrows the current value.
+    /// Borrows the watch channel's current value.
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.0.lock_unpoisoned())
     }
 
-    /// Returns a clone of the current value.
+    /// Returns a clone of the watch channel's current value.
     pub fn get(&self) -> T
     where
         T: Clone,
@@ -164,12 +164,12 @@ impl<T> Receiver<T> {
         Ref(inner)
     }
 
-    /// Checks whether there is an unseen value.
+    /// Checks whether the watch channel has a value that this receiver has not seen.
     pub fn has_changed(&self) -> bool {
         self.shared.lock_unpoisoned().version != self.seen
     }
 
-    /// Waits for an unseen value. Cancel-safe.
+    /// Waits until the watch channel has a value that this receiver has not seen. Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         // The queue position is kept across polls and released when the future is dropped.
         let mut slot = WaiterSlot { shared: &self.shared, key: None };

@@ -16,7 +16,7 @@ use crate::snapshot::{
     ClusterSnapshot, LeaderClusterStatus, MemberSnapshot, NodeSnapshot, RaftSnapshot, VoterSnapshot,
 };
 
-/// State of the node's member.
+/// The state of the cluster member that a test fixture simulates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemberCase {
     /// The primary of an active epoch.
@@ -38,8 +38,9 @@ pub(crate) enum MemberCase {
 /// The primary's flush LSN.
 const PRIMARY_LSN: u64 = 10 << 20;
 
-/// Builds the snapshot of `a`'s node for the primary cases, and of `b`'s node otherwise. `a` is
-/// primary in epoch 2. `b` has received all its WAL and replayed half of it.
+/// Builds a node snapshot for a test cluster with members `a` and `b`: of `a`'s node if `case` is a
+/// primary state, and of `b`'s node otherwise. `a` is primary in epoch 2. `b` has received all its
+/// WAL and replayed half of it.
 pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
     let bench = Bench::active("a b c", 1);
     let is_primary = matches!(case, MemberCase::Primary | MemberCase::Promoted);
@@ -143,7 +144,7 @@ pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
     }
 }
 
-/// Backup coverage with one test restore, two seconds behind the primary.
+/// Builds a backup status fixture that has one test restore and is two seconds behind the primary.
 fn backups() -> BackupCoverage {
     let at = |ago_s: u64| Some(WallMillis(1_700_000_060_000 - ago_s * 1000));
     BackupCoverage {
@@ -156,7 +157,7 @@ fn backups() -> BackupCoverage {
     }
 }
 
-/// One sample for each proxy metric.
+/// Builds test data with one sample for each proxy metric.
 fn proxy_samples() -> Vec<(&'static str, Vec<String>, u64)> {
     let metrics = METRICS.iter().filter(|metric| metric.name.starts_with("quorate_proxy_"));
     let labels = |labels: &str| labels.split_whitespace().map(str::to_owned).collect();

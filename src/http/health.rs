@@ -66,7 +66,7 @@ impl HealthCheck {
         HEALTH_CHECKS.iter().find(|(names, ..)| names.contains(&path)).map(|(_, check, _)| *check)
     }
 
-    /// Checks whether the endpoint returns 200.
+    /// Checks whether a member passes a health check, so that its endpoint returns HTTP 200.
     ///
     /// # Errors
     /// Fails on an invalid query parameter, with a message that shows the correct form.
@@ -179,9 +179,9 @@ mod tests {
     use super::*;
     use crate::fixture::{MemberCase, snapshot_for};
 
-    /// Member states, with the letters of a table of Patroni's API: primary, newly promoted,
-    /// asynchronous, priority and quorum standbys, a `noloadbalance` standby, and a server that is
-    /// down.
+    /// The member states in which the health checks are tested, each labeled with a letter:
+    /// primary, newly promoted, asynchronous, priority and quorum standbys, a `noloadbalance`
+    /// standby, and a server that is down.
     const STATES: [(&str, MemberCase); 7] = [
         ("A", MemberCase::Primary),
         ("F", MemberCase::Promoted),

@@ -1,8 +1,9 @@
 //! The node's HTTP server: Patroni-compatible health checks and JSON endpoints, Prometheus metrics,
 //! and the web UI.
 //!
-//! Except for the web UI, every response is a pure function of a [`NodeSnapshot`], a snapshot that the
-//! node provides. Those handlers never query PostgreSQL, wait for a controller or change any state.
+//! Except for the web UI, every response is a pure function of a [`NodeSnapshot`], a snapshot that
+//! the node provides. Those handlers never query PostgreSQL, wait for a controller or change any
+//! state.
 
 // Uses real sockets and real time, because the simulator has no HTTP clients.
 #![allow(clippy::disallowed_methods)]

@@ -51,7 +51,7 @@ fn escape_label(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// Renders all metrics of a port.
+/// Renders all metrics that one HTTP port exports, in the Prometheus text format.
 pub(crate) fn render(
     port: &HttpPort,
     snapshot: &NodeSnapshot,
@@ -345,7 +345,7 @@ mod tests {
     use super::*;
     use crate::fixture::{MemberCase, snapshot_for};
 
-    /// Renders the metrics of nodes on which every metric has a value.
+    /// Renders the Prometheus output lines of test nodes, set up so that every metric has a value.
     fn lines() -> Vec<String> {
         let port = HttpPort { is_node_port: true, ..HttpPort::default() };
         let mut out = Vec::new();

@@ -134,8 +134,8 @@ pub(crate) fn is_streaming(local: &LocalMember) -> bool {
     ) || standby_cluster_replay(local).is_some_and(|state| state.streaming)
 }
 
-/// Returns the member's replay status in a standby cluster. Returns `None` once the agent runs a
-/// server itself.
+/// Returns the WAL replay status of a member of a standby (disaster recovery) cluster. Returns
+/// `None` once the agent itself runs the member's PostgreSQL server.
 pub(crate) fn standby_cluster_replay(local: &LocalMember) -> Option<&StandbyClusterMember> {
     let is_idle = matches!(
         local.report.condition,

@@ -112,7 +112,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
     Value::Object(out)
 }
 
-/// Adds the fields reported by the member's PostgreSQL server.
+/// Adds the values reported by the member's PostgreSQL server to its Patroni-compatible JSON.
 fn add_server_fields(local: &LocalMember, put: &mut impl FnMut(&str, Value)) {
     let server = &local.server;
     if server.started_us > 0 {
@@ -164,8 +164,8 @@ pub(crate) fn dcs_last_seen(snapshot: &NodeSnapshot) -> Option<u64> {
     Some(snapshot.wall.0.saturating_sub(ago) / 1000)
 }
 
-/// Builds the JSON for `/cluster`. Assumes that all members serve HTTP on the same `port` as this
-/// one.
+/// Builds the JSON for Patroni's `/cluster` endpoint. Assumes that all members serve HTTP on
+/// `port`.
 pub(crate) fn cluster_json(snapshot: &NodeSnapshot, local: &LocalMember, port: u16) -> Value {
     let Some(cluster_info) = snapshot.clusters.get(&local.cluster) else {
         return json!({ "scope": local.cluster.as_str(), "members": [] });

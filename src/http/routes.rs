@@ -36,8 +36,8 @@ const WRITE_ENDPOINTS: &[(&str, &str)] = &[
 pub struct HttpPort {
     /// The member that this port's endpoints describe.
     pub member: Option<(ClusterName, MemberName)>,
-    /// On a node with several members, a description of each member's own port, or that it has
-    /// none.
+    /// On a node with several members, one text per member that names the member's own HTTP port or
+    /// says that it has none.
     pub member_ports: Vec<String>,
     /// Whether the port serves the metrics of the node and of all its members.
     pub is_node_port: bool,
@@ -45,8 +45,8 @@ pub struct HttpPort {
     pub number: u16,
     /// Host names accepted in the `Host` header, in addition to IP addresses.
     pub host_names: Vec<String>,
-    /// Whether the cluster endpoints are readable without a token even when the control API is
-    /// closed.
+    /// Whether the cluster's HTTP endpoints are readable without an API token even when the control
+    /// API requires one.
     pub public_reads: bool,
 }
 
@@ -127,7 +127,7 @@ pub fn handle_request(
     }
 }
 
-/// Returns the local member that the port describes, or an error response.
+/// Returns the local cluster member whose status this HTTP port serves, or an error response.
 fn port_member<'a>(
     port: &HttpPort,
     snapshot: &'a NodeSnapshot,

@@ -37,14 +37,15 @@ const CONNECTIONS_PER_ADDRESS_MAX: usize = 64;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the request headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
-/// Maximum lifetime of a connection. Its last response then gets `FAREWELL` to finish.
+/// Maximum lifetime of an HTTP connection. Its last response then gets `SHUTDOWN_GRACE` to finish.
 const CONNECTION_TTL: Duration = Duration::from_secs(120);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// A response body, which may be streamed.
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Serves HTTP on these connections until `shutdown` completes, including the web UI if one is given.
+/// Serves HTTP on these connections until `shutdown` completes, including the web UI if one is
+/// given.
 pub async fn serve<S>(
     connections: impl Stream<Item = io::Result<(HttpCaller, S)>>,
     handler: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
@@ -79,7 +80,7 @@ pub async fn serve<S>(
 #[derive(Default)]
 struct ConnectionLimiter(Mutex<BTreeMap<Option<IpAddr>, usize>>);
 
-/// Counts one connection until dropped.
+/// Counts one open HTTP connection toward the connection limits until dropped.
 struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     from: Option<IpAddr>,

@@ -23,7 +23,7 @@ const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct NodeSnapshot {
     /// Time of the request, by this node's `CLOCK_BOOTTIME`.
     pub now: BootTime,
-    /// Time at which the data below was last refreshed.
+    /// Time at which the node state in this snapshot was last refreshed.
     pub refreshed_at: BootTime,
     /// Wall-clock time of the request.
     pub wall: WallMillis,
@@ -41,7 +41,7 @@ pub struct NodeSnapshot {
     pub control_state: Option<Arc<ControlState>>,
     /// Raft status, if the node's controller participates in the group.
     pub raft: Option<RaftSnapshot>,
-    /// Status of each cluster. Set only on the leader.
+    /// Status of each cluster. Set only on the Raft leader.
     pub leader_status: BTreeMap<ClusterName, LeaderClusterStatus>,
     /// Metrics reported by proxies, as (name, labels, value). Set only on the leader. Durations are
     /// in microseconds.
@@ -55,11 +55,11 @@ pub struct NodeSnapshot {
 pub struct ClusterSnapshot {
     /// The cluster's replicated state, without its history.
     pub state: Arc<ClusterState>,
-    /// The leader's last known status of each member.
+    /// The status of each cluster member, as last known to the Raft leader.
     pub members: BTreeMap<MemberName, MemberSnapshot>,
 }
 
-/// The leader's last known status of a member.
+/// The status of a cluster member, as last known to the Raft leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberSnapshot {
     /// Write LSN of a primary, or replay LSN of a streaming standby.
@@ -73,19 +73,19 @@ pub struct MemberSnapshot {
 /// A controller's view of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RaftSnapshot {
-    /// The current term.
+    /// The current Raft term.
     pub term: u64,
     /// Index of the last applied Raft log entry.
     pub applied: u64,
     /// Whether this controller is the established leader.
     pub is_leader: bool,
-    /// Whether a leader is known.
+    /// Whether this controller knows of a Raft leader.
     pub has_leader: bool,
     /// Duration of the last append to the Raft log, including the flush to disk.
     pub append_latency: Duration,
     /// Time that the last proposal took to commit.
     pub commit_latency: Option<Duration>,
-    /// The voters, as the leader sees them.
+    /// The voting controllers, as the Raft leader sees them.
     pub voters: Vec<VoterSnapshot>,
 }
 
@@ -96,20 +96,20 @@ pub struct VoterSnapshot {
     pub name: String,
     /// Whether the voter responds to the leader.
     pub reachable: bool,
-    /// Time since its last response.
+    /// Time since the voter last responded to the Raft leader.
     pub contact_age: Option<Duration>,
     /// Number of Raft log entries that the voter is behind.
     pub lag_entries: Option<u64>,
 }
 
-/// Cluster status that only the leader has.
+/// The parts of a PostgreSQL cluster's status that only the Raft leader knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaderClusterStatus {
     /// Number of standbys streaming from the primary.
     pub streaming: usize,
     /// Time since the leader last acknowledged a lease renewal.
     pub lease_age: Option<Duration>,
-    /// The restorable range, or `None` if the cluster has no backups.
+    /// The range to which backups can restore the cluster, or `None` if it has no backups.
     pub backups: Option<BackupCoverage>,
 }
 
@@ -118,14 +118,14 @@ pub struct LeaderClusterStatus {
 pub(crate) enum SyncState {
     /// Commits do not wait for this standby.
     Async,
-    /// Priority-based: `FIRST W (N)`.
+    /// A priority-based synchronous standby (`FIRST` in `synchronous_standby_names`).
     Priority,
-    /// Quorum-based: `ANY W (N)`.
+    /// A quorum-based synchronous standby (`ANY` in `synchronous_standby_names`).
     Quorum,
 }
 
 impl MemberSnapshot {
-    /// Checks whether the member has reported recently.
+    /// Checks whether the member has recently sent a status report to the Raft leader.
     pub(crate) fn is_reporting(&self) -> bool {
         self.report_age.is_some_and(|age| age < MEMBER_REPORT_TIMEOUT)
     }

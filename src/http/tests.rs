@@ -1,3 +1,3 @@
-//! Unit tests that span several modules.
+//! Unit tests that span several modules of the HTTP server.
 
 pub(crate) mod manual;

@@ -1,8 +1,8 @@
 //! The web UI, which shows all clusters live in a browser.
 //!
 //! This module serves the static files and authorizes reads and actions. The node supplies the data
-//! and performs the actions through [`WebUiBackend`]. The UI uses no cookies: the API token is sent with
-//! each request, which prevents cross-site request forgery.
+//! and performs the actions through [`WebUiBackend`]. The UI uses no cookies: the API token is sent
+//! with each request, which prevents cross-site request forgery.
 
 mod action;
 mod auth;
@@ -29,9 +29,9 @@ use auth::WebUiAuth;
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 /// Base path of the web UI.
 const BASE_PATH: &str = "/page";
-/// Maximum size of an action request's body, in bytes.
+/// Maximum body size of a web UI request for an action such as a switchover, in bytes.
 const ACTION_BYTES_MAX: usize = 4096;
-/// Maximum number of concurrent event streams.
+/// Maximum number of concurrent event streams to browsers that have the web UI open.
 const PAGES_MAX: usize = 128;
 
 /// Static files, as (path, content type, content).
@@ -51,7 +51,7 @@ pub trait WebUiBackend: Send + Sync + 'static {
     fn subscribe(&self) -> watch::Receiver<Arc<str>>;
     /// Returns the hosts of the other nodes, which also serve the web UI.
     fn hosts(&self) -> Vec<String>;
-    /// Checks whether reading requires an API token.
+    /// Checks whether viewing the cluster state in the web UI requires an API token.
     fn is_closed(&self) -> bool;
     /// Returns the name and role of an API token's holder.
     ///
@@ -63,11 +63,12 @@ pub trait WebUiBackend: Send + Sync + 'static {
     fn is_local_address(&self, address: IpAddr) -> bool;
     /// Returns the node's name and software version.
     fn node_info(&self) -> (String, &'static str);
-    /// Performs an action on behalf of the token's holder, or only validates it in a dry run.
+    /// Performs a web UI action, such as a switchover, on behalf of the API token's holder. A dry
+    /// run only validates it.
     fn perform_action(&self, action: UiAction, token: String, caller: HttpCaller) -> ActionFuture;
 }
 
-/// The future result of an action.
+/// The future result of a web UI action, such as a switchover.
 pub type ActionFuture = Pin<Box<dyn Future<Output = Result<Value, WebUiError>> + Send>>;
 
 /// An error response of the web UI.
@@ -76,7 +77,7 @@ pub struct WebUiError {
     /// HTTP status code.
     pub status: u16,
     pub message: String,
-    /// Suggested fix. May be empty.
+    /// Suggested fix for the error, shown to the user. May be empty.
     pub hint: String,
 }
 
@@ -245,8 +246,8 @@ impl WebUi {
         response
     }
 
-    /// Builds the Content-Security-Policy. The only external requests it allows are for the state
-    /// from other nodes.
+    /// Builds the web UI's Content-Security-Policy. The only external requests it allows fetch the
+    /// cluster state from other nodes.
     fn content_security_policy(&self) -> String {
         let number = self.port.number;
         let hosts = self.backend.hosts();

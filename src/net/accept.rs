@@ -19,12 +19,12 @@ use crate::NodeIdentity;
 use crate::connection::PeerConnection;
 use crate::peer::PeerTransport;
 
-/// Timeout for a connection's handshake.
+/// Timeout for the TLS handshake of an incoming connection.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections in their handshake. Further ones wait in the kernel's backlog, and
 /// established connections are unaffected.
 const PENDING_HANDSHAKES_MAX: usize = 1024;
-/// Maximum number of handshakes that are polled at a time.
+/// Maximum number of TLS handshakes that are polled at a time.
 const ACTIVE_HANDSHAKES_MAX: usize = 8;
 /// Delay after a failed accept, for example when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -88,7 +88,7 @@ impl Stream for IncomingConnections {
     }
 }
 
-/// Returns the accepted connection. On failure, sleeps briefly and returns `None`.
+/// Unwraps the result of a socket `accept`. On failure, backs off briefly and returns `None`.
 async fn ok_or_backoff<T>(accepted: io::Result<T>) -> Option<T> {
     match accepted {
         Ok(accepted) => Some(accepted),

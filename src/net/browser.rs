@@ -1,7 +1,7 @@
 //! Keeps web pages away from the gRPC port.
 //!
-//! A browser sends a cross-site POST with a simple content type, or with none, without a preflight request. While the
-//! API is open, such a request would run as an administrator's call.
+//! A browser sends a cross-site POST with a simple content type, or with none, without a preflight
+//! request. While the API is open, such a request would run as an administrator's call.
 
 use tonic::body::Body;
 use tonic::codegen::http::header::{CONTENT_TYPE, ORIGIN};

@@ -21,7 +21,8 @@ use crate::{CallerCredentials, Channel, DialOptions, Error, NodeIdentity, Untrus
 /// Interval between reconnects while the shared secret is being rotated.
 const ROTATION_RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Increase of the stall timeout with each consecutive reconnect, up to `STALL_BACKOFF_MAX`.
+/// Amount added to an unresponsive gRPC connection's timeout with each consecutive reconnect, up to
+/// `STALL_BACKOFF_MAX`.
 const STALL_BACKOFF: Duration = Duration::from_secs(1);
 const STALL_BACKOFF_MAX: Duration = Duration::from_secs(4);
 
@@ -32,7 +33,7 @@ pub struct ChannelPool<L> {
     options: DialOptions,
     /// Time without a response after which a connection is replaced.
     stall_timeout: Duration,
-    /// Whether the kernel closes a broken connection.
+    /// Whether `TCP_USER_TIMEOUT` is set, so that the kernel closes a broken connection.
     has_tcp_timeout: bool,
     connections: Mutex<BTreeMap<(String, L), PooledChannel>>,
 }
@@ -42,19 +43,21 @@ struct PooledChannel {
     /// Version of the node's credentials when the connection was dialed.
     credentials_version: u64,
     created_at: Instant,
-    /// Distinguishes this connection from later ones with the same key.
+    /// Distinguishes this pooled connection from later ones that replace it for the same address
+    /// and lane.
     id: Arc<()>,
     last_response_at: Option<Instant>,
-    /// Start time of the first call that timed out with no response since.
+    /// Start time of the earliest RPC that has timed out since this connection's last response.
     stalled_since: Option<Instant>,
-    /// Time added to the stall timeout for this connection.
+    /// Extra time that this connection may stay unresponsive before it is replaced, on top of the
+    /// pool's stall timeout.
     extra_timeout: Duration,
     /// Set when the connection has been unresponsive for too long and must be replaced.
     is_stalled: bool,
 }
 
 impl<L: Ord + Copy> ChannelPool<L> {
-    /// Creates an empty pool.
+    /// Creates an empty pool of gRPC connections to other nodes.
     pub fn new(identity: NodeIdentity, options: DialOptions, stall_timeout: Duration) -> Self {
         let has_tcp_timeout =
             options.tcp_user_timeout.is_some() && identity.certificates().is_some();
@@ -173,7 +176,7 @@ impl<L: Ord + Copy> ChannelPool<L> {
     }
 }
 
-/// The outcome of a call.
+/// The outcome of an RPC, used to track the health of its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CallOutcome {
     /// The caller dropped the call, at or before its deadline.

@@ -32,7 +32,7 @@ pub(super) struct NodeConnector {
 /// The identity of the connecting side.
 #[derive(Clone)]
 enum ClientKind {
-    /// A node. Its peer may run a version without TLS.
+    /// The connecting side is a node. Its peer may run a Quorate version without TLS.
     Node(NodeIdentity),
     /// An API client with a token, which is never sent over plaintext.
     Holder(Arc<ClientConfig>),
@@ -65,7 +65,7 @@ impl Service<Uri> for NodeConnector {
         Poll::Ready(Ok(()))
     }
 
-    /// The caller is responsible for the timeout.
+    /// Connects to the node at `uri`. The caller is responsible for the timeout.
     fn call(&mut self, uri: Uri) -> Self::Future {
         let (client_kind, options) = (self.client_kind.clone(), self.options.clone());
         // Spawn a task: this future is not polled between RPCs, and the peer is waiting for the

@@ -19,7 +19,7 @@ use crate::node_certificates::{ALPN_H2, provider};
 #[derive(Clone)]
 pub struct CustomCertificate {
     pub(super) server: Arc<ServerConfig>,
-    /// Expiry time, since the Unix epoch.
+    /// The certificate's expiry time, since the Unix epoch.
     pub expires_at: Duration,
 }
 

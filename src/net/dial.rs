@@ -31,7 +31,7 @@ pub struct DialOptions {
 }
 
 impl Default for DialOptions {
-    /// Detects a dead host within 4 s, even without traffic.
+    /// Returns keepalive settings that detect a dead host within 4 s, even without traffic.
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_secs(1),

@@ -48,16 +48,16 @@ pub struct NodeIdentity {
     peer_secrets: Arc<PeerSecrets>,
 }
 
-/// The current credentials.
+/// The tokens and certificates that a node currently presents and accepts.
 struct NodeCredentials {
-    /// One token per secret, with the preferred secret first.
+    /// Node authentication tokens, one per shared secret, with the preferred secret first.
     tokens: Vec<MetadataValue<Ascii>>,
     certificates: Option<NodeCertificates>,
     /// Certificate presented to API clients instead of the node's own.
     custom_certificate: Option<CustomCertificate>,
     /// The previous certificates, and when they were retired.
     retired: Option<(NodeCertificates, Instant)>,
-    /// Incremented on every change.
+    /// Version of the node's credentials, incremented on every change.
     version: u64,
 }
 
@@ -70,7 +70,8 @@ impl fmt::Debug for NodeIdentity {
 }
 
 impl NodeIdentity {
-    /// Creates an identity. Fails unless both values are valid gRPC metadata.
+    /// Creates a node's credentials from the control plane's name and the node token. Fails unless
+    /// both are valid gRPC metadata.
     pub fn new(control_plane: &str, token: &str) -> Result<Self, Error> {
         Self::from_tokens(control_plane, [token])
     }
@@ -166,13 +167,13 @@ impl NodeIdentity {
         })
     }
 
-    /// Returns the record of which secret each peer has.
+    /// Returns the tracker of which shared secret each peer node last presented in a TLS handshake.
     pub fn peer_secrets(&self) -> &Arc<PeerSecrets> {
         &self.peer_secrets
     }
 
-    /// Records the peer that presented this chain in a successful handshake with `keys`. Returns
-    /// the ID of its secret, or `None` if it is not a node.
+    /// Records which node presented this certificate chain in a successful TLS handshake with
+    /// `keys`. Returns the ID of the peer's shared secret, or `None` if the peer is not a node.
     pub(super) fn record_peer(
         &self,
         keys: &NodeCertificates,
@@ -253,7 +254,7 @@ pub enum CallerCredentials {
 /// An API client's token and the CA that it trusts.
 #[derive(Clone)]
 pub struct Holder {
-    /// `None` if the client has no token yet.
+    /// The client's API token. `None` if the client has no token yet.
     key: Option<MetadataValue<Ascii>>,
     pub(super) client: Arc<ClientConfig>,
 }

@@ -48,13 +48,14 @@ pub enum Error {
     /// The connection could not be established.
     #[error("{reason}")]
     Connect {
-        /// The root cause.
+        /// The root cause of the connection failure.
         reason: String,
     },
-    /// The name or token is not a valid header value. The message never includes the token.
+    /// The control plane name or the token is not a valid gRPC header value. The message never
+    /// includes the token.
     #[error("the {what} may contain only visible ASCII characters, and at least one")]
     Identity {
-        /// Which of the two is invalid.
+        /// Which value is invalid: the control plane name or the token.
         what: &'static str,
     },
     /// The CA certificate is invalid.
@@ -71,7 +72,7 @@ pub enum Error {
 struct UntrustedPeer(&'static str);
 
 impl UntrustedPeer {
-    /// Finds this error in the source chain of a failed call.
+    /// Finds an untrusted-peer error in the source chain of a failed gRPC call.
     fn find_in(status: &tonic::Status) -> Option<Self> {
         let mut cause = std::error::Error::source(status);
         while let Some(error) = cause {

@@ -41,8 +41,8 @@ pub(super) const ALPN_H2: &[u8] = b"h2";
 /// Every node certificate has this name and a node-specific one (see [`node_dns_name`]).
 pub(super) const NODE_SERVER_NAME: &str = "node.quorate.internal";
 
-/// Part of the first line of a server's certificate file. Change it whenever the extensions change,
-/// so that stored certificates are reissued.
+/// Version of the certificate profile, written in the first line of a server's certificate file.
+/// Change it whenever the X.509 extensions change, so that stored certificates are reissued.
 const PROFILE: &str = "profile 2";
 
 /// Returns the DNS name of a node. A `0` is appended because a DNS label must end with a letter or
@@ -58,7 +58,7 @@ fn node_from_dns_name(host: &str) -> Option<&str> {
 /// Key material derived from one shared secret.
 #[derive(Clone, Copy)]
 pub struct CaSeed {
-    /// ID of the secret.
+    /// ID of the shared secret from which the CA is derived.
     pub id: u64,
     /// Seed of the CA's private key. It depends only on the secret.
     pub key: [u8; 32],
@@ -71,9 +71,9 @@ pub struct NodeCertificates(Arc<NodeCertificatesInner>);
 struct NodeCertificatesInner {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    /// One CA per secret, with the preferred secret first.
+    /// One certificate authority per shared secret, with the preferred secret first.
     authorities: Vec<CertificateAuthority>,
-    /// The first CA's certificate, cross-signed by the previous CA, as PEM.
+    /// The current CA's certificate, cross-signed by the previous CA, as PEM.
     cross_signed: Option<String>,
 }
 
@@ -92,7 +92,7 @@ struct CertificateAuthority {
 pub(super) struct VerifiedPeer {
     /// Node name.
     pub node: String,
-    /// ID of the peer's secret.
+    /// ID of the shared secret from which the peer's CA is derived.
     pub secret: u64,
 }
 
@@ -132,17 +132,18 @@ impl NodeCertificates {
         self.0.cross_signed.as_deref()
     }
 
-    /// Checks whether nodes with this secret are accepted.
+    /// Checks whether peers that authenticate with the shared secret of this ID are accepted.
     pub(super) fn accepts_secret(&self, secret: u64) -> bool {
         self.0.authorities.iter().any(|authority| authority.id == secret)
     }
 
-    /// Checks whether there is more than one secret.
+    /// Checks whether a rotation of the shared secret is in progress, so that the node has more
+    /// than one.
     pub(super) fn is_rotating(&self) -> bool {
         self.0.authorities.len() > 1
     }
 
-    /// Identifies the peer from a chain that a handshake has accepted.
+    /// Identifies the peer node from a certificate chain that a TLS handshake has accepted.
     pub(super) fn identify_peer(&self, chain: &[CertificateDer<'_>]) -> Option<VerifiedPeer> {
         // Ignore intermediates: a cross-signed certificate does not prove possession of the
         // previous secret.
@@ -323,8 +324,8 @@ impl ResolvesClientCert for CertResolver {
     }
 }
 
-/// Starts a client configuration that trusts nodes certified by `roots`. With `allow_cross_signed`, it also
-/// trusts nodes with a later secret through a cross-signed certificate.
+/// Starts a client configuration that trusts nodes certified by `roots`. With `allow_cross_signed`,
+/// it also trusts nodes with a later secret through a cross-signed certificate.
 fn client_config_builder(
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
@@ -527,7 +528,7 @@ mod tests {
         verify_strictly(&keys(&[NEW, OLD]), &keys(&[NEW]).ca_pem());
     }
 
-    /// Runs a handshake in memory.
+    /// Runs a TLS handshake in memory, for tests.
     fn handshake(
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,

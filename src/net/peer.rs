@@ -21,7 +21,7 @@ pub struct PeerInfo {
 pub enum PeerTransport {
     /// Plaintext TCP, which can be read and modified in transit.
     Plain,
-    /// TLS.
+    /// A TCP connection encrypted with TLS.
     Encrypted {
         /// ID of the secret with which the peer authenticated as a node of this control plane, if
         /// it did.

@@ -7,7 +7,8 @@ use quorate_types::lock::MutexExt;
 
 use crate::node_certificates::VerifiedPeer;
 
-/// Maximum number of tracked nodes, which is more than any control plane has.
+/// Maximum number of peer nodes whose shared secret is tracked, which is more than any control
+/// plane has.
 const NODES_MAX: usize = 4096;
 
 /// The ID of the secret that each peer last presented.
@@ -15,7 +16,7 @@ const NODES_MAX: usize = 4096;
 pub struct PeerSecrets(Mutex<BTreeMap<String, u64>>);
 
 impl PeerSecrets {
-    /// Checks whether `node` last presented this secret.
+    /// Checks whether `node` used the shared secret with this ID in its last TLS handshake.
     pub fn has(&self, node: &str, secret: u64) -> bool {
         let secrets = self.0.lock_unpoisoned();
         secrets.get(node) == Some(&secret)

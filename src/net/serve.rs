@@ -94,8 +94,8 @@ pub fn http_connections(
         .map_ok(|connection| (connection.connect_info(), connection))
 }
 
-/// Serves gRPC until `shutdown` completes and the last connection has closed. Internal services require
-/// the credentials of `identity`.
+/// Serves gRPC until `shutdown` completes and the last connection has closed. Internal services
+/// require the credentials of `identity`.
 ///
 /// # Errors
 /// Fails if the server stops unexpectedly.

@@ -16,7 +16,7 @@ impl<S> Clone for ServiceSlot<S> {
 }
 
 impl<S> Default for ServiceSlot<S> {
-    /// Creates an empty slot.
+    /// Creates a slot with no gRPC service installed.
     fn default() -> Self {
         Self(Arc::default())
     }
@@ -29,7 +29,7 @@ impl<S> From<S> for ServiceSlot<S> {
 }
 
 impl<S: Clone> ServiceSlot<S> {
-    /// Installs or removes the service.
+    /// Installs the slot's gRPC service, or removes it if `service` is `None`.
     pub fn set(&self, service: Option<S>) {
         *self.0.lock_unpoisoned() = service;
     }

@@ -23,7 +23,8 @@ pub struct TlsPolicy {
 struct PlaintextPeer {
     /// Number of open connections from this node to the peer.
     open: usize,
-    /// Time of the peer's last call, or of the last change in `open`.
+    /// Time of the peer's last plaintext call, or at which a plaintext connection to it was last
+    /// opened or closed.
     last_seen: Instant,
 }
 

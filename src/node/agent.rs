@@ -27,7 +27,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each member's credentials derived from the shared secret.
 pub(super) type Keyrings = Vec<(MemberConfig, Keyring)>;
 
-/// Handles to the running agent. All are empty on a node without one.
+/// Handles to the node's running agent. All are empty on a node that runs no agent.
 #[derive(Default)]
 pub(super) struct AgentHandles {
     pub(super) task: Option<JoinHandle<()>>,
@@ -36,7 +36,7 @@ pub(super) struct AgentHandles {
     pub(super) keyrings: Keyrings,
 }
 
-/// Starts the agent, if the node has that role and any members.
+/// Starts the agent, if the node is configured with the agent role and has at least one member.
 pub(super) async fn start(
     config: &Config,
     secrets: &NodeSecrets,

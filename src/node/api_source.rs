@@ -1,5 +1,5 @@
-//! Implements the API's `NodeSource` trait, through which the API reads the node's state and proposes
-//! commands.
+//! Implements the API's `NodeSource` trait, through which the API reads the node's state and
+//! proposes commands.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -34,10 +34,11 @@ use crate::{Raft, secret};
 
 /// Timeout for a Raft proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a read barrier.
+/// Timeout for a Raft read barrier, which ensures that an API read sees the latest committed state.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The API's access to the node: its view, and its controller while that is running.
+/// Gives the API access to the node's view of the cluster state, and to its controller while that
+/// is running.
 pub(super) struct DaemonSource {
     view: Receiver<Arc<NodeView>>,
     controller: Receiver<ControllerAvailability>,
@@ -77,8 +78,8 @@ impl DaemonSource {
         }
     }
 
-    /// Proposes a command for an API caller. The caller's identity is included if the feature level
-    /// supports it.
+    /// Proposes a Raft command on behalf of an API caller. The caller's identity is included if the
+    /// control plane's feature level supports it.
     async fn propose_for_caller(&self, proposal: Proposal) -> Result<CommandReply, ProposeError> {
         let raft = self.raft()?;
         let caller = quorate_api::caller()

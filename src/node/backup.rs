@@ -8,7 +8,8 @@ use tracing::warn;
 
 use crate::supervisor;
 
-/// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the WAL of their shutdown.
+/// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the
+/// WAL of their shutdown.
 pub(super) struct BackupProcess {
     stop: quorate_host::watch::Sender<bool>,
     task: JoinHandle<()>,
@@ -20,7 +21,8 @@ impl BackupProcess {
         Self { stop, task: tokio::spawn(run_or_clean_up(config, stopping)) }
     }
 
-    /// Asks the process to archive the remaining WAL and exit, and waits for that.
+    /// Asks the backup process to archive the remaining WAL and exit, and waits until it has
+    /// exited.
     pub(super) async fn stop(self) {
         self.stop.send_replace(true);
         drop(tokio::time::timeout(DRAIN_TIMEOUT, self.task).await);

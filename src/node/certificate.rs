@@ -12,15 +12,15 @@ use tracing::{info, warn};
 
 use crate::alarms::NodeAlarms;
 
-/// Interval between checks of the certificate files.
+/// Interval between checks for changes in the operator-provided TLS certificate files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// How long before expiry an alarm is raised.
+/// How long before the TLS certificate expires an alarm is raised.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
-/// Subject of the alarm.
+/// Subject of the alarm about the operator-provided TLS certificate.
 const ALARM_SUBJECT: &str = "tls.cert";
 
-/// Polls the certificate files until the node exits. If they are unusable, the previous certificate
-/// stays in use.
+/// Reloads the operator-provided TLS certificate from its files until the node exits. If the files
+/// are unusable, the previous certificate stays in use.
 pub(super) async fn reload_loop(
     tls: TlsFiles,
     host: String,

@@ -16,7 +16,8 @@ pub(super) struct ChildProcesses {
 }
 
 impl ChildProcesses {
-    /// Starts the processes that the configuration asks for. The proxy stops once `stopping` is set.
+    /// Starts the proxy and backup processes, as far as the configuration enables them. The proxy
+    /// stops once `stopping` is set.
     pub(super) fn start(config: &Config, identity: NodeIdentity, stopping: Receiver<bool>) -> Self {
         let proxy_config = config.clone();
         let proxy =

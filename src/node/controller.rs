@@ -33,18 +33,20 @@ use crate::shutdown::wait_for_shutdown;
 use crate::view::RunningController;
 use crate::{Error, Raft, dial_options};
 
-/// Minimum and maximum delay before reopening the store.
+/// Minimum and maximum delay before reopening a failed Raft store.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
-/// A controller that has run this long resets the backoff.
+/// Once a controller has run this long, the backoff for reopening a failed Raft store is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 /// How long the controller must run before its alarm is cleared, so that even a brief failure is
 /// visible.
 const ALARM_CLEAR_DELAY: Duration = Duration::from_secs(5);
-/// Timeout for all users of a failed store to release it.
+/// Timeout for all tasks to drop their references to a failed Raft store, so that it can be
+/// reopened.
 const STORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const STORE_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval between disk space checks, normally and while space is low.
+/// Interval between checks of the free space on the Raft store's disk, normally and while space is
+/// low.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOW_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A disk space check that takes longer than this indicates a hung disk.
@@ -52,7 +54,8 @@ const DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MIB: u64 = 1 << 20;
 
-/// Message for callers while the controller is not participating but nothing has failed.
+/// Error message for RPC callers while the controller is not participating in the Raft group
+/// although nothing has failed.
 pub(super) const WAITING_MESSAGE: &str =
     "this controller takes no part now: it waits for the others, or for its disk";
 
@@ -63,7 +66,7 @@ pub(super) struct ControllerRunner {
     pub(super) identity: NodeIdentity,
     pub(super) clock: Arc<BootClock>,
     pub(super) alarms: NodeAlarms,
-    /// Slots through which the controller's services are served.
+    /// Slots in the node's gRPC server that hold the controller's services while it runs.
     pub(super) service_slots: ControllerSlots,
     pub(super) shutting_down: watch::Receiver<bool>,
     pub(super) controller_cache: ControllerCache,
@@ -75,7 +78,8 @@ pub(super) struct ControllerRunner {
 enum RunOutcome {
     /// The node shut down cleanly.
     Shutdown,
-    /// The controller failed. `store_closed` is true if the store is closed and can be reopened.
+    /// The controller failed. `store_closed` is true if the Raft store is closed and can be
+    /// reopened.
     Failed { error: Error, store_closed: bool },
 }
 
@@ -274,7 +278,7 @@ impl ControllerRunner {
         Ok(raft)
     }
 
-    /// Monitors the free space on the store's disk until the node shuts down.
+    /// Monitors the free space on the Raft store's disk until the node shuts down.
     fn monitor_disk(&self, disk: StoreDisk) -> impl Future<Output = ()> + Send + 'static {
         let alarms = self.alarms.clone();
         let member_dirs: Vec<_> = self.config.members.iter().map(|m| m.data_dir.clone()).collect();
@@ -326,8 +330,8 @@ impl ControllerRunner {
     }
 }
 
-/// Builds the disk space alarm for the store. On a disk shared with a member, low space is left to
-/// that member's own alarm.
+/// Builds the disk space alarm for the Raft store. On a disk shared with a PostgreSQL member, low
+/// space is left to that member's own alarm.
 fn space_alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
     let (free, total) = (store.space.free_bytes / MIB, store.space.total_bytes / MIB);
     let (code, hint) = match store.level() {
@@ -349,7 +353,7 @@ fn space_alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
     Some(Alarm::with_subject(code, dir.display().to_string(), text))
 }
 
-/// Opens the store on a blocking thread, so that a slow disk delays nothing else.
+/// Opens the Raft store on a blocking thread, so that a slow disk delays nothing else.
 async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
     let path = dir.to_owned();
     let opened = spawn_blocking(move || {

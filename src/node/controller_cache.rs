@@ -9,7 +9,7 @@ use tracing::{info, warn};
 
 use crate::Raft;
 
-/// Writes the controller cache file. Clones share it.
+/// Saves the list of known controllers to disk for the node's next start. Clones share the file.
 #[derive(Clone)]
 pub(super) struct ControllerCache {
     data_dir: PathBuf,

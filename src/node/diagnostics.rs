@@ -11,9 +11,9 @@ use quorate_host::disk;
 
 use crate::blocking_pool::BlockingPool;
 
-/// Timeout for one file system operation.
+/// Timeout for one file system operation while collecting diagnostics.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
-/// A larger configuration file is omitted.
+/// Maximum size of a configuration file that is included in the node's diagnostics, in bytes.
 const CONFIGURATION_BYTES_MAX: usize = 256 * 1024;
 /// Files in `/proc` whose first line is reported, each with its label.
 const PROC_FILES: [(&str, &str); 5] = [
@@ -23,7 +23,7 @@ const PROC_FILES: [(&str, &str); 5] = [
     ("memory wanted", "/proc/pressure/memory"),
     ("disks wanted", "/proc/pressure/io"),
 ];
-/// Fields of `/proc/meminfo` that are reported.
+/// Fields of `/proc/meminfo` that are included in the node's diagnostics.
 const MEMINFO_FIELDS: [&str; 3] = ["MemTotal", "MemAvailable", "SwapFree"];
 
 /// Source of the node's diagnostic information.

@@ -16,20 +16,20 @@ use tracing::{info, warn};
 use crate::Raft;
 use crate::view::ControllerAvailability;
 
-/// A peer that used plaintext within this time may still need it.
+/// A peer that connected without TLS within this time is assumed to still need plaintext.
 pub(super) const PLAINTEXT_PEER_TTL: Duration = Duration::from_secs(600);
 /// How long a new leader observes traffic before concluding that no peer uses plaintext. Nodes call
 /// every second.
 const OBSERVATION_DELAY: Duration = Duration::from_secs(10);
-/// Interval between the leader's checks.
+/// Interval at which the Raft leader checks whether TLS between nodes can be made mandatory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for the Raft proposal.
+/// Timeout for the Raft proposal that makes TLS between nodes mandatory.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Marker file in the node's data directory that exists while TLS is required. It keeps a restarted
 /// node from falling back to plaintext before it has received the replicated state.
 const MARKER_FILE: &str = "encryption-required";
 
-/// Checks whether TLS was required before this start.
+/// Checks whether TLS between nodes was already mandatory before the daemon started.
 pub(super) fn was_required(data_dir: &std::path::Path) -> bool {
     data_dir.join(MARKER_FILE).exists()
 }

@@ -25,7 +25,7 @@ pub enum Error {
     /// The Raft store or group could not be started.
     #[error(transparent)]
     Raft(#[from] quorate_raft::StartError),
-    /// The store cannot be opened.
+    /// The controller's Raft store cannot be opened.
     #[error(transparent)]
     Store(#[from] quorate_raft::storage::kv::Error),
     /// A member's settings are invalid.
@@ -34,7 +34,7 @@ pub enum Error {
     /// A member's database driver could not be initialized.
     #[error("{member}: {source}")]
     Database { member: String, source: quorate_agent::driver::Error },
-    /// The API could not be assembled.
+    /// The API's gRPC reflection service could not be built.
     #[error(transparent)]
     Api(#[from] quorate_api::ReflectionError),
     #[error(
@@ -71,8 +71,8 @@ impl Error {
         }
     }
 
-    /// Checks whether the store can never participate again, because the operator retired it or a
-    /// newer generation of the control plane exists.
+    /// Checks whether this error means that the Raft store can never participate in the group
+    /// again, because the operator retired it or a newer generation of the control plane exists.
     pub(super) fn is_permanent(&self) -> bool {
         use quorate_raft::{FatalReason, IdentityError, StartError};
         matches!(
@@ -96,7 +96,7 @@ impl Error {
         )
     }
 
-    /// Checks whether the store is corrupt.
+    /// Checks whether this error means that the Raft store is corrupt.
     pub(super) fn is_corruption(&self) -> bool {
         matches!(
             self,

@@ -102,7 +102,7 @@ pub(super) fn start(
     }
 }
 
-/// Lists the node's port and those of members that have their own.
+/// Lists the HTTP ports to listen on: the node's, and those of members that have their own.
 fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
     let http = &config.http;
     let mut names = http.names.clone();
@@ -152,7 +152,7 @@ fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
     out
 }
 
-/// Serves one port. If it is in use, binding is retried and nothing else is affected.
+/// Serves HTTP on one port. If the port is in use, binding is retried and nothing else is affected.
 async fn serve(
     mut endpoint: ListenerConfig,
     (clock, view, web_ui_backend, proxies, primaries): HttpSources,

@@ -1,8 +1,9 @@
-//! Detects that a primary on this node is cut off, and reports it to the node's proxies and health checks.
+//! Detects that a primary on this node is cut off, and reports it to the node's proxies and health
+//! checks.
 //!
-//! With early failover another member can be promoted while this primary's lease still runs. The primary sees the same
-//! signs at about the same time as the others: its renewal is overdue, and too few synchronous standbys are reachable.
-//! Nothing here affects leases or who may be primary.
+//! With early failover another member can be promoted while this primary's lease still runs. The
+//! primary sees the same signs at about the same time as the others: its renewal is overdue, and
+//! too few synchronous standbys are reachable. Nothing here affects leases or who may be primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -29,23 +30,24 @@ use tracing::{info, warn};
 
 use crate::view::AgentAccessors;
 
-/// A renewal is overdue this long after it was to be sent. A second probe follows the first after the same time, in
-/// case a packet is lost.
+/// A primary's lease renewal is overdue this long after it was to be sent. It is also the delay
+/// before a standby is probed a second time, in case a packet is lost.
 const RENEWAL_GRACE: Duration = Duration::from_millis(25);
-/// Interval between checks while a renewal is overdue, or a primary has no lease yet.
+/// Interval between checks for network isolation while a primary's lease renewal is overdue or it
+/// has no lease yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a new daemon checks at [`POLL_INTERVAL`]. It may take over a running primary, and cannot detect a cut
-/// before it has reached the standbys once.
+/// How long a newly started daemon checks for network isolation at [`POLL_INTERVAL`]. It may take
+/// over a running primary, and cannot detect a partition before it has reached the standbys once.
 const STARTUP_PERIOD: Duration = Duration::from_secs(5);
-/// Longest interval between checks.
+/// Longest interval between checks of whether a local primary is cut off from the network.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between probes of a streaming standby whose port has never answered.
+/// Interval between TCP probes of a streaming standby whose node has never answered a probe.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The isolation status of each primary on this node.
 pub(super) type Primaries = BTreeMap<ClusterName, (Epoch, IsolationStatus)>;
 
-/// [`PrimaryContact`], with absolute times.
+/// Whether a primary is cut off from the network: [`PrimaryContact`], with absolute times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum IsolationStatus {
     Exclusive,
@@ -71,7 +73,8 @@ struct LeasedPrimary {
 struct SyncStandby {
     /// Address of the daemon on the standby's node.
     address: Option<String>,
-    /// `None` while the primary's PostgreSQL does not respond.
+    /// Whether the standby is streaming from the primary. `None` while the primary's PostgreSQL
+    /// does not respond.
     is_streaming: Option<bool>,
 }
 
@@ -93,7 +96,8 @@ impl LeasedPrimary {
             cluster: local.cluster.clone(),
             lease,
             timing: state.spec.timing,
-            // Under failsafe all peers have promised to take no part in a failover until the lease ends.
+            // Under failsafe all peers have promised to take no part in a failover until the lease
+            // ends.
             is_replaceable: allows_early_failover(state) && sync.w > 0 && !view.failsafe,
             write_quorum: sync.w as usize,
             standbys: sync.members.iter().map(standby).collect(),
@@ -109,21 +113,24 @@ impl LeasedPrimary {
     }
 }
 
-/// Probe results for one primary.
+/// Tracks which synchronous standbys one primary can reach, to detect that the primary is cut off.
 #[derive(Debug, Default)]
 struct IsolationMonitor {
-    /// The lease that `unreachable` and `is_cut_off` apply to.
+    /// The primary's lease during which the probe results `unreachable` and `is_cut_off` were
+    /// obtained.
     lease: Option<HolderLease>,
     unreachable: BTreeSet<String>,
     is_cut_off: bool,
-    /// Addresses that have responded at least once. A port that never has may be behind a firewall.
+    /// Standby addresses that have answered a TCP probe at least once. A port that never has may be
+    /// behind a firewall.
     ever_reached: BTreeSet<String>,
     next_baseline: BootTime,
 }
 
 impl IsolationMonitor {
     fn status(&mut self, primary: &LeasedPrimary, now: BootTime) -> IsolationStatus {
-        // Only a longer lease proves that the epoch is still open: reachable standbys may follow another primary.
+        // Only a longer lease proves that the epoch is still open: reachable standbys may follow
+        // another primary.
         if self.lease.replace(primary.lease) != Some(primary.lease) {
             (self.unreachable, self.is_cut_off) = (BTreeSet::new(), false);
         }
@@ -151,7 +158,8 @@ impl IsolationMonitor {
         IsolationStatus::Connected { valid_until, lease_end: primary.lease.kill_at }
     }
 
-    /// The addresses to probe now. A healthy primary probes each standby once.
+    /// Returns the standby addresses to probe for reachability now. A healthy primary probes each
+    /// standby once.
     fn targets(&mut self, primary: &LeasedPrimary, now: BootTime) -> Vec<String> {
         if !primary.is_replaceable || self.is_cut_off {
             return Vec::new();
@@ -196,7 +204,8 @@ async fn is_reachable(address: &str) -> bool {
     select_ok([probe(Duration::ZERO), probe(RENEWAL_GRACE)]).await.is_ok()
 }
 
-/// Starts monitoring, and reporting if the node has a proxy.
+/// Starts monitoring whether local primaries are cut off from the network, and reports the result
+/// to the node's proxy if it has one.
 pub(super) fn start(config: &Config, agent: Option<AgentAccessors>) -> watch::Receiver<Primaries> {
     let (sender, primaries) = watch::channel(Primaries::new());
     if let Some(agent) = agent {
@@ -266,7 +275,8 @@ fn publish(published: &watch::Sender<Primaries>, statuses: Primaries) {
     });
 }
 
-/// Accepts the node's proxies: the current one, and earlier ones that still have clients.
+/// Serves the isolation status of local primaries on a Unix socket to the node's proxies: the
+/// current one, and earlier ones that still have clients.
 async fn serve(socket: PathBuf, primaries: watch::Receiver<Primaries>) {
     let _ = tokio::fs::remove_file(&socket).await;
     let listener = match UnixListener::bind(&socket) {
@@ -315,7 +325,8 @@ async fn report(mut proxy: UnixStream, mut primaries: watch::Receiver<Primaries>
     }
 }
 
-/// Makes cut-off primaries fail the health checks of a primary, as they will once their lease has ended.
+/// Makes cut-off primaries fail the health checks of a primary, as they will once their lease has
+/// ended.
 pub(super) fn hide_leases(members: &mut Arc<Vec<LocalMember>>, primaries: &Primaries) {
     for (cluster, _) in
         primaries.iter().filter(|(_, (_, status))| *status == IsolationStatus::CutOff)
@@ -347,7 +358,8 @@ mod tests {
         }
     }
 
-    /// Probes as the monitor does, and returns whether the primary is cut off then.
+    /// Simulates the isolation monitor's probes of the standbys, and returns whether the primary
+    /// then counts as cut off.
     fn check(
         monitor: &mut IsolationMonitor,
         primary: &LeasedPrimary,

@@ -35,11 +35,12 @@ pub enum Error {
     /// The generated configuration is invalid.
     #[error("what would be written is no valid configuration; nothing was written: {0}")]
     Config(#[from] quorate_config::Error),
-    /// A different configuration or secret already exists.
+    /// The node already has a configuration file or shared secret that differs from the one that
+    /// joining would write.
     #[error("{path} is there already, with another content: {hint}")]
     AlreadyExists {
         path: PathBuf,
-        /// Suggested fix.
+        /// Suggested fix for the conflict with the existing file.
         hint: &'static str,
     },
     /// The data directory already has a Raft store of another identity.
@@ -51,7 +52,7 @@ pub enum Error {
     /// A file cannot be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
-    /// The controllers reject the secret or the name.
+    /// The controllers reject the joining node's shared secret or the control plane name.
     #[error(
         "controller {address} refuses this join file: {reason}. It may be of another control plane, or \
          its secret may not be the one of the secret file there. Nothing was written"
@@ -59,10 +60,10 @@ pub enum Error {
     Refused { address: String, reason: String },
     #[error("no controller of the join file can be reached: {0}. Nothing was written")]
     Unreachable(String),
-    /// The controllers did not return the secret.
+    /// The joining node could not fetch the shared secret from the controllers.
     #[error("the secret of the control plane was not had: {0}. Nothing was written")]
     FetchSecret(quorate_client::Error),
-    /// The name or the secret is not valid as a credential.
+    /// The control plane name or the shared secret is not valid as a node credential.
     #[error(transparent)]
     Net(#[from] quorate_net::Error),
 }
@@ -125,7 +126,7 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
     Ok(config)
 }
 
-/// Exchanges the join file's token for the secret.
+/// Fetches the shared secret from the controllers, authenticating with the join file's token.
 async fn fetch_secret(join: &JoinFile) -> Result<String, Error> {
     let addresses: Vec<String> = join.controller.iter().map(|c| c.address.clone()).collect();
     let credentials =
@@ -157,7 +158,8 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     atomic_file::write(path, text, mode).map_err(error)
 }
 
-/// Retries until a controller accepts or rejects the secret.
+/// Verifies a joining node's shared secret with the controllers, retrying until one accepts or
+/// rejects it.
 async fn verify_secret(join: &JoinFile, secret: &str) -> Result<(), Error> {
     let identity = match Secret::new(secret) {
         Some(secret) => crate::identity(&join.control_plane, &join.node.name, &secret)?,

@@ -53,7 +53,7 @@ impl NodeLogs {
 struct NodeLogReader {
     query: LogFilter,
     journal: Journal,
-    /// Number of the next daemon log line. `None` before the first read.
+    /// Sequence number of the next daemon log line to read. `None` before the first read.
     next: Option<u64>,
     files: Vec<MemberLogs>,
     blocking_pool: BlockingPool,
@@ -62,7 +62,7 @@ struct NodeLogReader {
 /// The server log files of one member.
 struct MemberLogs {
     member: String,
-    /// `None` after a read has failed.
+    /// Reader of the member's PostgreSQL server log. `None` after a read has failed.
     logs: Option<server_log::ServerLogReader>,
 }
 

@@ -14,7 +14,8 @@ use tracing::warn;
 
 use crate::supervisor;
 
-/// Interval between checks of whether a new secret requires a new certificate.
+/// Interval between checks of whether the proxy's TLS certificate must be reissued because the
+/// shared secret has changed.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the proxy running until the whole node is stopped. If only the daemon exits, the proxy

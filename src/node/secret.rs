@@ -33,7 +33,8 @@ use crate::view::ControllerAvailability;
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the leader checks whether all nodes have the new secret.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time that a new leader collects handshakes before it acts on them.
+/// How long a new Raft leader learns from TLS handshakes which nodes have the new shared secret,
+/// before it may commit a rotation.
 const OBSERVATION_DELAY: Duration = Duration::from_secs(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -66,14 +67,14 @@ pub(super) struct SecretManager {
     pub(super) alarms: NodeAlarms,
     /// Each member's credentials derived from the secret.
     pub(super) keyrings: Vec<(MemberConfig, Keyring)>,
-    /// Publishes changes to other tasks.
+    /// Publishes changes of the node's shared secrets to other tasks.
     pub(super) secrets: Sender<Arc<NodeSecrets>>,
 }
 
 /// A pending read of `secret_file`.
 type PendingRead = Pin<Box<dyn Future<Output = Option<Result<Secret, ConfigProblem>>> + Send>>;
 
-/// Reads the file after the poll interval.
+/// Reads the shared secret from `file` after waiting for the poll interval.
 fn read_after_delay(file: PathBuf) -> PendingRead {
     Box::pin(async move {
         tokio::time::sleep(FILE_POLL_INTERVAL).await;
@@ -132,7 +133,7 @@ impl SecretManager {
         }
     }
 
-    /// Switches to `next` if it differs from the current secrets.
+    /// Switches the node to the shared secrets `next`, if they differ from the current ones.
     fn switch_to(&self, secrets: &mut NodeSecrets, next: NodeSecrets) {
         if *secrets == next {
             return;
@@ -215,7 +216,8 @@ pub(super) fn update_keyring(
     }
 }
 
-/// Returns the nodes that have not yet proven to this node that they have this secret.
+/// Returns the nodes that have not yet proven in a TLS handshake with this node that they have the
+/// given shared secret.
 pub(super) fn nodes_without_secret(
     view: &NodeView,
     peer_secrets: &PeerSecrets,
@@ -241,7 +243,8 @@ pub(super) fn pending_nodes(
         .then(|| nodes_without_secret(view, peer_secrets, secrets.id(&secrets.configured)))
 }
 
-/// On the leader, commits the new secret once every node has it.
+/// On the Raft leader, completes a rotation by committing the new shared secret once every node has
+/// it.
 pub(super) async fn commit_rotation(
     part: Receiver<ControllerAvailability>,
     view: Receiver<Arc<NodeView>>,

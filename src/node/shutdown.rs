@@ -18,7 +18,7 @@ pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 enum ShutdownMode {
     /// PostgreSQL keeps running under its guard, for an upgrade or a daemon restart.
     LeaveRunning,
-    /// PostgreSQL is stopped too.
+    /// Stop PostgreSQL as well as the daemon.
     StopAll,
 }
 
@@ -80,7 +80,8 @@ async fn wait_for_signal(signals: std::io::Result<(Signal, Signal)>) -> Shutdown
     }
 }
 
-/// Waits for a leader to transfer its leadership and for the store to be flushed.
+/// Waits for the controller to shut down: to transfer Raft leadership if it is the leader, and to
+/// flush its store.
 pub(super) async fn wait_for_controller(controller: Option<JoinHandle<Result<(), Error>>>) {
     if let Some(controller) = controller
         && !controller.is_finished()

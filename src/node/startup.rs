@@ -35,7 +35,8 @@ const CONTROLLER_FAILURE_GRACE: Duration = Duration::from_secs(10);
 /// Interval between checks of whether a local member is primary.
 const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts publishing the node's view, and exporting traces from it.
+/// Starts the tasks that publish the node's view of the cluster state and export failover traces
+/// from it.
 pub(super) fn start_view(
     config: &Config,
     clock: Arc<BootClock>,
@@ -50,8 +51,8 @@ pub(super) fn start_view(
     view
 }
 
-/// The handles that most tasks need. They are borrowed, so that starting a task does not change
-/// when a channel closes.
+/// The shared handles that most of the node's background tasks need. They are borrowed, so that
+/// starting a task does not change when a channel closes.
 pub(super) struct NodeContext<'a> {
     pub(super) config: &'a Config,
     pub(super) identity: &'a NodeIdentity,

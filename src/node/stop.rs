@@ -105,7 +105,8 @@ mod tests {
         assert!(matches!(outcome, Err(Error::Lock { .. })), "{outcome:?}");
 
         let mut command = tokio::process::Command::new("sleep");
-        // SAFETY: one system call. A shell ignores SIGINT in background jobs, and children inherit that.
+        // SAFETY: one system call. A shell ignores SIGINT in background jobs, and children inherit
+        // that.
         unsafe {
             command.pre_exec(|| {
                 libc::signal(libc::SIGINT, libc::SIG_DFL);

@@ -12,10 +12,11 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
-/// Initial delay before a restart. It doubles after each early exit.
+/// Initial delay before restarting a child process that has exited. It doubles after each early
+/// exit.
 pub(super) const RESTART_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// A child that has run this long resets the backoff.
+/// Once a child process has run this long, its restart backoff is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 
 /// Keeps `hanode TASK --config CONFIG` running until the whole node is stopped.

@@ -1,4 +1,5 @@
-//! The single task that builds and publishes the node's view.
+//! The single task that builds and publishes the node's view: its snapshot of the replicated state,
+//! Raft status and local members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(super) struct RunningController {
 /// The running controller, or the reason why there is none.
 pub(super) type ControllerAvailability = Result<RunningController, String>;
 
-/// Accessors for the state of the node's agent.
+/// Read access to the state of the node's agent.
 #[derive(Clone)]
 pub(super) struct AgentAccessors {
     pub(super) snapshot: watch::Receiver<Arc<AgentSnapshot>>,
@@ -48,7 +49,8 @@ pub(super) struct AgentAccessors {
     pub(super) observe: quorate_agent::ObserveFn,
 }
 
-/// Builds and publishes the node's view.
+/// Builds and publishes the node's view: its snapshot of the replicated state, Raft status and
+/// local members.
 pub(super) struct ViewWriter<C> {
     clock: Arc<C>,
     controller: watch::Receiver<ControllerAvailability>,
@@ -56,12 +58,13 @@ pub(super) struct ViewWriter<C> {
     view: watch::Sender<Arc<NodeView>>,
     /// When the local members were last polled.
     members_polled_at: BootTime,
-    /// When the leader's observations are next copied.
+    /// When the Raft leader's observations of the clusters are next copied into the node's view.
     copy_at: BootTime,
 }
 
 impl<C: Clock> ViewWriter<C> {
-    /// Creates the writer and publishes the first view.
+    /// Creates the publisher of the node's state snapshot (its view), and publishes the first
+    /// snapshot.
     pub(super) fn new(
         config: &Config,
         clock: Arc<C>,
@@ -88,12 +91,12 @@ impl<C: Clock> ViewWriter<C> {
         writer
     }
 
-    /// Subscribes to the view.
+    /// Subscribes to the node's view of the cluster state.
     pub(super) fn view(&self) -> watch::Receiver<Arc<NodeView>> {
         self.view.subscribe()
     }
 
-    /// Updates the view until the future is dropped.
+    /// Keeps refreshing the node's view of the cluster state until the future is dropped.
     pub(super) async fn run(mut self) {
         loop {
             // Mark the values as seen before reading them, so that no change is missed.
@@ -119,7 +122,8 @@ impl<C: Clock> ViewWriter<C> {
         }
     }
 
-    /// Publishes a new view. Subscribers are woken only if the state or the leadership changed.
+    /// Publishes a new snapshot of the node's state. Subscribers are woken only if the replicated
+    /// state or the Raft leadership changed.
     fn write(&mut self) {
         let view = Arc::new(self.build_view());
         self.view.send_if_modified(|current| {
@@ -220,7 +224,7 @@ fn leadership(raft: &Raft) -> RaftLeadership {
     }
 }
 
-/// Converts the Raft leader to its entry in the view.
+/// Builds the description of the Raft leader for the node's state snapshot.
 pub(super) fn leader(
     quorate_raft::LeaderInfo { id, peer }: quorate_raft::LeaderInfo,
 ) -> ControllerInfo {

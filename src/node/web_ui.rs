@@ -21,15 +21,17 @@ use tonic::{Code, Status};
 /// The status is resent at this interval even without changes, in milliseconds, so that the UI can
 /// flag stale data.
 const HEARTBEAT_MS: u32 = 1000;
-/// Time without a message after which the stream to the leader is reopened.
+/// Time without a message after which the web UI's status stream from the Raft leader is reopened.
 const STREAM_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Time allowed for an election. Only after it does the UI show that there is no leader.
 const ELECTION_GRACE: Duration = Duration::from_secs(2);
-/// Delay before reconnecting to the leader.
+/// Delay before reconnecting the web UI's status stream to the Raft leader.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
-/// Timeout for an action. Its precondition checks wait a few seconds for member reports.
+/// Timeout for a web UI action, such as a switchover. Its precondition checks wait a few seconds
+/// for member reports.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of other hosts that the UI is given.
+/// Maximum number of other nodes' hosts that the web UI is given to reconnect to if this node
+/// fails.
 const HOSTS_MAX: usize = 50;
 
 /// Backend for all web UI sessions of a node. They share one status stream from the leader, which
@@ -38,13 +40,13 @@ const HOSTS_MAX: usize = 50;
 pub struct NodeWebUi {
     api: InProcessClient,
     view: quorate_host::watch::Receiver<Arc<NodeView>>,
-    /// Whether reading needs no token even when the API is closed.
+    /// Whether the web UI can be viewed without an API token even when the API requires one.
     public_reads: bool,
     states: watch::Sender<Arc<str>>,
     is_watching: Arc<AtomicBool>,
 }
 
-/// The JSON payload of a `state` event.
+/// The cluster status sent to the web UI, as the JSON payload of the server-sent event `state`.
 #[derive(Serialize)]
 struct UiState {
     status: v1::Status,
@@ -52,7 +54,8 @@ struct UiState {
 }
 
 impl NodeWebUi {
-    /// Creates a backend on top of `api` and `view`. With `public_reads`, reading needs no token.
+    /// Creates the web UI's backend on top of `api` and `view`. With `public_reads`, viewing needs
+    /// no API token.
     pub fn new(
         api: InProcessClient,
         view: quorate_host::watch::Receiver<Arc<NodeView>>,
@@ -62,7 +65,7 @@ impl NodeWebUi {
         Self { api, view, public_reads, states, is_watching }
     }
 
-    /// Streams the status until the last subscriber leaves.
+    /// Streams the cluster status to web UI sessions until the last one disconnects.
     async fn watch_while_subscribed(self) {
         loop {
             tokio::select! {
@@ -79,8 +82,8 @@ impl NodeWebUi {
         }
     }
 
-    /// Publishes the status from each successive leader, or this node's own view while there is
-    /// none.
+    /// Publishes the cluster status to the web UI from each successive Raft leader, or from this
+    /// node's own view while there is no leader.
     async fn follow_leaders(&self) {
         let mut published_at = Instant::now();
         loop {
@@ -183,7 +186,7 @@ impl NodeWebUi {
     }
 }
 
-/// Sends the action to the leader.
+/// Sends a web UI action, such as a switchover, to the Raft leader's API.
 async fn send_action(
     api: &InProcessClient,
     action: UiAction,

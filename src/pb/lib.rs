@@ -89,7 +89,7 @@ pub mod text {
         out.serialize_bool(flag.unwrap_or(false))
     }
 
-    /// Returns the text for an enum's numeric value.
+    /// Returns the lowercase display name for the numeric value of a protobuf enum.
     pub fn of<E: Text>(value: i32) -> String {
         let Ok(known) = E::try_from(value) else { return format!("unknown-{value}") };
         let name = known.proto_name();

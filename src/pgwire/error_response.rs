@@ -12,7 +12,7 @@ pub struct ErrorResponse {
     /// The SQLSTATE.
     pub code: &'static str,
     pub message: String,
-    /// May be empty.
+    /// The error's HINT field, which suggests a fix. May be empty.
     pub hint: String,
 }
 
@@ -65,12 +65,13 @@ impl ErrorResponse {
         Self::new("28000", message, "Somebody may stand between the two.")
     }
 
-    /// A connection limit of the proxy is reached.
+    /// Builds the error for a client that exceeds a connection limit of the proxy.
     pub fn too_many_connections(message: String, hint: &str) -> Self {
         Self::new("53300", message, hint)
     }
 
-    /// No server is available for the session.
+    /// Builds the error for a client session for which the proxy has no PostgreSQL server
+    /// available.
     pub fn no_server(message: String) -> Self {
         Self::new("57P03", message, "Try again: the cluster heals by itself where it can.")
     }
@@ -89,7 +90,7 @@ impl ErrorResponse {
         Self::new("57P01", "the proxy is being stopped", "Connect anew.")
     }
 
-    /// It is unknown whether the transaction committed.
+    /// Builds the error that tells a client that it is unknown whether its transaction committed.
     pub fn commit_outcome_unknown(message: String) -> Self {
         let hint = "Check whether it was committed before you repeat it.";
         Self::new("08007", message, hint)
@@ -101,7 +102,8 @@ impl ErrorResponse {
         Self::new("40001", message, "Repeat the transaction.")
     }
 
-    /// A query was canceled while it waited for a server.
+    /// Builds the error for a query that was canceled while it waited in the proxy for a server
+    /// connection.
     pub fn query_canceled() -> Self {
         Self::new("57014", "canceling statement due to user request", "")
     }

@@ -15,7 +15,7 @@ pub const INSPECT_BYTES_MAX: usize = 8 * 1024;
 /// Maximum length of a PostgreSQL message, in bytes (`MaxAllocSize`).
 const LENGTH_MAX: usize = 0x3fff_ffff;
 
-/// Encodes a message.
+/// Encodes a PostgreSQL protocol message from its type byte and body.
 pub fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     let length = (4 + body.len()) as u32;
     [&[tag][..], &length.to_be_bytes(), body].concat()
@@ -42,11 +42,11 @@ pub fn parse_header(bytes: &[u8]) -> Result<Option<(u8, usize)>, FramingError> {
 /// Tracks message boundaries in a byte stream.
 #[derive(Debug, Default)]
 pub struct FrameScanner {
-    /// Bytes still to come of the message being forwarded.
+    /// Number of bytes of the current protocol message that have yet to arrive and be forwarded.
     remaining: usize,
 }
 
-/// Decision about a scanned message.
+/// Whether the proxy forwards a scanned protocol message or holds it back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScanAction {
     /// Forward the message.
@@ -56,7 +56,7 @@ pub enum ScanAction {
 }
 
 impl FrameScanner {
-    /// Checks whether the next byte starts a message.
+    /// Checks whether the next byte of the stream starts a new protocol message.
     pub fn is_at_boundary(&self) -> bool {
         self.remaining == 0
     }

@@ -1,4 +1,5 @@
-//! The PostgreSQL wire protocol and SQL syntax: message types, framing, error responses and the lexer.
+//! The PostgreSQL wire protocol and SQL syntax: message types, framing, error responses and the
+//! lexer.
 
 pub mod error_response;
 pub mod frames;

@@ -1,4 +1,5 @@
-//! Message types of the frontend/backend protocol, named as in the PostgreSQL manual ("Message Formats").
+//! Message types of the frontend/backend protocol, named as in the PostgreSQL manual ("Message
+//! Formats").
 
 /// Maximum length of an identifier. PostgreSQL truncates longer ones.
 pub const NAME_BYTES_MAX: usize = 63;

@@ -1,8 +1,8 @@
 //! Quoting of values and names for SQL statements.
 
-/// Quotes a string literal as `E'...'`, doubling backslashes and single quotes, so that it means the
-/// same for any value of `standard_conforming_strings`. Drops NUL characters, which would end the
-/// statement early and which PostgreSQL strings cannot contain.
+/// Quotes a string literal as `E'...'`, doubling backslashes and single quotes, so that it means
+/// the same for any value of `standard_conforming_strings`. Drops NUL characters, which would end
+/// the statement early and which PostgreSQL strings cannot contain.
 pub fn literal(value: &str) -> String {
     let escaped = value.replace('\0', "").replace('\\', "\\\\").replace('\'', "''");
     format!("E'{escaped}'")

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 /// PostgreSQL truncates identifiers to this many bytes (`NAMEDATALEN - 1`).
 pub const NAME_MAX: usize = 63;
 
-/// The class of a token.
+/// The lexical class of a SQL token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenKind {
     /// A keyword or an unquoted identifier.
@@ -18,7 +18,7 @@ pub enum TokenKind {
     Symbol,
 }
 
-/// One token, with its quotes.
+/// One SQL token, including any surrounding quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token<'a> {
     pub kind: TokenKind,
@@ -38,7 +38,7 @@ impl<'a> Token<'a> {
         texts.iter().any(|text| self.is(text))
     }
 
-    /// Byte offset after the token.
+    /// Returns the byte offset just past this token in the SQL text.
     pub fn end(&self) -> usize {
         self.start + self.text.len()
     }
@@ -87,7 +87,8 @@ fn unescape_quotes(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
     Cow::Owned(text.iter().copied().filter(keep).collect())
 }
 
-/// Whether a string constant is one that PostgreSQL replaces with the current time when it parses the statement.
+/// Whether a string constant is one that PostgreSQL replaces with the current time when it parses
+/// the statement.
 pub fn is_relative_time(string: &[u8]) -> bool {
     let mut words = string.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     let first = words.next().unwrap_or_default();
@@ -103,13 +104,14 @@ pub fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
     (&bytes[..end], bytes.get(end + 1..).unwrap_or_default())
 }
 
-/// The tokens of a text, produced one at a time.
+/// An iterator over the tokens of a SQL text.
 pub struct Lexer<'a> {
     text: &'a [u8],
     offset: usize,
     /// Whether backslashes escape in plain strings, as with `standard_conforming_strings = off`.
     escapes: bool,
-    /// An escape string that continues on the next line keeps its escapes.
+    /// Whether the lexer is in an `E'...'` string, whose backslash escapes also apply to a
+    /// continuation on the next line.
     in_escape_string: bool,
     /// Whether the text ends inside a quote or a comment.
     pub is_unterminated: bool,
@@ -120,7 +122,8 @@ impl<'a> Lexer<'a> {
         Self { text, offset: 0, escapes, in_escape_string: false, is_unterminated: false }
     }
 
-    /// The outer `None` is an unterminated quote or comment, the inner one the end of the text.
+    /// Scans the next SQL token. Returns `None` for an unterminated quote or comment, and
+    /// `Some(None)` at the end of the text.
     fn scan(&mut self) -> Option<Option<Token<'a>>> {
         self.offset += whitespace_len(&self.text[self.offset..])?;
         let rest = &self.text[self.offset..];
@@ -167,7 +170,8 @@ pub fn lexers(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
     [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))
 }
 
-/// Returns the tokens from each of those lexers that leaves no quote or comment open.
+/// Tokenizes SQL `text` under each value of `standard_conforming_strings` that could make a
+/// difference, and returns the token lists that leave no quote or comment open.
 pub fn valid_tokenizations(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
     lexers(text).filter_map(|mut lexer| {
         let tokens = lexer.by_ref().collect();
@@ -179,7 +183,8 @@ fn begins_word(b: u8) -> bool {
     b.is_ascii_alphabetic() || b == b'_' || b >= 0x80
 }
 
-/// Length of the white space and comments at the start of a text; `None` for an unterminated comment.
+/// Length of the white space and comments at the start of a text; `None` for an unterminated
+/// comment.
 pub fn whitespace_len(text: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0_usize);
     loop {
@@ -208,7 +213,8 @@ fn quoted_len(text: &[u8], escapes: bool) -> Option<usize> {
     }
 }
 
-/// Length of the dollar-quoted string at the start of a text; 1 if the dollar sign begins a parameter.
+/// Length of the dollar-quoted string at the start of a text; 1 if the dollar sign begins a
+/// parameter.
 fn dollar_quoted_len(text: &[u8]) -> Option<usize> {
     let in_tag = |(i, b): &(usize, &u8)| begins_word(**b) || (*i > 0 && b.is_ascii_digit());
     let length = text[1..].iter().enumerate().take_while(in_tag).count() + 2;

@@ -1,4 +1,5 @@
-//! Administration of a running proxy: lists its clients and pools, terminates clients, and pauses databases.
+//! Administration of a running proxy: lists its clients and pools, terminates clients, and pauses
+//! databases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +14,8 @@ use crate::pool::{PoolInfo, ServerState};
 use crate::routing::cluster::ClusterHandle;
 use crate::stats::{ClientIdentity, StatsHandle};
 
-/// Identifies a client connection among all proxies. It is random, so it is not reused as process IDs are.
+/// Identifies a client connection among all proxies. It is random, so it is not reused as process
+/// IDs are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub(crate) [u8; 6]);
 
@@ -36,7 +38,8 @@ impl FromStr for ClientId {
     }
 }
 
-/// Selects clients or pools. Every field that is set has to match.
+/// Selects the proxy's clients or pools for an administrative command. Every field that is set has
+/// to match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientFilter {
     pub user: Option<String>,
@@ -47,7 +50,7 @@ pub struct ClientFilter {
 }
 
 impl ClientFilter {
-    /// Selects everything in one database.
+    /// Creates a filter that matches all clients and pools of one database.
     pub fn database(name: &str) -> Self {
         Self { database: Some(name.to_owned()), ..Self::default() }
     }
@@ -62,25 +65,28 @@ impl ClientFilter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientInfo {
     pub id: ClientId,
-    /// The process ID in its cancel key, by which [`crate::ServerInfo::client`] refers to it.
+    /// The process ID in the client's cancel key, by which [`crate::ServerInfo::client`] refers to
+    /// the client.
     pub key_pid: u32,
     /// The client's user, application, address and proxy port.
     pub identity: ClientIdentity,
     /// The client's TCP port; 0 behind a load balancer.
     pub client_port: u16,
     pub database: String,
-    /// Time since login.
+    /// Time since the client logged in.
     pub age: Duration,
     pub state: ClientState,
     /// Time since the client became active or began to wait; zero if idle.
     pub state_age: Duration,
     /// Whether the client uses transaction pooling.
     pub pooled: bool,
-    /// Whether its session state keeps a pooled connection from other clients.
+    /// Whether the client's session state pins its pooled connection, so that no other client can
+    /// use it.
     pub pinned: bool,
     /// Why the session cannot migrate to another server.
     pub unmovable_reason: Option<String>,
-    /// The `host:port` of the server and the process ID of the backend that it is attached to.
+    /// The `host:port` of the server and the process ID of the backend that the client is attached
+    /// to.
     pub backend: Option<(String, u32)>,
 }
 
@@ -156,26 +162,27 @@ impl StatsHandle {
         pools
     }
 
-    /// Terminates the matching clients with SQLSTATE 57P01 and cancels their statements. Returns their IDs. They
-    /// disappear from [`Self::clients`] once they have disconnected.
+    /// Terminates the matching clients with SQLSTATE 57P01 and cancels their statements. Returns
+    /// their IDs. They disappear from [`Self::clients`] once they have disconnected.
     pub fn kill(&self, cluster: &str, filter: &ClientFilter) -> BTreeSet<ClientId> {
         let ids = self.clients(cluster, filter).iter().map(|client| client.id).collect();
         self.sessions.kill(&ids);
         ids
     }
 
-    /// Closes the pooled connections that match the filter's user and database, each as soon as it is outside a
-    /// transaction and not pinned. Returns how many there are.
+    /// Closes the pooled connections that match the filter's user and database, each as soon as it
+    /// is outside a transaction and not pinned. Returns how many there are.
     pub fn reconnect(&self, cluster: &str, filter: &ClientFilter) -> usize {
         self.pools.reconnect(cluster, filter.user.as_deref(), filter.database.as_deref())
     }
 
-    /// Makes new transactions of a database's pooled clients wait, and closes its pooled connections.
+    /// Makes new transactions of a database's pooled clients wait, and closes its pooled
+    /// connections.
     pub fn pause(&self, cluster: &str, database: &str) {
         self.pools.pause(cluster, database);
     }
 
-    /// Ends a pause.
+    /// Resumes a paused database, so that its pooled clients can start transactions again.
     pub fn resume(&self, cluster: &str, database: &str) {
         self.pools.resume(cluster, database);
     }

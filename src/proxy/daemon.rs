@@ -34,14 +34,15 @@ pub use handover::{HandoverError, PID_FILE};
 
 /// Timeout for one control API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time that a successor waits for its first routes before it takes over the ports.
+/// Maximum time that a new proxy process waits for its first routes before it takes over the ports
+/// from the old one.
 const INITIAL_ROUTES_TIMEOUT: Duration = Duration::from_secs(2);
 /// File in the node's data directory with the certificate and key that the node generates for its
 /// proxy.
 pub const CERTIFICATE_FILE: &str = "proxy.pem";
-/// File in the same directory with the CA certificates that verify servers.
+/// File in the node's data directory with the CA certificates that verify PostgreSQL servers.
 pub const CA_FILE: &str = "proxy.authority.pem";
-/// The user that a member's password file is for.
+/// The database superuser whose password is in a member's password file.
 const SUPERUSER: &str = "postgres";
 /// Under memory pressure, the proxy is killed before any process that a lease depends on.
 const OOM_SCORE: &str = "500";
@@ -76,7 +77,7 @@ pub struct ProxyProcessConfig {
     client: Client,
     /// Name under which the proxy reports to the control plane.
     name: String,
-    /// Files of the certificate presented to clients, and of its key.
+    /// Files with the TLS certificate that the proxy presents to clients, and with its private key.
     certificate: Option<TlsFiles>,
     authority: Option<CaSource>,
     /// PID file of the process that owns the ports, if handover uses one.

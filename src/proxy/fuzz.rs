@@ -94,8 +94,8 @@ pub fn fuzz_sql(text: &[u8]) {
     }
 }
 
-/// A model of PostgreSQL that answers one message at a time. It rejects texts with an exclamation mark, statements
-/// that it does not have, and names that are taken.
+/// A model of PostgreSQL that answers one message at a time. It rejects texts with an exclamation
+/// mark, statements that it does not have, and names that are taken.
 fn model_server() -> impl FnMut(&[u8]) -> Vec<u8> {
     let (mut statements, mut is_skipping) = (BTreeSet::<Vec<u8>>::new(), false);
     move |request| {

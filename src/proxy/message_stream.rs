@@ -120,7 +120,7 @@ impl MessageStream {
         let _ = timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
     }
 
-    /// Waits for a waiting peer to disconnect.
+    /// Waits until a peer that is itself waiting for a response closes the connection.
     pub(crate) async fn wait_for_close(&mut self) {
         self.stream.wait_for_close().await;
     }

@@ -45,9 +45,11 @@ const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum wait for the routes to show a promotion.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between a possible state change and the state query, because more changes may follow.
+/// Delay before the proxy queries a session's state after a statement that may have changed it,
+/// because more changes may follow.
 const STATE_QUERY_DELAY: Duration = Duration::from_secs(1);
-/// The state query is canceled after this time, because the client's next statement waits for it.
+/// Timeout after which the proxy cancels its query for a session's state, because the client's next
+/// statement waits for that query.
 const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for sending a cancel request.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,7 +82,7 @@ pub(crate) struct PortPooling {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StandbyRouting {
     Nothing,
-    /// Those known to be read-only.
+    /// Only transactions that are known to be read-only go to standbys.
     Reads,
     All,
 }
@@ -111,7 +113,7 @@ pub(crate) struct DedicatedSession {
     /// Whether this is a replication connection, which cannot be drained because its request never
     /// completes.
     pub(crate) is_replication: bool,
-    /// Deadline for canceling the running state query.
+    /// Deadline at which the proxy cancels its running query for the session's state.
     state_deadline: Option<Instant>,
 }
 
@@ -559,7 +561,8 @@ impl DedicatedSession {
         self.registration.control.status.backend(backend);
     }
 
-    /// Handles a cancel request. Nothing passes meanwhile, so that a late request cannot hit the next statement.
+    /// Handles a client's cancel request. No messages are relayed meanwhile, so that a late request
+    /// cannot cancel the next statement.
     async fn cancel(&mut self) -> Result<(), ErrorResponse> {
         match &self.cancel_key {
             Some(key) if self.relay.protocol.is_busy() => {
@@ -573,8 +576,8 @@ impl DedicatedSession {
         }
     }
 
-    /// Waits for the next event. If the session's state may have changed, that is [`RelayEvent::StateQueryDue`]
-    /// after a delay.
+    /// Waits for the next event. If the session's state may have changed, that is
+    /// [`RelayEvent::StateQueryDue`] after a delay.
     async fn next_event(&mut self, port: &ProxyPort) -> RelayEvent {
         if let Some(deadline) = self.state_deadline {
             if let Ok(event) = timeout_at(deadline, self.relay.next_event()).await {
@@ -602,7 +605,7 @@ impl DedicatedSession {
         self.relay.next_event().await
     }
 
-    /// Publishes whether the session can migrate.
+    /// Publishes in the session's status whether it can migrate to a new primary.
     fn publish_mobility(&self, port: &ProxyPort) {
         let bound = self.backend.epoch.and_then(|_| migration::unmovable_reason(self, port));
         self.registration.control.status.unmovable_reason(bound);
@@ -615,7 +618,8 @@ impl DedicatedSession {
         }
     }
 
-    /// Stores the result of the state query. Without one the session continues, but cannot migrate.
+    /// Stores the session state that was queried from the server. If the query failed, the session
+    /// continues but cannot migrate to a new primary.
     fn record_state(&mut self, rows: Option<Vec<Row>>) {
         self.state_deadline = None;
         let Some(migration) = &mut self.migration else { return };

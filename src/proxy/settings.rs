@@ -64,15 +64,16 @@ pub struct ClusterSettings {
     pub encryption: Encryption,
     /// Whether the proxy checks `pg_hba.conf` against the client's own address and encryption.
     pub enforce_hba: bool,
-    /// Source of SCRAM verifiers. Without one, sessions end with their primary.
+    /// Source of the SCRAM verifiers with which the proxy logs in for clients. Without one,
+    /// sessions cannot migrate and end when their primary is lost.
     pub verifiers: Option<VerifierSource>,
 }
 
 /// The kind of server that a port routes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortKind {
-    /// The primary.
+    /// The port routes to the primary.
     Rw,
-    /// A standby.
+    /// The port routes to a standby.
     Ro,
 }

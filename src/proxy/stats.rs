@@ -40,8 +40,8 @@ pub struct ClusterStats {
     pub pooled: (usize, usize),
     /// Number of sessions that cannot migrate to a new primary.
     pub unmovable: usize,
-    /// Up to [`REPORTED_SESSIONS_MAX`] sessions that are active or cannot migrate. Those that cannot migrate
-    /// come first, then the oldest.
+    /// Up to [`REPORTED_SESSIONS_MAX`] sessions that are active or cannot migrate. Those that
+    /// cannot migrate come first, then the oldest.
     pub sessions: Vec<SessionInfo>,
     pub counters: SessionCounters,
     /// Time that open transactions get to finish before a switchover.
@@ -96,7 +96,8 @@ pub struct StatsHandle {
 }
 
 impl StatsHandle {
-    /// Waits until [`ClusterStats::drained_epoch`] changes, which must be reported without delay. Cancel safe.
+    /// Waits until [`ClusterStats::drained_epoch`] changes, which must be reported without delay.
+    /// Cancel safe.
     pub async fn drain_changed(&mut self) {
         if self.drain_changed.changed().await.is_err() {
             std::future::pending().await
@@ -128,10 +129,11 @@ impl StatsHandle {
 /// Current status of a session, readable without waking it.
 #[derive(Debug, Default)]
 pub(crate) struct SessionStatus {
-    /// Start of the open statement or transaction, as milliseconds since [`CLOCK_ORIGIN`] plus one. 0 if
-    /// there is none.
+    /// Start of the open statement or transaction, as milliseconds since [`CLOCK_ORIGIN`] plus one.
+    /// 0 if there is none.
     open: AtomicU64,
-    /// Start of the wait for a server, encoded the same way.
+    /// Start of the wait for a server, as milliseconds since `CLOCK_ORIGIN` plus one. 0 if the
+    /// session is not waiting.
     waiting: AtomicU64,
     unmovable_reason: Mutex<Option<Box<str>>>,
     needs_primary: AtomicBool,
@@ -168,12 +170,14 @@ impl SessionStatus {
         }
     }
 
-    /// Records the server's address and the process ID of the backend that the session is attached to.
+    /// Records the server's address and the process ID of the backend that the session is attached
+    /// to.
     pub(crate) fn backend(&self, backend: Option<(Arc<str>, u32)>) {
         *self.backend.lock_unpoisoned() = backend;
     }
 
-    /// Records that the proxy cannot log in for the session any more, because its password has changed or expired.
+    /// Records that the proxy cannot log in for the session any more, because its password has
+    /// changed or expired.
     pub(crate) fn credentials_outdated(&self, outdated: bool) {
         self.credentials_outdated.store(outdated, Ordering::Relaxed);
     }
@@ -219,7 +223,8 @@ impl SessionStatus {
     }
 }
 
-/// The live counters behind a cluster's cumulative counts.
+/// Atomic counters of a cluster's migrated and terminated sessions, lost transactions and rejected
+/// clients.
 #[derive(Debug, Default)]
 pub(crate) struct AtomicCounters {
     pub(crate) moved: AtomicU64,

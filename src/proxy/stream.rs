@@ -83,7 +83,8 @@ impl io::Write for NonBlockingWriter<'_> {
     }
 }
 
-/// How far the peer of a login has been authenticated.
+/// Tells whether the peer of a connection may be sent login secrets, and provides its channel
+/// binding data.
 pub(crate) trait PeerTrust {
     /// Returns the channel binding data of this connection, if any.
     fn end_point(&self) -> Option<&[u8]> {
@@ -188,8 +189,8 @@ impl Stream {
         Ok(Self::Tls(Box::new(TlsConnection { stream: stream.into(), end_point, is_trusted })))
     }
 
-    /// Waits for a waiting peer to disconnect. Never returns if the peer sends data, which remains
-    /// readable.
+    /// Waits for the peer to disconnect, without consuming input. Never returns if the peer sends
+    /// data, which remains readable.
     pub(crate) async fn wait_for_close(&mut self) {
         let has_data = match self {
             Self::Plain(stream) => matches!(stream.peek(&mut [0]).await, Ok(1..)),

@@ -1,7 +1,7 @@
 //! Statistics per user and database, for metrics.
 //!
-//! Pools come and go with members and clients, and their counters with them. [`UsageTracker`] adds up what they have
-//! counted between two samples, so that its totals never decrease.
+//! Pools come and go with members and clients, and their counters with them. [`UsageTracker`] adds
+//! up what they have counted between two samples, so that its totals never decrease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use crate::admin::{ClientInfo, ClientState, truncate_name};
 use crate::pool::{PoolInfo, PoolStats, ServerState};
 
-/// The user and database of the entry that sums up everything beyond the limit.
+/// User and database name of the metrics entry that sums up all users and databases beyond the
+/// limit on tracked entries.
 pub const OTHER: &str = "(other)";
 
 /// A user and a database.
@@ -22,7 +23,7 @@ pub struct Usage {
     pub clients: usize,
     /// Clients that wait for a server connection.
     pub waiting: usize,
-    /// The longest of those waits.
+    /// The longest time that any currently waiting client has waited for a server connection.
     pub longest_wait: Duration,
     /// Connections in [`ServerState::Active`].
     pub active: usize,
@@ -32,7 +33,7 @@ pub struct Usage {
     pub pinned: usize,
     /// Connections in [`ServerState::Free`].
     pub free: usize,
-    /// Counters since the entry was created.
+    /// Cumulative pool counters of this user and database, since they were first tracked.
     pub totals: PoolStats,
 }
 
@@ -117,8 +118,9 @@ impl UsageTracker {
         named.chain(self.other.iter().map(|usage| (OTHER, OTHER, usage)))
     }
 
-    /// Creates entries within the limit. An unused entry stays until its slot is needed, so that
-    /// its series does not disappear whenever its last client disconnects.
+    /// Starts tracking the given pairs of user and database, up to the limit. An unused entry stays
+    /// until its slot is needed, so that its metric series does not disappear whenever its last
+    /// client disconnects.
     fn admit(&mut self, in_use: BTreeSet<Login>) {
         let unused = self.entries.keys().filter(|login| !in_use.contains(*login));
         let mut unused: Vec<Login> = unused.cloned().collect();
@@ -161,7 +163,8 @@ mod tests {
         }
     }
 
-    /// The user, the free connections and the transactions of each entry.
+    /// Samples `pools` and formats the user, free connections and transactions of each tracked
+    /// entry for assertions.
     fn sample(tracker: &mut UsageTracker, pools: &[PoolInfo]) -> String {
         tracker.sample(&[], pools);
         let entries = tracker.entries();

@@ -33,9 +33,9 @@ struct BarrierQueue<RT: AsyncRuntime> {
 
 /// Batches the read barriers of one node.
 pub(super) struct ReadBarriers<RT: AsyncRuntime> {
-    /// Runs one barrier.
+    /// Function that runs one Raft read barrier (ReadIndex).
     run: BarrierFn,
-    /// Timeout for one barrier.
+    /// Timeout for one Raft read barrier (ReadIndex).
     timeout: Duration,
     queue: Mutex<BarrierQueue<RT>>,
 }

@@ -1,10 +1,10 @@
 //! Protects elections from a controller whose store was reverted to a snapshot.
 //!
 //! Such a controller has forgotten entries that it acknowledged and votes that it cast, and cannot
-//! tell from its own disk. So every controller tracks the newest entry that it knows to be committed,
-//! from a leader's appends and from its peers at startup. It supports no candidate whose log ends
-//! before that entry, itself included, and no leader of an earlier term. With an intact store these
-//! rules only refuse what a majority would refuse anyway.
+//! tell from its own disk. So every controller tracks the newest entry that it knows to be
+//! committed, from a leader's appends and from its peers at startup. It supports no candidate whose
+//! log ends before that entry, itself included, and no leader of an earlier term. With an intact
+//! store these rules only refuse what a majority would refuse anyway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +21,12 @@ use crate::types::{LogId, Peer};
 
 /// Maximum time that a starting controller delays Raft requests for a peer that is down.
 const STARTUP_DELAY_MAX: Duration = Duration::from_millis(300);
-/// Replies that arrive after the startup delay still raise the floor.
+/// Timeout for asking peers at startup for their newest committed Raft entry. Replies that arrive
+/// after the startup delay still count.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Mutants that lose votes or entries. The handling of reverted stores would hide them.
+/// Whether a test has enabled a deliberate bug (mutant) that loses Raft votes or entries. The
+/// protection against reverted stores would hide such a bug.
 pub(super) fn is_testing_durability() -> bool {
     use Mutant::{AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced};
     [AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced].into_iter().any(without)
@@ -57,12 +59,13 @@ impl CommitFloor {
         last >= self.get()
     }
 
-    /// Whether no later term is known to have committed an entry.
+    /// Whether a Raft leader of `term` is acceptable: no later term is known to have committed an
+    /// entry.
     pub(super) fn admits_term(&self, term: u64) -> bool {
         self.get().is_none_or(|committed| term >= committed.leader_id.term)
     }
 
-    /// Waits until the peers were asked at startup.
+    /// Waits until the peers have been asked at startup for their newest committed Raft entry.
     pub(super) async fn initialized(&self) {
         if self.asking_peers.get() {
             let _ = self.asking_peers.subscribe().wait_for(|asking| !*asking).await;

@@ -27,8 +27,8 @@ impl fmt::Display for Hint<'_> {
     }
 }
 
-/// Reason why this node's Raft core has stopped. All of its parts must be dropped before the store
-/// is reopened.
+/// Reason why this node's Raft core has stopped. All components of the Raft node must be dropped
+/// before its store is reopened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FatalReason {
     /// Clean shutdown.
@@ -45,9 +45,9 @@ pub enum FatalReason {
          it never votes or leads again"
     )]
     Superseded {
-        /// This controller's generation.
+        /// The control plane generation that this controller belongs to.
         own: Generation,
-        /// The newer generation.
+        /// The newer control plane generation that superseded this controller's.
         by: Generation,
     },
 }
@@ -124,10 +124,11 @@ pub enum BarrierError {
 pub enum TransferError {
     #[error("this controller does not lead the control plane: {}", Hint(.leader))]
     NotLeader { leader: Option<LeaderInfo> },
-    /// The target is not a voter, or is this node.
+    /// The target of the leadership transfer is not a voter, or is this node.
     #[error("node {0} cannot take the leadership over")]
     BadTarget(u64),
-    /// The target stayed unreachable or behind until the timeout. Nothing was changed.
+    /// The target of the leadership transfer stayed unreachable or lagging until the timeout.
+    /// Nothing was changed.
     #[error("node {0} does not answer, or is not up to date")]
     Behind(u64),
     /// The target did not become leader in time. An election is in progress.

@@ -26,13 +26,14 @@ use crate::transport::wire::{Hello, HelloReply, StoreId, Transport};
 use crate::types::Peer;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of rounds between log messages about the wait.
+/// Number of polling rounds between log messages while a new controller waits for its peers to form
+/// the Raft group.
 const REPORT_EVERY_ROUNDS: u32 = 50;
 
 /// Reason why this node must not join the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormationError {
-    /// The node was a voter with another store.
+    /// This node's Raft store is empty, but a peer knows it as a voter with another store.
     #[error(
         "this controller's Raft store is empty, but {peer} knows node {node_id} with another \
          store ({known}): its disk was wiped or replaced. It must not vote again under its old \
@@ -41,7 +42,7 @@ pub enum FormationError {
     )]
     Wiped {
         node_id: u64,
-        /// The peer that remembers this node.
+        /// The peer that knows this node under another Raft store ID.
         peer: Peer,
         /// The store ID that the peer remembers.
         known: StoreId,
@@ -52,7 +53,7 @@ pub enum FormationError {
     )]
     Removed {
         node_id: u64,
-        /// The peer that reported the removal.
+        /// The peer that reported that this node was removed from the Raft group.
         peer: Peer,
     },
     /// The initial members are not the same everywhere.
@@ -61,12 +62,12 @@ pub enum FormationError {
          names and addresses) must be the same on all of them before they form a group"
     )]
     MembersDiffer {
-        /// The peer with a different list.
+        /// The peer that is configured with a different list of initial controllers.
         peer: Peer,
     },
 }
 
-/// Decision of a controller with an empty store.
+/// Whether a controller with an empty store creates the Raft group, joins it, or waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FormationDecision {
     /// Create the group.
@@ -77,13 +78,15 @@ pub(super) enum FormationDecision {
     Wait(Vec<u64>),
 }
 
-/// Returns the newest generation among existing groups, or the first if there is none.
+/// Returns the newest control plane generation among the peers that already belong to a Raft group,
+/// or the first generation if none does.
 pub(super) fn newest_generation(replies: &BTreeMap<u64, HelloReply>) -> Generation {
     let groups = replies.values().filter(|a| a.established).map(|a| a.generation);
     groups.max().unwrap_or(Generation::FIRST)
 }
 
-/// Decides from the other members' replies. A member without an entry has not responded.
+/// Decides from the other members' hello replies whether to create the Raft group, join it or wait.
+/// A member without an entry has not responded.
 pub(super) fn decide(
     node_id: u64,
     store: &StoreId,
@@ -141,7 +144,8 @@ pub(super) fn update_members(
     !members.keys().eq(&before)
 }
 
-/// Polls the other members until the decision is no longer to wait.
+/// Polls the other members until this controller can decide whether to create or join the Raft
+/// group.
 pub(super) async fn await_decision<RT: AsyncRuntime, T: Transport>(
     caller: &PeerCaller<T>,
     store: &StoreId,

@@ -1,9 +1,9 @@
 //! Tracks this controller's control plane generation, and stops it permanently once a higher one
 //! exists.
 //!
-//! [`GenerationTracker`] is checked against every message. After a higher generation has been seen, the node
-//! answers, proposes and acknowledges nothing. That fact is written to disk before the Raft core is
-//! shut down.
+//! [`GenerationTracker`] is checked against every message. After a higher generation has been seen,
+//! the node answers, proposes and acknowledges nothing. That fact is written to disk before the
+//! Raft core is shut down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,8 @@ impl GenerationTracker {
         self.0.own.store(generation.0, Ordering::Release);
     }
 
-    /// Returns the higher generation that was seen, if any.
+    /// Returns the control plane generation that supersedes this controller's, if one has been
+    /// seen.
     pub(super) fn superseded(&self) -> Option<Generation> {
         let seen = self.0.highest_seen.get();
         let own = self.own();

@@ -57,7 +57,8 @@ pub(super) struct HandleState<RT: AsyncRuntime> {
     pub(super) removed: watch::Receiver<bool>,
     /// A member that has not responded for this long counts as unreachable.
     pub(super) contact_timeout: Duration,
-    /// A leader that has not been in contact for this long is no longer given as a hint.
+    /// A Raft leader that has not been in contact for this long is no longer reported to callers as
+    /// a redirect target.
     pub(super) leader_hint_timeout: Duration,
     /// A member that has not responded for this long is not a target for a leadership transfer.
     pub(super) transfer_contact_timeout: Duration,
@@ -122,7 +123,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         self.0.generation.observe(generation);
     }
 
-    /// Returns the fatal reason if a higher generation has been seen.
+    /// Returns the reason for stopping this node if a higher control plane generation has been
+    /// seen.
     pub fn superseded(&self) -> Option<FatalReason> {
         let by = self.0.generation.superseded()?;
         Some(FatalReason::Superseded { own: self.generation(), by })
@@ -333,8 +335,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         }
     }
 
-    /// Waits for the Raft core to stop and returns the reason. The caller must drop all of its
-    /// parts, and then reopen the store or exit.
+    /// Waits for the Raft core to stop and returns the reason. The caller must drop all components
+    /// of the Raft node, and then reopen the store or exit.
     pub async fn wait_for_fatal(&self) -> FatalReason {
         let mut role = self.0.role.clone();
         let ended = role.wait_for(|r| r.ended.is_some()).await;

@@ -1,8 +1,8 @@
 //! Raft membership changes.
 //!
-//! Implements the single steps with which `quorate_controller::change_nodes` adds and removes a controller.
-//! Each step goes through the Raft log, so a second is rejected while one is in progress. A node ID
-//! belongs to one store forever: a replacement host joins under a new ID.
+//! Implements the single steps with which `quorate_controller::change_nodes` adds and removes a
+//! controller. Each step goes through the Raft log, so a second is rejected while one is in
+//! progress. A node ID belongs to one store forever: a replacement host joins under a new ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,14 +25,14 @@ pub enum MembershipError {
         /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
-    /// Another change is in progress, or the leader was only just elected. Retry.
+    /// Another Raft membership change is in progress, or the leader was only just elected. Retry.
     #[error("another change of the controllers is under way")]
     InProgress,
     /// Timed out: the change may have taken effect, may do so later, or never. A new controller may
     /// have been added as a learner, which is harmless. Retry.
     #[error("it is unknown whether the change of the controllers takes effect")]
     Unknown,
-    /// The change is invalid. Nothing was changed.
+    /// The Raft membership change is invalid, for the given reason. Nothing was changed.
     #[error("the controllers cannot be changed like this: {0}")]
     Refused(String),
     /// The Raft core has terminated.
@@ -40,8 +40,8 @@ pub enum MembershipError {
     Fatal(FatalReason),
 }
 
-/// The term and membership for which a step was planned. The step is rejected if either has
-/// changed.
+/// The Raft term and membership for which one step of a membership change was planned. The step is
+/// rejected if either has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MembershipPrecondition {
     term: u64,
@@ -83,8 +83,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     }
 
     /// Executes one step of a membership change, provided that the term and membership still match
-    /// `anchor`. `peer` is the node being added. [`MembershipStep::TransferLeadership`] and [`MembershipStep::Expire`] are not
-    /// membership changes and do nothing here.
+    /// `anchor`. `peer` is the node being added. [`MembershipStep::TransferLeadership`] and
+    /// [`MembershipStep::Expire`] are not membership changes and do nothing here.
     pub async fn change_nodes(
         &self,
         step: MembershipStep,

@@ -20,8 +20,8 @@ pub struct Options {
     /// Initial members, including this node; identical on all of them. After the group has formed,
     /// used only for their addresses.
     pub members: BTreeMap<u64, Peer>,
-    /// Additional members that this node has learned of. A node with an empty store must query them
-    /// too.
+    /// Controllers beyond the initial members that this node has learned of. A node with an empty
+    /// store must query them too before it creates or joins the Raft group.
     pub learned: BTreeMap<u64, Peer>,
     /// Whether this node may found the group. Must be false if it joins a group, or knows of an
     /// earlier group with nodes other than `members`.

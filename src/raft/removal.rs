@@ -27,7 +27,8 @@ use crate::types::Peer;
 const REMOVED_KEY: &[u8] = b"removed";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends a hello to all other members, and optionally to one more node, and returns the replies.
+/// Function that sends a hello RPC to all other Raft members, and optionally to one more node, and
+/// returns the replies.
 pub(super) type HelloBroadcaster =
     Arc<dyn Fn(Option<(u64, Peer)>) -> BoxFuture<'static, BTreeMap<u64, HelloReply>> + Send + Sync>;
 
@@ -50,7 +51,8 @@ pub(super) async fn broadcast_hello<RT: AsyncRuntime, T: Transport>(
     join_all(calls).await.into_iter().flatten().collect()
 }
 
-/// Returns a hello broadcaster for the members of `core`'s group and those in `configured`.
+/// Returns a function that sends a hello RPC to the members of `core`'s Raft group and to those in
+/// `configured`.
 pub(super) fn hello_broadcaster<RT: AsyncRuntime, T: Transport>(
     core: &RaftCore<RT>,
     caller: Arc<PeerCaller<T>>,

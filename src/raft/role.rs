@@ -26,7 +26,7 @@ pub struct Role {
     pub is_leader: bool,
     /// This node is the leader and has committed an entry in its own term.
     pub established: bool,
-    /// The Raft term. Never a fencing token.
+    /// The current Raft term. It must not be used as a fencing token for PostgreSQL primaries.
     pub term: u64,
     /// When this node noticed that it gained or lost leadership. Never earlier than the election
     /// itself.
@@ -83,7 +83,8 @@ fn role_from_metrics<RT: AsyncRuntime>(
     }
 }
 
-/// Publishes the role from the metrics until the core terminates or `hangs` is set.
+/// Publishes this node's Raft role from openraft's metrics, until the Raft core terminates or
+/// `hangs` is set.
 pub(super) async fn publish_role<RT: AsyncRuntime>(
     core: RaftCore<RT>,
     members: BTreeMap<u64, Peer>,

@@ -85,7 +85,7 @@ pub type Entry = openraft::Entry<CommittedLeaderId, EntryPayload<Proposal, u64, 
 /// A membership and the ID of the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Peer>;
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Peer>;
-/// The serialized state and its metadata.
+/// A Raft snapshot: the serialized control plane state and its metadata.
 pub type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, Peer, Vec<u8>>;
 
 /// Returns the log ID of entry `index` in `term`.
@@ -126,7 +126,8 @@ pub enum Proposal {
     Asked(Asked),
 }
 
-/// A command with the API caller that requested it. Shares no field name with any other command.
+/// A Raft command together with the API caller that requested it. It shares no field name with any
+/// other command, because commands are serialized untagged.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Asked {
     pub caller: Caller,
@@ -159,7 +160,7 @@ impl Proposal {
         }
     }
 
-    /// Returns the next event ID of the target cluster.
+    /// Returns the ID that the next event will get in the cluster that this command targets.
     fn next_event_id(&self, state: &ControlState) -> Option<u64> {
         let Self::Cluster(command) = self else { return None };
         state.cluster(&command.cluster).map(|cluster| cluster.next_event)
@@ -191,7 +192,8 @@ impl Proposal {
 }
 
 impl fmt::Display for Proposal {
-    /// Omits the contents, because openraft logs entries and a command may be long.
+    /// Formats a proposal without its contents, because openraft logs entries and a command may be
+    /// long.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("command")
     }

@@ -13,20 +13,24 @@ use quorate_host::disk::space;
 use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 const MIB: u64 = 1 << 20;
-/// Size of the reserve: enough for a few snapshots and the Raft log retained after them.
+/// Size of the reserve file that is deleted when the Raft store's disk fills up: enough for a few
+/// snapshots and the Raft log retained after them.
 const RESERVE_BYTES: u64 = 64 * MIB;
-/// On a small file system, the reserve is its total size divided by this.
+/// On a small file system, the Raft store's reserve file takes the file system's total size divided
+/// by this.
 const RESERVE_DIVISOR: u64 = 20;
-/// Free space below which the reserve is released, if nothing else would consume it.
+/// Free disk space below which the Raft store's reserve file is deleted, if nothing else on the
+/// disk would consume the freed space.
 const RELEASE_BELOW_BYTES: u64 = 16 * MIB;
-/// Free space that must remain after the reserve is re-created.
+/// Free disk space that must remain after the Raft store's reserve file is re-created.
 const KEEP_ABOVE_BYTES: u64 = 128 * MIB;
 
 /// Result of a disk space check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreSpace {
     pub space: DiskSpace,
-    /// Whether the reserve file exists.
+    /// Whether the reserve file, which is deleted to free space when the Raft store's disk fills
+    /// up, exists.
     pub reserved: bool,
 }
 
@@ -39,7 +43,7 @@ pub struct StoreDisk {
 }
 
 impl StoreDisk {
-    /// Does no I/O.
+    /// Creates the disk space monitor for the Raft store in `dir`. Does no I/O.
     pub fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), reserve: dir.join("quorate.reserve") }
     }
@@ -88,7 +92,7 @@ impl StoreDisk {
         self.measure()
     }
 
-    /// Removes the reserve to free space for the store. Returns whether it existed.
+    /// Deletes the reserve file to free disk space for the Raft store. Returns whether it existed.
     pub fn release_reserve(&self) -> bool {
         fs::remove_file(&self.reserve).is_ok()
     }
@@ -121,7 +125,8 @@ fn release_threshold(space: &DiskSpace) -> u64 {
 }
 
 impl StoreSpace {
-    /// Classifies the free space. It is always critical without the reserve.
+    /// Classifies the free space on the Raft store's disk. It is always critical while the reserve
+    /// file is missing.
     pub fn level(&self) -> SpaceLevel {
         let by_space = match self.space {
             // The store is small, so the critical threshold for PostgreSQL does not apply.

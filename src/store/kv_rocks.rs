@@ -26,7 +26,7 @@ const BLOCK_CACHE_BYTES: usize = 512 << 10;
 const OPEN_FILES_MAX: i32 = 64;
 const INFO_LOG_BYTES_MAX: usize = 256 << 10;
 const INFO_LOGS_MAX: usize = 2;
-/// Limits of one group commit.
+/// Maximum number of write batches in one group commit to RocksDB.
 const GROUP_JOBS_MAX: usize = 256;
 const GROUP_BYTES_MAX: usize = 4 << 20;
 
@@ -78,8 +78,8 @@ impl KvRocks {
 }
 
 impl Drop for KvRocks {
-    /// Completes the queued writes, then closes. If a callback on the writer thread held the last
-    /// handle, the thread exits without being joined.
+    /// Completes the queued writes, then closes the database. If a callback on the writer thread
+    /// held the last handle, the thread exits without being joined.
     fn drop(&mut self) {
         drop(self.jobs.lock_unpoisoned().take());
         if let Some(writer) = self.writer.take()

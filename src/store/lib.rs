@@ -1,4 +1,5 @@
-//! Durable storage of a controller: the RocksDB store under Raft, and offline recovery of its contents.
+//! Durable storage of a controller: the RocksDB store under Raft, and offline recovery of its
+//! contents.
 
 pub mod disk;
 pub mod kv_rocks;

@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use quorate_raft::storage::kv::Error;
 
 const BLOCK_BYTES: usize = 32 << 10;
-/// Checksum (4), length (2), type (1).
+/// Size of a record header in RocksDB's WAL: checksum (4 bytes), length (2), type (1).
 const HEADER_BYTES: usize = 7;
 /// Smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
-/// A run of this many zeros at a sector boundary is not record content: keys end in a number of
-/// only 8 bytes.
+/// Minimum run of zero bytes at a sector boundary that indicates an unwritten part of a RocksDB WAL
+/// record. Record content has no such run: keys end in a number of only 8 bytes.
 const ZEROS_MIN: usize = 16;
-/// Fragment types. `MIDDLE` and `LAST` do not start a record.
+/// Fragment types of RocksDB WAL records. `MIDDLE` and `LAST` do not start a record.
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 const FIRST: u8 = 2;
@@ -128,7 +128,8 @@ pub fn check(file: &[u8]) -> Result<Option<usize>, String> {
     Ok(None)
 }
 
-/// Classifies the invalid record at byte `at`. `rest` is the remainder of its block.
+/// Decides whether the invalid RocksDB WAL record at byte `at` is a torn write or corruption.
+/// `rest` is the remainder of its block.
 fn classify_invalid(
     file: &[u8],
     at: usize,

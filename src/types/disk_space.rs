@@ -10,7 +10,8 @@ pub const CRITICAL_BYTES: u64 = 64 * MIB;
 /// Lower bound of the critical threshold on small file systems: the two WAL segments that every
 /// promotion writes.
 pub const CRITICAL_BYTES_MIN: u64 = 32 * MIB;
-/// An alarm is raised if free space is below both this and a tenth of the total.
+/// A low disk space alarm is raised if the free bytes are below both this value and a tenth of the
+/// file system's size.
 pub const LOW_BYTES: u64 = 2048 * MIB;
 
 /// Free inodes below which a member is not promoted. A promotion creates signal, history, WAL and
@@ -44,7 +45,8 @@ impl Inodes {
 pub struct DiskSpace {
     pub free_bytes: u64,
     pub total_bytes: u64,
-    /// `None` if the file system has no inode limit, or the report is from an older release.
+    /// The file system's inode counts; `None` if it has no inode limit, or the report is from an
+    /// older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inodes: Option<Inodes>,
 }
@@ -52,9 +54,9 @@ pub struct DiskSpace {
 /// Severity of a file system's free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceLevel {
-    /// Practically full.
+    /// The file system is practically full.
     Critical,
-    /// Low enough for an alarm.
+    /// Free space is low enough to raise an alarm.
     Low,
     Enough,
 }
@@ -72,12 +74,13 @@ impl DiskSpace {
         LOW_BYTES.min((self.total_bytes / 10).max(2 * self.critical_bytes()))
     }
 
-    /// Returns the worse of the levels for bytes and for inodes.
+    /// Returns the severity of the free space: the worse of the levels for bytes and for inodes.
     pub fn level(&self) -> SpaceLevel {
         self.inodes.map_or(SpaceLevel::Enough, Inodes::level).min(self.level_by_bytes())
     }
 
-    /// Returns the inodes if they are scarcer than the bytes.
+    /// Returns the inode counts if the file system is closer to running out of inodes than of
+    /// bytes.
     pub fn scarce_inodes(&self) -> Option<Inodes> {
         self.inodes.filter(|inodes| inodes.level() < self.level_by_bytes())
     }
@@ -123,7 +126,7 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Returns the worst level of the file systems.
+    /// Returns the most severe free space level among the member's data and WAL file systems.
     pub fn level(&self) -> SpaceLevel {
         let levels = [self.data, self.wal].into_iter().flatten().map(|s| s.level());
         levels.min().unwrap_or(SpaceLevel::Enough)
@@ -152,10 +155,10 @@ pub struct SetAsideDir {
     pub path: String,
     /// Total size in bytes.
     pub bytes: u64,
-    /// Reason for the replacement, taken from the directory name.
+    /// Why the data directory was replaced, taken from the name under which it was set aside.
     pub reason: String,
-    /// Time of the replacement, in milliseconds since 1970 by its machine's wall clock; 0 if
-    /// unknown.
+    /// When the data directory was replaced, in milliseconds since 1970 by its machine's wall
+    /// clock; 0 if unknown.
     pub at_unix_ms: u64,
 }
 

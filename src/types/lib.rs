@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Error for a string that is not a valid value of one of these types.
+/// Error for a string that is not a valid name, LSN or identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{value:?} is not a valid {what}: {rule}")]
 pub struct ParseError {
@@ -147,7 +147,8 @@ pub struct Tags {
     /// The member is excluded from read load balancing.
     #[serde(default)]
     pub noloadbalance: bool,
-    /// New copies are cloned from this member instead of the primary, while it is a standby.
+    /// New standbys are cloned from this member instead of the primary, while this member is a
+    /// standby.
     #[serde(default)]
     pub clonefrom: bool,
     /// Upstream for cascading replication. Used instead of the primary while the upstream is a
@@ -296,7 +297,7 @@ impl GuardId {
         }
     }
 
-    /// Formats 16 random bytes.
+    /// Creates a guard ID from 16 random bytes, as hexadecimal digits.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(hex::encode(bytes))
     }
@@ -380,7 +381,7 @@ pub struct OpenTransaction {
     /// The client's address. Empty for a local connection.
     #[serde(default)]
     pub address: String,
-    /// Start time, by the clock of the member's node.
+    /// When the transaction began, by the clock of the member's node.
     pub began: WallMillis,
 }
 

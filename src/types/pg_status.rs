@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Lsn, SystemId, Timeline};
 
-/// `application_name` of a copy's connections, and its label. No member can have this name, so a copy
-/// never counts as a synchronous standby.
+/// `application_name` and backup label of the base backup that clones a member. No member can have
+/// this name, so a base backup never counts as a synchronous standby.
 pub const COPY_APPLICATION_NAME: &str = "quorate copy";
 /// `application_name` of a member of a standby cluster. The space makes it an invalid member name.
 pub const STANDBY_CLUSTER_APPLICATION_NAME: &str = "quorate follower";
@@ -37,7 +37,7 @@ pub struct StandbyStatus {
     /// Wait event of the startup process, such as `RecoveryRetrieveRetryInterval`; `None` if it is
     /// running.
     pub startup_wait: Option<String>,
-    /// Wait event type, such as `Lock`.
+    /// Wait event type of the startup process, such as `Lock`.
     pub startup_wait_type: Option<String>,
     pub startup_pid: Option<i32>,
     /// End of WAL as last reported by the upstream server, while a walreceiver runs.
@@ -51,9 +51,9 @@ pub struct StandbyStatus {
     pub checkpoint_timeline: Timeline,
     /// Newest timeline in `pg_control`.
     pub control_timeline: Timeline,
-    /// `quorate.role` as this session sees it.
+    /// The server's `quorate.role` setting, as seen by the session that queried this status.
     pub role: Option<String>,
-    /// `quorate.epoch` as this session sees it.
+    /// The server's `quorate.epoch` setting, as seen by the session that queried this status.
     pub epoch: Option<u64>,
 }
 
@@ -61,15 +61,15 @@ pub struct StandbyStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Walsender {
     pub pid: i32,
-    /// The name supplied by the client. It is not authenticated.
+    /// The `application_name` supplied by the replication client. It is not authenticated.
     pub application_name: String,
     /// The client's address; `None` for a local connection.
     pub client_address: Option<String>,
-    /// The slot that it holds.
+    /// The replication slot that this walsender holds.
     pub slot: Option<String>,
     /// Whether the slot is temporary, like that of a base backup.
     pub slot_is_temporary: bool,
-    /// State, such as `streaming` or `backup`.
+    /// The walsender's state, such as `streaming` or `backup`.
     pub state: String,
     /// Process start time, in Unix microseconds on the server's clock.
     pub backend_start_us: i64,
@@ -81,7 +81,7 @@ pub struct Walsender {
     pub flush: Option<Lsn>,
     /// Last LSN replayed by the client.
     pub replay: Option<Lsn>,
-    /// `sync_state` as this session computes it.
+    /// The walsender's `sync_state` in `pg_stat_replication`, which the querying session computes.
     pub sync_state: String,
     /// `sync_priority` as the walsender computed it.
     pub sync_priority: i32,
@@ -106,13 +106,13 @@ pub struct ReplicationSlot {
     pub physical: bool,
     /// Whether the slot is dropped when its connection closes.
     pub temporary: bool,
-    /// The walsender that uses it.
+    /// Process ID of the walsender that is using this replication slot.
     pub active_pid: Option<i32>,
     /// `restart_lsn`: the oldest WAL that the slot retains.
     pub restart_lsn: Option<Lsn>,
-    /// `reserved`, `extended`, `unreserved` or `lost`.
+    /// The slot's `wal_status`: `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
-    /// Whether it holds back the removal of dead rows.
+    /// Whether this replication slot keeps vacuum from removing dead rows.
     pub holds_xmin: bool,
 }
 
@@ -125,18 +125,18 @@ pub struct PrimaryStatus {
     pub write: Option<Lsn>,
     /// Current flush LSN.
     pub flush: Option<Lsn>,
-    /// The timeline that it writes.
+    /// The timeline on which the primary writes WAL.
     pub timeline: Option<Timeline>,
     /// Start of the postmaster, in microseconds since 1970 on the server's clock.
     pub postmaster_start_us: i64,
-    /// `synchronous_standby_names` as this session sees it.
+    /// `synchronous_standby_names`, as seen by the session that queried this status.
     pub synchronous_standby_names: String,
-    /// Whether transactions are read-only by default, by `quorate.read_only`: this session's own
-    /// `default_transaction_read_only` is pinned.
+    /// Whether transactions are read-only by default. Read from `quorate.read_only`, because the
+    /// querying session overrides its own `default_transaction_read_only`.
     pub read_only: bool,
-    /// `quorate.role` as this session sees it.
+    /// The server's `quorate.role` setting, as seen by the session that queried this status.
     pub role: Option<String>,
-    /// `quorate.epoch` as this session sees it.
+    /// The server's `quorate.epoch` setting, as seen by the session that queried this status.
     pub epoch: Option<u64>,
     pub walsenders: Vec<Walsender>,
     /// Replication slots, by name.
@@ -164,14 +164,14 @@ pub struct WritePosition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpstreamInfo {
     pub system_id: SystemId,
-    /// Whether it is a standby.
+    /// Whether the upstream server is in recovery, that is, a standby.
     pub in_recovery: bool,
     /// The `quorate.role` setting.
     pub role: Option<String>,
     /// The `quorate.epoch` setting: the epoch that the server has promised, and follows if its role
     /// is standby.
     pub epoch: Option<u64>,
-    /// Whether its walreceiver is connected.
+    /// Whether the upstream server's walreceiver is connected.
     pub receives: bool,
     /// End LSN of the standby's WAL.
     pub end: Option<Lsn>,

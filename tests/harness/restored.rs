@@ -11,7 +11,8 @@ use crate::isolation::isolate;
 use crate::journal::Outcome;
 use crate::{HEAL_TIMEOUT, config, hactl_bin, postgres_program, until};
 
-/// Row count and content hash of every user table, on one line. The agent's own table changes at any time.
+/// Row count and content hash of every user table, on one line. The agent's own table changes at
+/// any time.
 pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text()', query_to_xml(format(\
     'SELECT count(*) || %L || coalesce(sum(hashtextextended(t::text, 0)), 0) AS sum FROM %s t', ':', name), \
     false, true, '')))[1], ' ' ORDER BY name) \

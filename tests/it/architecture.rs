@@ -260,7 +260,8 @@ fn is_impure(path: &str) -> bool {
 fn the_domain_and_its_types_are_pure() {
     let mut violations = Vec::new();
     for file in sources(&["src/domain", "src/types"]) {
-        // Property tests read their number of cases from the environment, and locks are for threads.
+        // Property tests read their number of cases from the environment, and locks are for
+        // threads.
         if file.starts_with("src/domain/tests") || file.ends_with("types/lock.rs") {
             continue;
         }

@@ -80,7 +80,8 @@ impl Minio {
         self.try_mc(arguments).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Adds the user `quorate` with the manual's policy, which covers `s3://company-backups/quorate`.
+    /// Adds the user `quorate` with the manual's policy, which covers
+    /// `s3://company-backups/quorate`.
     pub fn add_user(&self, may_delete: bool) {
         let manual = include_str!("../../docs/backup-stores.md");
         let (_, section) = manual.split_once("\n## Permissions").expect("the section");

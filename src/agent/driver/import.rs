@@ -59,7 +59,8 @@ pub trait DataImport: Send + Sync + 'static {
         async { Err(Error::Failed("nothing can be restored here".to_owned())) }
     }
 
-    /// Puts back the data from before that operation. Returns `false` if it has been removed.
+    /// Rolls back an in-place restore by putting back the previous data directory. Returns `false`
+    /// if that directory has been removed.
     fn undo_restore(&self, operation: u64) -> impl Future<Output = Result<bool>> + Send {
         let _ = operation;
         async { Ok(false) }

@@ -14,30 +14,30 @@ use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::Result;
 
-/// Status of another member, as needed to maintain its slot.
+/// Status of another member, as needed to maintain its replication slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
     pub member: MemberName,
-    /// Last reported LSN.
+    /// The LSN that the peer last reported.
     pub lsn: Option<Lsn>,
-    /// Whether it has reported to the leader since the leader's election.
+    /// Whether the peer has reported to the leader since the leader's election.
     pub has_reported: bool,
-    /// Time since its last report to the leader, or since the election if there was none.
+    /// Time since the peer's last report to the leader, or since the leader's election if there was
+    /// none.
     pub since_last_report: Duration,
-    /// Libraries of `shared_preload_libraries` that its PostgreSQL is known to run with.
+    /// Libraries of `shared_preload_libraries` that the peer's PostgreSQL is known to run with.
     pub preloaded: Vec<String>,
 }
 
-/// Input of a maintenance round.
+/// Input of one round of periodic maintenance of replication slots and settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MaintenanceInput {
     /// Slots to drop if they exist: those of removed members, and the one named after this member.
     pub obsolete_slots: Vec<String>,
-    /// All other members.
+    /// Status of all other members, for maintaining their replication slots.
     pub peers: Vec<PeerStatus>,
     /// The synchronous configuration that the primary runs with; `None` on a standby.
     pub sync: Option<SyncConfig>,
-    /// The cluster configuration.
     pub spec: ClusterSpec,
     /// Revision of the cluster configuration.
     pub revision: u64,
@@ -47,16 +47,16 @@ pub struct MaintenanceInput {
     pub out_of_space: bool,
 }
 
-/// Findings and actions of a maintenance round.
+/// Findings and actions of one round of periodic maintenance of replication slots and settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MaintenanceResult {
-    /// Failures, for display.
+    /// Failures during the maintenance round, for display.
     pub problems: Vec<String>,
     /// All active alarms among [`MAINTENANCE_ALARMS`].
     pub alarms: Vec<Alarm>,
-    /// Actions taken.
+    /// Notices for the operator about the actions that the maintenance round took.
     pub notices: Vec<(NoticeCode, String)>,
-    /// Status of the cluster's settings on this server.
+    /// Progress of this PostgreSQL server in applying the cluster's configured settings.
     pub settings: SettingsReport,
     /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
@@ -109,10 +109,10 @@ pub trait Maintenance: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Maintains the operator's WAL archive, if there is one. `is_primary` is whether the member is the
-    /// writable primary of the newest committed epoch. If so, it queues the files that earlier
-    /// primaries did not archive. `reported` is the progress that other members report, and `level` is
-    /// the feature level in use.
+    /// Maintains the operator's WAL archive, if there is one. `is_primary` is whether the member is
+    /// the writable primary of the newest committed epoch. If so, it queues the files that earlier
+    /// primaries did not archive. `reported` is the progress that other members report, and `level`
+    /// is the feature level in use.
     fn maintain_archive(
         &self,
         epoch: Epoch,
@@ -124,7 +124,7 @@ pub trait Maintenance: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Returns the known archive progress.
+    /// Returns how far WAL archiving has progressed, if known.
     fn archived(&self) -> Option<ArchiveProgress> {
         None
     }

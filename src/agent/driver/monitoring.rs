@@ -25,7 +25,7 @@ pub enum ServerStatus {
     Standby {
         /// Replay LSN.
         replay: Lsn,
-        /// Flush LSN, as far as known.
+        /// LSN up to which the standby has flushed WAL, as far as known.
         flushed: Lsn,
         /// Timeline being streamed, if streaming.
         streaming: Option<Timeline>,
@@ -35,25 +35,27 @@ pub enum ServerStatus {
         primary_end: Option<Lsn>,
     },
     Primary {
-        /// Flush LSN.
+        /// LSN up to which the primary has flushed WAL.
         flushed: Lsn,
         /// Connected standbys, each identified by the slot that it holds.
         standbys: BTreeMap<MemberName, StandbyProgress>,
-        /// Difference between the current and the confirmed settings, if any.
+        /// How the primary's current settings differ from its confirmed synchronous configuration,
+        /// if they do.
         drift: Option<String>,
     },
 }
 
-/// The running server's programs, compared with the installed ones.
+/// Result of comparing the running PostgreSQL's binaries with those installed on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Installation {
     /// Paths of the executable and the libraries that were replaced since the server started.
     pub replaced: Vec<String>,
     /// PostgreSQL's error, if it cannot load the WAL receiver's library.
     pub receiver_error: Option<String>,
-    /// A defect of the installation that a restart would not repair.
+    /// A defect of the PostgreSQL installation that a restart would not repair.
     pub defect: Option<String>,
-    /// The databases that accept connections. They are listed in the same session.
+    /// The databases that accept connections, listed in the session that checked the PostgreSQL
+    /// installation.
     pub databases: Vec<String>,
 }
 
@@ -70,14 +72,16 @@ pub trait Monitoring: Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = HealthProbeResult> + Send;
 
-    /// Samples the processes that must answer the probes. `since` is the start time of a pending
-    /// connection attempt. Waits neither for those processes nor for a disk.
+    /// Samples the activity of the PostgreSQL processes that must answer the health probes. `since`
+    /// is the start time of a pending connection attempt. Waits neither for those processes nor for
+    /// a disk.
     fn vitals(&self, since: Option<BootTime>) -> impl Future<Output = ProcessSnapshot> + Send;
 
     /// Returns the checkpointer's activity, and whether a checkpoint is long overdue.
     fn checkpointer(&self) -> impl Future<Output = (ProcessActivity, bool)> + Send;
 
-    /// Compares the running server's programs with the installed ones. An error proves nothing.
+    /// Compares the running PostgreSQL's binaries with those installed on disk. An error means that
+    /// the check failed, not that the installation is broken.
     fn check_installation(
         &self,
         _standby: bool,
@@ -105,7 +109,7 @@ pub trait Monitoring: Send + Sync + 'static {
         String::new()
     }
 
-    /// Returns the running server's last reported details, for display.
+    /// Returns the details that the running PostgreSQL last reported about itself, for display.
     fn server(&self) -> ServerDetails {
         ServerDetails::default()
     }

@@ -14,9 +14,9 @@ use super::Result;
 /// Work that a clean shutdown is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingShutdown {
-    /// Description, for display.
+    /// Description of the work that the shutdown is waiting for, for display.
     pub description: String,
-    /// Whether progress was observed.
+    /// Whether the work that delays the shutdown was seen to make progress.
     pub is_progressing: bool,
 }
 
@@ -34,8 +34,8 @@ pub trait PrimaryRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Lineage>> + Send;
 
-    /// Applies `sync` and waits for its barrier. Returns the postmaster's start time, in
-    /// microseconds since 1970.
+    /// Applies the synchronous configuration `sync` and waits for its barrier: enough standbys must
+    /// flush WAL of this epoch. Returns the postmaster's start time, in microseconds since 1970.
     fn confirm_sync(
         &self,
         epoch: Epoch,
@@ -44,8 +44,8 @@ pub trait PrimaryRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<i64>> + Send;
 
-    /// Lifts the hold on writes. If the primary does not run with `sync`, fails with
-    /// [`Error::Unconfirmed`](super::Error::Unconfirmed) and changes nothing.
+    /// Opens the primary for writes. If it does not run with the synchronous configuration `sync`,
+    /// fails with [`Error::Unconfirmed`](super::Error::Unconfirmed) and changes nothing.
     fn open_writes(
         &self,
         epoch: Epoch,
@@ -53,7 +53,8 @@ pub trait PrimaryRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Names the members whose walsenders serve another server. A primary terminates those walsenders.
+    /// Sets the members that another server is impersonating on a replication connection. A primary
+    /// terminates the walsenders of those connections.
     fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}
 
     /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,
@@ -72,8 +73,8 @@ pub trait PrimaryRole: Send + Sync + 'static {
     /// exited. Kills the tree if a standby blocks the shutdown or progress stops. If no session can
     /// be opened, the final check of the standbys is skipped.
     ///
-    /// `still_requested` is checked again just before the shutdown. If it is no longer requested, nothing is
-    /// stopped and the error is [`Error::NotReady`](super::Error::NotReady).
+    /// `still_requested` is checked again just before the shutdown. If it is no longer requested,
+    /// nothing is stopped and the error is [`Error::NotReady`](super::Error::NotReady).
     fn stop_for_switchover(
         &self,
         target: &MemberName,

@@ -17,25 +17,25 @@ use crate::hooks::{Hooks, NoHooks};
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq)]
 pub enum StartMode {
-    /// As a standby that receives no WAL from any source.
+    /// Start PostgreSQL as a sealed standby, which receives no WAL from any source.
     Sealed {
-        /// The promised epoch.
+        /// The epoch that the member has promised: it accepts no WAL from older epochs.
         promise: Epoch,
     },
-    /// As a standby of a primary.
+    /// Start PostgreSQL as a standby that follows a primary.
     Following(StandbyDuty),
 }
 
-/// State of the process tree, as reported by the guard.
+/// State of PostgreSQL's process tree, as reported by the guard process that supervises it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessTree {
-    /// No process tree exists.
+    /// No PostgreSQL process tree exists.
     None,
     /// The postmaster runs.
     Running,
     /// The postmaster or the guard has exited, but other processes may remain.
     Exiting {
-        /// Description of the exit, for display.
+        /// Description of how the postmaster or the guard exited, for display.
         how: String,
     },
 }
@@ -43,32 +43,36 @@ pub enum ProcessTree {
 /// Strength of the evidence that all processes of a tree have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitProof {
-    /// Confirmed by the kernel. Sufficient for reporting that an epoch is over.
+    /// The kernel confirmed that all PostgreSQL processes have exited. Sufficient for reporting
+    /// that a primary's epoch is over.
     Proven,
-    /// Very likely but unprovable: fencing was best-effort, or the tree ran in a PID namespace that
-    /// is gone. Sufficient only for restarting on this host.
+    /// The exit of all PostgreSQL processes is very likely but unprovable: fencing was best-effort,
+    /// or they ran in a PID namespace that is gone. Sufficient only for restarting on this host.
     Assumed,
 }
 
-/// A process tree that outlived its agent.
+/// A PostgreSQL process tree that outlived its agent, and to which a restarted agent has
+/// reattached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttachedTree {
-    /// The guard instance that runs the tree.
+    /// The guard process instance that supervises the PostgreSQL process tree.
     pub guard: GuardId,
-    /// Mechanism that would kill the tree.
+    /// Fencing mechanism that kills the PostgreSQL process tree if its lease expires.
     pub fencing: Fencing,
-    /// Time at which the kernel kills the tree, if a lease was armed.
+    /// Time at which the kernel kills the PostgreSQL process tree, if the timer was armed with a
+    /// lease.
     pub kill_at: Option<BootTime>,
-    /// The saved run state, if any.
+    /// The role and readiness of the running PostgreSQL as the previous agent saved them, if it
+    /// did.
     pub run: Option<RunState>,
 }
 
-/// A started process tree.
+/// A newly started PostgreSQL process tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StartedTree {
-    /// The guard instance that runs the tree.
+    /// The guard process instance that supervises the PostgreSQL process tree.
     pub guard: GuardId,
-    /// Mechanism that would kill the tree.
+    /// Fencing mechanism that kills the PostgreSQL process tree if its lease expires.
     pub fencing: Fencing,
 }
 
@@ -88,7 +92,7 @@ pub trait ProcessControl: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<StartedTree>> + Send;
 
-    /// Subscribes to the state of the process tree.
+    /// Subscribes to the state of PostgreSQL's process tree.
     fn tree(&self) -> watch::Receiver<ProcessTree>;
 
     /// Extends the kernel's kill deadline for the running tree, if it belongs to `guard`. A lease
@@ -103,7 +107,8 @@ pub trait ProcessControl: Send + Sync + 'static {
     /// postmaster has exited. Does nothing if none is running.
     fn stop(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns once all processes of the tree have exited and its guard is dismissed.
+    /// Returns once all PostgreSQL processes have exited and the guard process that supervised them
+    /// is dismissed.
     fn prove_empty(&self) -> impl Future<Output = Result<ExitProof>> + Send;
 
     /// Returns the PID of a live server on the data directory, when Quorate runs no process tree

@@ -17,20 +17,20 @@ pub struct SealedWalEnd {
     pub wal_epoch: Epoch,
     /// End LSN of the WAL.
     pub lsn: Lsn,
-    /// Start LSN of each epoch.
+    /// Start LSN of each epoch in the standby's timeline history.
     pub lineage: Lineage,
-    /// The evidence, if complete records that cannot be replayed follow `lsn`.
+    /// Evidence of unreadable WAL, if complete records that cannot be replayed follow `lsn`.
     pub unreadable: Option<String>,
 }
 
 /// Outcome of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RewindOutcome {
-    /// The data directory is on the primary's lineage.
+    /// The rewind succeeded: the data directory is now in the primary's timeline history.
     Done,
     /// Nothing was changed, so the rewind can be retried.
     Untouched { reason: String },
-    /// The member must be re-cloned instead.
+    /// A rewind is impossible, so the member must be re-cloned.
     Impossible { reason: String },
 }
 
@@ -42,9 +42,9 @@ pub type ProgressCallback = Arc<dyn Fn(u64, u64) + Send + Sync>;
 pub struct CopySpace {
     /// Size of the clone, plus the space that must stay free.
     pub needed_bytes: u64,
-    /// Available bytes.
+    /// Disk space available for the clone, in bytes.
     pub free_bytes: u64,
-    /// Location of the clone.
+    /// Path at which the clone of the primary is to be stored.
     pub path: String,
     /// Replaced data directories that were removed to free space, within their retention limits.
     pub removed: Vec<String>,
@@ -119,8 +119,8 @@ pub trait StandbyRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<RewindOutcome>> + Send;
 
-    /// Sets the old directory aside and clones the duty's first source, which was checked before,
-    /// or else the primary.
+    /// Sets the old data directory aside and takes a base backup from the first source in the
+    /// standby's duty, which was checked before, or else from the primary.
     fn clone_from(
         &self,
         duty: &StandbyDuty,

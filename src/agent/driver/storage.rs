@@ -13,13 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Result;
 
-/// Run state, stored next to the guard so that a restarted agent knows what it reattaches to.
+/// Role and readiness of the running PostgreSQL, stored next to its guard so that a restarted agent
+/// knows what it reattaches to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunState {
-    /// The guard instance that this state belongs to.
+    /// The guard process instance whose PostgreSQL this run state describes.
     pub guard: GuardId,
     pub role: RunRole,
-    /// Whether the server has responded. From then on, no response means that it hangs.
+    /// Whether PostgreSQL has responded since it started. From then on, no response means that it
+    /// hangs.
     #[serde(default)]
     pub ready: bool,
 }
@@ -28,9 +30,9 @@ pub struct RunState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunRole {
-    /// A sealed standby.
+    /// A sealed standby, which receives no WAL from any source.
     Sealed {
-        /// The promised epoch.
+        /// The epoch that the member has promised: it accepts no WAL from older epochs.
         promise: Epoch,
     },
     /// A standby that follows a primary.
@@ -42,9 +44,10 @@ pub enum RunRole {
     /// A primary, or a standby that is being promoted.
     Primary {
         epoch: Epoch,
-        /// The lineage, once the promotion is recorded as complete.
+        /// Start LSN of each epoch in the primary's timeline history, once the promotion is
+        /// recorded as complete.
         promoted: Option<Lineage>,
-        /// Whether it was opened for writes.
+        /// Whether the primary was opened for writes.
         writes_open: bool,
     },
 }
@@ -52,10 +55,10 @@ pub enum RunRole {
 /// Facts from the control file of a stopped data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ControlInfo {
-    /// Whether it has replayed past the end of its base backup, and so needs nothing more from its
-    /// source.
+    /// Whether the data directory has been replayed past the end of its base backup, and so needs
+    /// nothing more from the backup's source.
     pub self_contained: bool,
-    /// Epoch of its timeline, if it was a primary when it stopped.
+    /// Epoch of the data directory's timeline, if PostgreSQL was a primary when it stopped.
     pub primary_epoch: Option<Epoch>,
 }
 
@@ -74,7 +77,7 @@ pub struct DiskUsage {
     pub autostart_steps: Vec<String>,
     /// Reason that `autostart_steps` may be incomplete, if any.
     pub autostart_error: Option<String>,
-    /// Description of a stalled start, if any.
+    /// Description of a stalled PostgreSQL start, if any.
     pub stuck_start: Option<String>,
 }
 
@@ -83,7 +86,7 @@ pub trait DataStorage: Send + Sync + 'static {
     /// Loads the durable member record, if there is one.
     fn load_record(&self) -> impl Future<Output = Result<Option<MemberRecord>>> + Send;
 
-    /// Writes the record, and returns once it is on disk.
+    /// Writes the durable member record, and returns once it is on disk.
     fn save_record(&self, record: &MemberRecord) -> impl Future<Output = Result<()>> + Send;
 
     /// Writes the run state next to the guard. It need not be synced, because it is useless after a
@@ -95,7 +98,7 @@ pub trait DataStorage: Send + Sync + 'static {
         String::new()
     }
 
-    /// Inspects the data directory.
+    /// Determines the current state of the member's data directory.
     fn inspect(&self) -> impl Future<Output = Result<DataDirState>> + Send;
 
     /// Returns the actual or future location of the data directory, and whether it has any content.

@@ -25,39 +25,39 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// keep the others from getting the new setting.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Reason that a barrier failed.
+/// Failure of a barrier, the wait for enough standbys to flush WAL of the current epoch.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("the server is a standby")]
     Standby,
-    /// The setting did not take effect.
+    /// The new `synchronous_standby_names` did not take effect in time.
     #[error(
         "synchronous_standby_names is {found:?} and did not become {expected:?} in {deadline:?}"
     )]
     NotInEffect { found: String, expected: String, deadline: Duration },
     #[error("walsenders with the old setting did not end within {0:?}")]
     Walsenders(Duration),
-    /// Too few members acknowledged the LSN.
+    /// Too few standbys acknowledged the barrier's LSN in time.
     #[error(
         "{} of the {wanted} members needed confirmed {lsn} within {deadline:?}", acknowledged.len()
     )]
     Unacknowledged {
         lsn: Lsn,
-        /// Number of acknowledgments required.
+        /// Number of standbys that had to acknowledge the LSN.
         wanted: usize,
-        /// Members that acknowledged.
+        /// Members that acknowledged the LSN in time.
         acknowledged: BTreeSet<MemberName>,
         deadline: Duration,
     },
-    /// The quorum is larger than the number of members.
+    /// More acknowledgments are required than there are standbys that can give one.
     #[error("{wanted} members must confirm, but only {given} can")]
     Impossible {
-        /// Number of acknowledgments required.
+        /// Number of standbys that must acknowledge the barrier's LSN.
         wanted: usize,
-        /// Number of members available.
+        /// Number of standbys that can acknowledge the barrier's LSN.
         given: usize,
     },
-    /// A call to the server failed.
+    /// A call to the member's PostgreSQL failed.
     #[error(transparent)]
     Server(#[from] driver::Error),
 }
@@ -77,11 +77,11 @@ impl From<Error> for driver::Error {
 /// A standby whose acknowledgment counts toward the barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BarrierStandby {
-    /// The member. Its lineage was verified in this epoch.
+    /// The standby's member name. Its timeline history was verified in this epoch.
     pub member: MemberName,
-    /// Name of its replication slot.
+    /// Name of the standby's replication slot.
     pub slot: String,
-    /// The `application_name` under which its acknowledgments count.
+    /// The `application_name` under which the standby's acknowledgments count.
     pub name: String,
 }
 
@@ -91,15 +91,16 @@ pub struct BarrierStandby {
 /// the wall clock can be set back.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StaleWalsenders {
-    /// PID and start time, in microseconds since 1970, of each listed walsender.
+    /// PID and start time, in microseconds since 1970, of each walsender that ran when the new
+    /// `synchronous_standby_names` took effect.
     listed: Option<BTreeSet<(i32, i64)>>,
-    /// Time at which the setting was loaded, in microseconds since 1970.
+    /// Time at which the new `synchronous_standby_names` was loaded, in microseconds since 1970.
     loaded_us: i64,
 }
 
 impl StaleWalsenders {
-    /// Checks whether a walsender may predate the setting. One that was just starting when the list
-    /// was taken is identified by its start time.
+    /// Checks whether a walsender may predate the new `synchronous_standby_names`. One that was
+    /// just starting when the walsenders were listed is identified by its start time.
     fn contains(&self, walsender: &Walsender) -> bool {
         let one = (walsender.pid, walsender.backend_start_us);
         let listed = self.listed.as_ref().is_none_or(|listed| listed.contains(&one));
@@ -178,8 +179,8 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
     }
 }
 
-/// Returns the next walsender that predates the setting. Keeps polling while a terminated one still
-/// exists, because it can release a commit until it has exited.
+/// Returns the next walsender that predates the new `synchronous_standby_names`. Keeps polling
+/// while a terminated one still exists, because it can release a commit until it has exited.
 async fn next_stale_walsender<RT: Runtime, S: Server>(
     server: &mut S,
     stale: &StaleWalsenders,

@@ -18,11 +18,12 @@ use super::walsenders::{NAMES_CHANGED, WalsenderConfig, WalsenderRestart};
 use super::{Driver, Result, Server, validate_sync_config};
 use crate::driver::Error;
 
-/// Timeout of each of the barrier's two steps.
+/// Timeout of each of the barrier's two steps: replacing outdated walsenders, and waiting for
+/// standbys to acknowledge an LSN.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Applies `sync` and waits for its barrier. Returns the postmaster's start time, in microseconds
-/// since 1970.
+/// Applies the synchronous configuration `sync` and waits for its barrier: enough standbys must
+/// flush WAL of this epoch. Returns the postmaster's start time, in microseconds since 1970.
 pub async fn confirm<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,

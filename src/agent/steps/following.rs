@@ -15,9 +15,9 @@ use crate::driver::RunRole;
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Consecutive observations needed before a standby counts as streaming.
 const STREAMING_SAMPLES_MIN: u32 = 3;
-/// Interval between queries to the primary.
+/// Interval at which a stalled standby queries the primary for the cause.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout of a query to the primary.
+/// Timeout of a stalled standby's query to the primary.
 pub const UPSTREAM_QUERY_TIMEOUT: Duration = Duration::from_millis(600);
 /// Period during which a standby retries connecting to its primary without delay.
 const EAGER_PERIOD: Duration = Duration::from_secs(10);
@@ -31,24 +31,26 @@ const STUCK_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct FollowProgress {
     /// The primary's `host:port`.
     address: String,
-    /// Time at which the standby started to follow it.
+    /// Time at which the standby started to follow its current upstream.
     started: MonotonicTime,
     /// Time since which the standby has neither streamed nor replayed.
     stalled_since: MonotonicTime,
-    /// Replay LSN at that time.
+    /// The standby's replay LSN when its current stall began.
     replay: Lsn,
-    /// Consecutive observations of streaming.
+    /// Number of consecutive status samples in which the standby was streaming.
     streaming_samples: u32,
-    /// Time of the last query to the primary.
+    /// Time at which the primary was last queried about the standby's stall.
     queried_at: Option<MonotonicTime>,
-    /// Result of that query: the reason that the WAL is unavailable, if it is.
+    /// Why the primary cannot supply the WAL that the standby needs, if the last query to the
+    /// primary found that.
     missing_wal: Option<String>,
-    /// Whether the primary, when last asked, had the WAL from a flush LSN that replay does not reach.
+    /// Whether the primary, when last asked, could resend the WAL that the standby has flushed but
+    /// cannot replay.
     can_refetch: bool,
 }
 
 impl FollowProgress {
-    /// Starts tracking the upstream at this `host:port`.
+    /// Starts tracking a standby's streaming progress from the upstream at this `host:port`.
     pub fn new(address: &str, now: MonotonicTime) -> Self {
         let address = address.to_owned();
         Self {
@@ -89,7 +91,7 @@ impl FollowProgress {
         }
     }
 
-    /// Returns the address to query about the stall, if a query is due.
+    /// Returns the upstream's address if it is time to ask it why the standby receives no WAL.
     pub fn address_to_query(&mut self, now: MonotonicTime) -> Option<String> {
         let due = self.queried_at.is_none_or(|at| now.saturating_sub(at) >= QUERY_INTERVAL);
         if now.saturating_sub(self.stalled_since) < STALL_TIMEOUT || !due {
@@ -105,10 +107,11 @@ impl FollowProgress {
         now.saturating_sub(self.started) < EAGER_PERIOD
     }
 
-    /// Why the standby needs a restart, if replay is stuck at a record that it has flushed and cannot read.
+    /// Why the standby needs a restart, if replay is stuck at a record that it has flushed and
+    /// cannot read.
     ///
-    /// PostgreSQL remembers the flush LSN for as long as it runs. It therefore rereads the damaged record at
-    /// once, and ends each new WAL receiver before that has overwritten it.
+    /// PostgreSQL remembers the flush LSN for as long as it runs. It therefore rereads the damaged
+    /// record at once, and ends each new WAL receiver before that has overwritten it.
     pub fn restart_reason(&self, now: MonotonicTime) -> Option<String> {
         (self.can_refetch && now.saturating_sub(self.stalled_since) >= STUCK_REPLAY_TIMEOUT).then(
             || format!("its WAL is unreadable after {}, and has to be fetched again", self.replay),
@@ -120,7 +123,8 @@ impl FollowProgress {
         self.streaming_samples > 0
     }
 
-    /// Creates the state for a reattached server, if it is a following standby.
+    /// Creates the streaming progress tracker for a PostgreSQL that the agent has reattached to, if
+    /// it is a following standby.
     pub fn from_run_role(role: &RunRole, now: MonotonicTime) -> Option<Self> {
         match role {
             RunRole::Following { address, .. } => Some(Self::new(address, now)),

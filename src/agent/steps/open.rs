@@ -1,4 +1,4 @@
-//! Lifting the hold on writes of a primary whose configuration was confirmed.
+//! Opens a primary for writes after its synchronous replication configuration was confirmed.
 
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;

@@ -18,22 +18,23 @@ use crate::driver::{Error, PendingShutdown};
 /// A checkpoint that takes longer than this leaves much for the next one to write. This is also how
 /// long a poll waits before it reports progress.
 const SLOW_CHECKPOINT_THRESHOLD: Duration = Duration::from_secs(1);
-/// Maximum number of consecutive checkpoints. Under a steady write load, more would not help.
+/// Maximum number of consecutive checkpoints before a shutdown. Under a steady write load, more
+/// would not shorten the shutdown checkpoint.
 const CHECKPOINTS_MAX: u32 = 4;
 /// Timeout of one checkpoint, and the maximum time that the checkpointer may make no progress.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3600);
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a completed series remains useful.
+/// Time for which a completed series of pre-shutdown checkpoints remains useful.
 const RESULT_TTL: Duration = Duration::from_secs(3);
 
-/// End time and result of the series, once it has finished.
+/// End time and result of the series of pre-shutdown checkpoints, once it has finished.
 type Outcome = Option<(BootTime, Result<()>)>;
 
 /// A series of checkpoints before a shutdown.
 pub struct PreCheckpoint {
     started: BootTime,
     outcome: watch::Receiver<Outcome>,
-    /// Last progress sample, and the time of the last progress.
+    /// Last sample of the checkpointer's activity, and the time at which it last made progress.
     last_sample: CheckpointSample,
     progressed_at: BootTime,
 }
@@ -47,7 +48,7 @@ pub struct CheckpointSample {
 }
 
 impl CheckpointSample {
-    /// Checks whether any work was done since `before`.
+    /// Checks whether the checkpointer or its disk has done any work since the sample `before`.
     pub(super) fn has_progressed(&self, before: &CheckpointSample) -> bool {
         match (self.activity, before.activity) {
             (ProcessActivity::Runnable, _) => true,
@@ -66,8 +67,8 @@ impl CheckpointSample {
     }
 }
 
-/// Starts the checkpoints if necessary and waits briefly. Returns what is still pending, or `None`
-/// once the server can be stopped.
+/// Starts the pre-shutdown checkpoints if necessary and waits briefly. Returns what is still
+/// pending, or `None` once PostgreSQL can be stopped.
 pub async fn prepare_shutdown<RT: Runtime, P: Postmaster>(
     postmaster: &P,
 ) -> Result<Option<PendingShutdown>> {

@@ -21,17 +21,17 @@ use crate::driver;
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for the end of recovery.
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Timeout for the old walsenders to exit.
+/// Timeout for a standby's walsenders to exit after they were terminated for its promotion.
 const WALSENDER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reason that a promotion failed or had the wrong result.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server is already a primary, on another timeline.
+    /// The server to promote is already a primary, on a different timeline than requested.
     #[error("the server is a primary already, on timeline {found}")]
     AlreadyPrimary { found: Timeline },
-    /// The standby still receives WAL.
+    /// The standby cannot be promoted because it still receives WAL.
     #[error("the standby is not sealed: its walreceiver is there")]
     NotSealed,
     /// PostgreSQL chose another timeline ID. The server must be killed, because two timelines could
@@ -43,13 +43,13 @@ pub enum Error {
     /// The promotion timed out. Whether the server is now a primary is unknown.
     #[error("the promotion did not end within {0:?}")]
     Deadline(Duration),
-    /// A call to the server failed.
+    /// A call to PostgreSQL failed during the promotion.
     #[error(transparent)]
     Server(#[from] driver::Error),
 }
 
-/// If the server may have become a primary, the error is an unknown outcome, never a definite
-/// failure.
+/// Converts a promotion error. If PostgreSQL may have become a primary, the result is an unknown
+/// outcome, never a definite failure.
 impl From<Error> for driver::Error {
     fn from(error: Error) -> Self {
         match error {

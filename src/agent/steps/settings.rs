@@ -17,9 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub struct EffectiveSettings {
     /// `synchronous_standby_names`.
     pub names: String,
-    /// Whether writes are on hold; `None` if the setting is absent.
+    /// Whether the primary is still closed for writes; `None` if that setting is absent.
     pub held: Option<bool>,
-    /// Epoch of the settings; `None` if the setting is absent.
+    /// The epoch for which Quorate wrote PostgreSQL's settings; `None` if that setting is absent.
     pub epoch: Option<u64>,
 }
 

@@ -23,7 +23,8 @@ pub const SLOT_PREFIX: &str = "quorate_";
 pub const ARCHIVE_SLOT: &str = "quorate__archive";
 /// Minimum distance worth advancing a slot by, because WAL is removed in whole segments.
 const ADVANCE_BYTES_MIN: u64 = 1 << 20;
-/// A member that has reported within this time is reachable and gets a slot.
+/// A member that has reported to the leader within this time counts as reachable and gets a
+/// replication slot.
 const REACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// On a full disk, no WAL is retained for a member that has been unreachable this long.
 const DISK_FULL_SLOT_TTL: Duration = Duration::from_secs(30);
@@ -38,10 +39,11 @@ const DROP_IDLE_MIN: Duration = Duration::from_secs(5);
 pub trait SlotOps: Send {
     type Error: Display + Send;
 
-    /// Checks whether a call failed because the slot is active.
+    /// Checks whether an operation on a replication slot failed because the slot is active.
     fn is_in_use(error: &Self::Error) -> bool;
 
-    /// Gives access to the slot state, which must be reset when the process tree exits.
+    /// Gives access to the earlier observations of replication slots, which must be reset when
+    /// PostgreSQL's process tree exits.
     fn with_state<T>(&self, f: impl FnOnce(&mut SlotState) -> T) -> T;
 
     /// Records a notice for the operator.
@@ -50,7 +52,7 @@ pub trait SlotOps: Send {
     /// Creates a slot if it does not exist. Returns whether it was created.
     fn create(&mut self, name: &str) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
-    /// Drops and recreates a slot.
+    /// Drops and recreates a replication slot.
     fn recreate(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Drops a slot. Returns whether it existed.
@@ -75,7 +77,7 @@ pub struct SlotState {
     /// Time since which each slot has been unused while its member is not known to stream from any
     /// source. The member may still be reporting.
     abandoned_since: BTreeMap<String, MonotonicTime>,
-    /// Slots that have existed.
+    /// Replication slots that have existed at some time in this run of PostgreSQL.
     seen: BTreeSet<String>,
     /// Slots that were dropped because their member was unreachable.
     dropped: BTreeSet<String>,
@@ -119,9 +121,9 @@ pub enum SlotAction {
     /// Recreate a slot that has lost its WAL.
     Recreate,
     Drop,
-    /// Clear its `xmin`.
+    /// Clear the `xmin` of the unused replication slot, so that dead rows can be vacuumed.
     ReleaseXmin,
-    /// Retain WAL only from this LSN on.
+    /// Advance the replication slot, so that it retains WAL only from this LSN on.
     Advance(Lsn),
 }
 
@@ -174,7 +176,8 @@ pub fn advance_target(
     (is_worth_advancing(restart, to) && slot.active_pid.is_none()).then_some(to)
 }
 
-/// Checks whether the distance is large enough to advance a slot.
+/// Checks whether `to` is far enough ahead of `from` to make advancing a replication slot
+/// worthwhile.
 pub fn is_worth_advancing(from: Lsn, to: Lsn) -> bool {
     to.0.saturating_sub(from.0) >= ADVANCE_BYTES_MIN
 }

@@ -17,7 +17,7 @@ use super::following::FollowProgress;
 use super::{MonotonicTime, Result};
 use crate::driver::Error;
 
-/// Timeout of one query to another member.
+/// Timeout of one query to another member's PostgreSQL.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for the primary before a rewind or a base backup.
 const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,30 +25,31 @@ const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Queries to the servers of other members and to the local data directory, one call each.
 pub trait RemoteQuery: Sync {
-    /// Handle of another member's server.
+    /// Handle for querying another member's PostgreSQL server.
     type Remote: Send + Sync;
 
-    /// Returns the local time.
+    /// Returns the current reading of this host's monotonic clock.
     fn now(&self) -> MonotonicTime;
 
-    /// Returns a handle for the server at `host:port` without connecting.
+    /// Returns a handle for querying another member's PostgreSQL at `host:port`. Does not connect
+    /// yet.
     fn remote(&self, address: &str) -> Result<Self::Remote>;
 
-    /// Queries the server's timeline and WAL position.
+    /// Queries another member's PostgreSQL for its timeline and LSN.
     fn query_wal_position(
         &self,
         remote: &Self::Remote,
         deadline: Duration,
     ) -> impl Future<Output = Result<WalPosition>> + Send;
 
-    /// Queries the server's role, epoch and streaming state.
+    /// Queries another member's PostgreSQL for its role, epoch and streaming state.
     fn query_upstream_info(
         &self,
         remote: &Self::Remote,
         deadline: Duration,
     ) -> impl Future<Output = Result<UpstreamInfo>> + Send;
 
-    /// Checks whether the server has the WAL segment that contains `lsn`.
+    /// Checks whether another member's PostgreSQL has the WAL segment that contains `lsn`.
     fn has_wal(
         &self,
         remote: &Self::Remote,
@@ -72,7 +73,8 @@ pub trait RemoteQuery: Sync {
     fn following<T>(&self, access: impl FnOnce(&mut FollowProgress) -> T) -> Option<T>;
 }
 
-/// See [`crate::driver::StandbyRole::check_standby`].
+/// Checks that a standby is a valid source of WAL or of a clone. See
+/// [`crate::driver::StandbyRole::check_standby`].
 pub async fn check_standby(
     querier: &impl RemoteQuery,
     duty: &StandbyDuty,
@@ -116,7 +118,8 @@ pub async fn check_promise(
     Err(Error::NotReady(format!("{} cannot serve: {reason}", standby.member)))
 }
 
-/// See [`crate::driver::StandbyRole::primary_lsn`].
+/// Queries the primary for its current epoch and end of WAL. See
+/// [`crate::driver::StandbyRole::primary_lsn`].
 pub async fn primary_lsn(querier: &impl RemoteQuery, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {
     let wal_position =
         querier.query_wal_position(&querier.remote(&duty.address)?, QUERY_TIMEOUT).await?;

@@ -16,9 +16,11 @@ use tracing::{info, warn};
 use super::{Postmaster, Result, Server, timed_out};
 use crate::driver::{Error, StillRequested};
 
-/// Time for the target to acknowledge a WAL record before the shutdown.
+/// Timeout for the switchover target to acknowledge a fresh WAL record before the primary shuts
+/// down.
 const TARGET_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the other standbys to acknowledge the same record.
+/// Timeout for the standbys other than the switchover target to acknowledge the fresh WAL record
+/// written before the primary shuts down.
 const OTHERS_ACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time without progress during the shutdown checkpoint. Measured total duration: 70 to 650
 /// ms.
@@ -26,7 +28,7 @@ const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
 /// checkpoints in advance.
 const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval between checks of the checkpoint's progress.
+/// Interval between checks of the shutdown checkpoint's progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that the server may wait for its standbys after the shutdown checkpoint.
 const STANDBY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,8 +67,8 @@ pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     }
 }
 
-/// Waits until the target has acknowledged a fresh WAL record. Disconnects unresponsive standbys,
-/// because the shutdown would wait for them.
+/// Waits until the switchover target has acknowledged a fresh WAL record. Disconnects unresponsive
+/// standbys, because the primary's shutdown would wait for them.
 async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
@@ -159,7 +161,8 @@ async fn await_exit(postmaster: &impl Postmaster, limit: Duration) -> Result<boo
     }
 }
 
-/// Keeps the stopping flag set while the shutdown is awaited.
+/// RAII guard that keeps PostgreSQL marked as shutting down cleanly while the agent waits for it to
+/// exit.
 struct StoppingGuard<'a>(&'a AtomicBool);
 
 impl<'a> StoppingGuard<'a> {

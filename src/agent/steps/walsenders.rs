@@ -23,12 +23,13 @@ pub(super) struct WalsenderConfig {
 /// walsenders are restarted again.
 #[derive(Debug, Default)]
 pub struct WalsenderState {
-    /// The setting for which all walsenders were restarted.
+    /// The `synchronous_standby_names` value for which all walsenders were restarted.
     applied: Option<WalsenderConfig>,
-    /// The setting for which a restart is in progress, and the walsenders that predate it.
+    /// The `synchronous_standby_names` value for which walsenders are being restarted, and the
+    /// walsenders that predate it.
     pending: Option<(WalsenderConfig, StaleWalsenders)>,
-    /// Reason why the settings must be confirmed again although the primary reports the right
-    /// values.
+    /// Reason why the synchronous configuration must be confirmed again although the primary
+    /// reports the right values.
     invalid_reason: Option<String>,
 }
 
@@ -44,7 +45,7 @@ impl WalsenderState {
         self.applied.as_ref().map(|r| r.names.as_str())
     }
 
-    /// Returns the reason why the setting must be confirmed again, if any.
+    /// Returns the reason why the synchronous configuration must be confirmed again, if any.
     pub fn invalid_reason(&self) -> Option<&str> {
         self.invalid_reason.as_deref()
     }
@@ -55,12 +56,12 @@ impl WalsenderState {
         self.pending = self.pending.take().filter(|(r, _)| r.names == names);
     }
 
-    /// Marks the setting of all walsenders as unknown.
+    /// Forgets which `synchronous_standby_names` value the walsenders use.
     pub(super) fn reset(&mut self) {
         (self.applied, self.pending) = (None, None);
     }
 
-    /// Records that all walsenders use this setting.
+    /// Records that all walsenders use the given `synchronous_standby_names` value.
     pub(super) fn mark_applied(&mut self, config: WalsenderConfig) {
         *self = Self { applied: Some(config), ..Self::default() };
     }

@@ -86,7 +86,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Inspects data that awaits adoption.
+    /// Inspects an existing data directory, not created by Quorate, while it waits for the operator
+    /// to adopt the cluster.
     pub(super) async fn inspect_adoptable(&mut self, state: &ClusterState) -> Option<StepDelay> {
         let waits = state.phase == ClusterPhase::AwaitingMembers
             && state.members.contains_key(&self.shared.member.name);

@@ -10,7 +10,8 @@ use crate::driver::Database;
 use crate::state_poll::AgentSnapshot;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Runs archive maintenance. `primary` tells whether PostgreSQL runs as a primary.
+    /// Runs the periodic maintenance of the WAL archive. `primary` tells whether PostgreSQL runs as
+    /// a primary.
     pub(super) async fn maintain_archive(
         &self,
         state: &ClusterState,

@@ -15,14 +15,17 @@ use tracing::{info, warn};
 use super::{SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error, ServerStatus};
 
-/// A catch-up is aborted when it has neither received nor replayed anything for this long.
+/// Fetching WAL from another sealed member is aborted when nothing was received or replayed for
+/// this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// The standby stays sealed for this long after a failure, so that the leader can use its evidence.
+/// Time for which the standby stays sealed after it failed to fetch WAL from another member, so
+/// that the leader can use its reported end of WAL.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Carries out a catch-up if one is due. Whatever the outcome, the next step seals the standby again.
+    /// Fetches WAL from another sealed member during a failover, if that is due. Whatever the
+    /// outcome, the next step seals the standby again.
     pub(super) async fn catch_up(&mut self, state: &ClusterState) -> Option<StepDelay> {
         let order = catch_up::current(state)?;
         let (promise, duty) = match &self.shared.lock().process {
@@ -60,7 +63,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(StepDelay::None)
     }
 
-    /// Waits until the WAL of the source is replayed. Returns `false` if the order became void.
+    /// Waits until the standby has replayed the WAL that it fetches from another sealed member.
+    /// Returns `false` if that catch-up no longer applies.
     async fn await_replay(&self, order: &CatchUp) -> Result<bool, Error> {
         let (mut reached, mut moved_at) = ((Lsn(0), Lsn(0)), self.shared.clock.now());
         loop {

@@ -1,4 +1,5 @@
-//! Remembers failed `pg_basebackup` attempts, so that a source that keeps failing is not tried again right away.
+//! Remembers failed `pg_basebackup` attempts, so that a source that keeps failing is not tried
+//! again right away.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +9,14 @@ use quorate_types::{BootTime, Epoch, MemberName};
 
 const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// Limit of the backoff after a long attempt. Commits may be waiting for this member.
+/// Maximum backoff after a long-running `pg_basebackup` attempt failed. It is capped because
+/// commits may be waiting for this member.
 const LONG_ATTEMPT_BACKOFF_MAX: Duration = Duration::from_secs(900);
-/// A source is also avoided after this many failures with differing errors.
+/// Number of failed `pg_basebackup` attempts after which a source is avoided even if the errors
+/// differ.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// The failures within one epoch and one `hactl reinit`.
+/// The failed `pg_basebackup` attempts, by source, within one epoch and one `hactl reinit`.
 #[derive(Debug, Default)]
 pub(super) struct CopyFailures {
     scope: (Epoch, Option<u64>),
@@ -24,14 +27,16 @@ pub(super) struct CopyFailures {
 struct SourceFailures {
     error: String,
     attempts: u32,
-    /// Number of failures since the source was found to fail persistently, that one included.
+    /// Number of failed base backups since the source was classified as failing persistently,
+    /// including the failure that caused that.
     repeats: u32,
     failed_at: BootTime,
     retry_at: BootTime,
 }
 
 impl CopyFailures {
-    /// Forgets all failures if the primary has changed or the operator has asked again.
+    /// Forgets all `pg_basebackup` failures if the primary has changed or the operator has run
+    /// `hactl reinit` again.
     pub(super) fn enter(&mut self, epoch: Epoch, operation: Option<u64>) {
         if self.scope != (epoch, operation) {
             *self = Self { scope: (epoch, operation), sources: BTreeMap::new() };
@@ -61,7 +66,8 @@ impl CopyFailures {
         (failures.error, failures.failed_at) = (error.to_owned(), now);
     }
 
-    /// Checks whether `source` has failed twice with the same error, or too often.
+    /// Checks whether `pg_basebackup` from `source` has failed twice with the same error, or too
+    /// often.
     pub(super) fn is_persistent(&self, source: &MemberName) -> bool {
         self.sources.get(source).is_some_and(|failures| failures.repeats > 0)
     }
@@ -78,7 +84,8 @@ impl CopyFailures {
             .unwrap_or_default()
     }
 
-    /// Returns the error of each source that fails persistently, or `None` if none does.
+    /// Returns the error of each base backup source that fails persistently, or `None` if none
+    /// does.
     pub(super) fn summary(&self) -> Option<String> {
         let persistent = self.sources.iter().filter(|(_, failures)| failures.repeats > 0);
         let errors: Vec<_> = persistent

@@ -17,7 +17,7 @@ use crate::driver::Database;
 
 /// Uptime after which the crash count is reset.
 const CRASH_RESET_DELAY: Duration = Duration::from_secs(30);
-/// Key of the crash entry in the member's problems.
+/// Key under which a PostgreSQL crash is listed among the member's reported problems.
 const PROBLEM_KEY: &str = "end";
 
 /// Unexpected exits of the member's PostgreSQL.

@@ -25,9 +25,10 @@ use tracing::{info, warn};
 use super::{SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error};
 
-/// Head start that members with trusted data get after the operator accepts data loss.
+/// Head start for promotion that members with trusted data get over the others after the operator
+/// accepts data loss.
 const TRUSTED_FIRST_DELAY: Duration = Duration::from_secs(10);
-/// Key of this check's entry in the member's problems.
+/// Key under which an unavailable data directory is listed among the member's reported problems.
 const PROBLEM_KEY: &str = "sight";
 
 /// Result of inspecting the data directory.
@@ -41,13 +42,14 @@ pub(super) struct DataCheck {
 /// The override that an operator can apply to unavailable data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperatorOverride {
-    /// No override applies.
+    /// No operator override applies to the member's data directory.
     Nothing,
-    /// Replace the data, once nothing depends on it.
+    /// Replace the member's unavailable data directory, once nothing depends on it.
     Replace,
-    /// Declare the missing data permanently lost.
+    /// Declare the member's missing data directory permanently lost.
     DataLost,
-    /// Declare a missing WAL or tablespace directory permanently lost, which invalidates the rest.
+    /// Declare a missing WAL or tablespace directory permanently lost, which invalidates the rest
+    /// of the member's data.
     ExternalDirLost,
 }
 
@@ -74,7 +76,7 @@ impl PreRewindState {
         Self { data: record.data, held: record.held, reached: record.reached }
     }
 
-    /// Restores the record after a rewind that changed nothing.
+    /// Restores the member record's data state after a `pg_rewind` that changed nothing.
     pub(super) fn restore(self, record: &mut MemberRecord) {
         (record.data, record.held, record.reached) = (self.data, self.held, self.reached);
     }
@@ -167,7 +169,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Checks whether the record describes data of a removed cluster. Such data is not waited for.
+    /// Checks whether the member record describes data of a removed cluster. The member does not
+    /// wait for such data to reappear.
     fn is_of_removed_cluster(&self, record: &MemberRecord) -> bool {
         let Some(id) = record.system_id.filter(|_| !self.shared.member.adopt) else { return false };
         let snapshot = self.snapshots.borrow();
@@ -262,7 +265,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.apply_data_check(check);
     }
 
-    /// Checks whether the operator deleted the member record. This override needs no primary.
+    /// Checks whether the operator deleted the member record to override the wait for unavailable
+    /// data. This override needs no primary.
     async fn is_record_deleted(&self) -> bool {
         let work = self.shared.database.load_record();
         matches!(
@@ -271,7 +275,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         )
     }
 
-    /// Updates the record for data that has reappeared or is found for the first time.
+    /// Updates the member record for a data directory that has reappeared or is found for the first
+    /// time.
     async fn sync_record_with_data(
         &mut self,
         check: &mut DataCheck,

@@ -13,8 +13,8 @@ use crate::driver::{CopySpace, Database, Error};
 const MIB: u64 = 1 << 20;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Checks the space for a rewind. A rewind that runs out of space leaves a directory that must
-    /// be re-cloned.
+    /// Checks that there is enough disk space for `pg_rewind`. A rewind that runs out of space
+    /// leaves a directory that must be re-cloned.
     pub(super) fn check_space_for_rewind(&self) -> Result<(), Error> {
         let disks = self.shared.lock().disks;
         if disks.have_space_for_rewind() {

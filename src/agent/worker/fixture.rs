@@ -43,7 +43,7 @@ pub(super) use stub_health_probes;
 
 pub(super) type TestWorker<D> = Worker<BootRuntime, UnreachableTransport, D, BootClock>;
 
-/// A worker and the handles that drive it.
+/// Test fixture: a member's reconciliation worker, and the handles through which a test drives it.
 pub(super) struct WorkerFixture<D: Database> {
     pub(super) shared: Arc<MemberContext<D, BootClock>>,
     pub(super) cache: StateCache,
@@ -51,7 +51,7 @@ pub(super) struct WorkerFixture<D: Database> {
     pub(super) worker: TestWorker<D>,
 }
 
-/// Creates a worker for the member as it is registered in `state`.
+/// Creates a reconciliation worker for tests, for member `a` as it is registered in `state`.
 pub(super) fn worker_fixture<D: Database>(
     state: &ClusterState,
     database: Arc<D>,

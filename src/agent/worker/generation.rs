@@ -11,8 +11,9 @@ use super::Worker;
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Checks whether state of this generation is accepted. A higher generation is persisted before
-    /// it is acted on, and lower generations are ignored from then on.
+    /// Checks whether the member accepts state from this control plane generation. A higher
+    /// generation is persisted before it is acted on, and lower generations are ignored from then
+    /// on.
     pub(super) async fn accept_generation(&mut self, generation: Generation) -> bool {
         let accepted = self.shared.lock().record.generation;
         if generation < accepted {

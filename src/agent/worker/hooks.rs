@@ -16,7 +16,7 @@ use crate::hooks::{BEFORE_PROMOTION_TIMEOUT_MAX, Hook, HookCall};
 /// Effect of the pre-promotion hook on the promotion.
 pub(super) enum HookVerdict {
     Proceed,
-    /// The state changed while the hook ran.
+    /// The state changed while the pre-promotion hook ran, so the promotion must be decided again.
     Reevaluate,
     Abort(String),
 }
@@ -56,8 +56,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Refuses epochs for a while. A hook that declines immediately would otherwise use up epochs
-    /// in a tight loop.
+    /// Refuses promotions for a while after the pre-promotion hook declined one. A hook that
+    /// declines immediately would otherwise use up epochs in a tight loop.
     pub(super) fn back_off_after_decline(&mut self) {
         let wait = backoff::exponential(DECLINED_BACKOFF_MIN, DECLINED_BACKOFF_MAX, self.declined);
         self.declined = self.declined.saturating_add(1);

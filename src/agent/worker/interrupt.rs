@@ -34,7 +34,8 @@ struct InterruptWatcher<D: Database, C: Clock> {
     current_action: Option<Action>,
     /// The standby's streaming configuration, if known.
     stream: Option<StreamOptions>,
-    /// Whether a wakeup for the worker was consumed. It is forwarded on drop.
+    /// Whether this watcher consumed a wakeup meant for the reconciliation worker. The wakeup is
+    /// passed on when the watcher is dropped.
     woken: bool,
 }
 
@@ -47,7 +48,8 @@ impl<D: Database, C: Clock> Drop for InterruptWatcher<D, C> {
 }
 
 impl<D: Database, C: Clock> InterruptWatcher<D, C> {
-    /// Checks whether the next step would choose a different action.
+    /// Checks whether the next reconciliation step would choose a different action than the running
+    /// one.
     fn is_superseded(&mut self, now: BootTime) -> bool {
         if *self.stop.borrow_and_update() {
             return true;
@@ -149,8 +151,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await
     }
 
-    /// Runs `work` that belongs to no action. Cancels it and returns `None` when the agent stops or
-    /// the process tree exits.
+    /// Runs `work` that is not part of a reconciliation action. Cancels it and returns `None` when
+    /// the agent stops or PostgreSQL's process tree exits.
     pub(super) async fn unless_stopped<V: Send>(
         &self,
         work: impl Future<Output = V> + Send,
@@ -166,7 +168,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await
     }
 
-    /// Checks whether the next step would choose a different action than the current one.
+    /// Checks whether the next reconciliation step would choose a different action than the running
+    /// one.
     pub(super) fn is_superseded(&self) -> bool {
         self.interrupt_watcher(self.current_action.clone()).is_superseded(self.shared.clock.now())
     }

@@ -174,8 +174,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         StepDelay::For(TICK_INTERVAL)
     }
 
-    /// Marks a copy as trusted once it has flushed and replayed past an LSN that the primary had
-    /// after the copy finished.
+    /// Marks the data that a standby copied from another member as trusted once the standby has
+    /// flushed and replayed past an LSN that the primary had after the copy finished.
     pub(super) async fn verify_copy_caught_up(
         &mut self,
         duty: &StandbyDuty,

@@ -24,12 +24,13 @@ use crate::driver::{Database, Error, SealedWalEnd, ServerStatus};
 /// Interval for persisting the durable LSN. A reverted volume is detected if it lacks more than
 /// this much recent WAL.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(60);
-/// Key of the reverted-data entry in the member's problems.
+/// Key under which data that was reverted to an older state is listed among the member's reported
+/// problems.
 const REVERTED_PROBLEM_KEY: &str = "older";
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Persists the volume identity once the data was found there, and the durable LSN
-    /// periodically. Any other action takes priority.
+    /// Persists the identity of the volume on which the data directory was found and, periodically,
+    /// the LSN known to be on disk. Any other action takes priority.
     pub(super) async fn persist_progress(&mut self, state: &ClusterState) {
         let (needs_volume, intact) = {
             let inner = self.shared.lock();
@@ -118,7 +119,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Keeps the WAL receiver's last LSN when a seal fails, because a restart of PostgreSQL forgets it.
+    /// Keeps the WAL receiver's last LSN when a seal fails, because a restart of PostgreSQL forgets
+    /// it.
     pub(super) fn note_flushed_before_restart(&self) {
         let inner = &mut *self.shared.lock();
         if let (Some(durable), Some(ServerStatus::Standby { replay, flushed, .. })) =
@@ -139,7 +141,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         marks.into_iter().flatten().find(|mark| has_regressed(*mark, wal_epoch, lsn))
     }
 
-    /// Compares a sealed member with the leader's high-water mark, which can arrive after the seal.
+    /// Compares a sealed standby's end of WAL with the highest LSN that the leader saw it flush,
+    /// which can arrive after the seal.
     async fn recheck_sealed(&mut self) -> Result<(), Error> {
         let (wal_epoch, lsn) = {
             let inner = self.shared.lock();
@@ -158,8 +161,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Checks that a newly sealed member can replay all WAL that it has ever flushed. If it cannot, commits that it has
-    /// acknowledged may be missing, so it counts in no quorum, like a copy, until it has caught up.
+    /// Checks that a newly sealed member can replay all WAL that it has ever flushed. If it cannot,
+    /// commits that it has acknowledged may be missing, so it counts in no quorum, like a copy,
+    /// until it has caught up.
     pub(super) async fn check_durable_lsn(&mut self, position: &SealedWalEnd) -> Result<(), Error> {
         let SealedWalEnd { wal_epoch, lsn, .. } = *position;
         let recorded = {

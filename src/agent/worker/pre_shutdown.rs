@@ -18,14 +18,16 @@ use crate::state_poll::AgentSnapshot;
 
 /// Maximum time for the checkpoints before a primary's shutdown.
 const PRE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Long-poll time of a drain request at the leader, and the total timeout of the request.
+/// How long the leader may hold a primary's query about proxies that are still draining, and the
+/// total timeout of that query.
 const DRAIN_WAIT_MS: u64 = 200;
 const DRAIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time without any reply to drain requests after which the primary stops anyway.
+/// Time without any reply about draining proxies after which the primary shuts down anyway.
 const DRAIN_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a new leader needs to learn of the proxies that its predecessor knew.
 const DRAIN_NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
-/// Drain duration after which the earlier checkpoint is of little use.
+/// If draining proxy clients takes longer than this, the pre-shutdown checkpoint that ran before is
+/// of little use.
 const CHECKPOINT_TTL: Duration = Duration::from_secs(3);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {

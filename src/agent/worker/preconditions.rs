@@ -16,14 +16,14 @@ use crate::driver::Database;
 use crate::shared::MemberContext;
 use crate::state_poll::AgentSnapshot;
 
-/// Outcome of the precondition checks.
+/// Outcome of checking the conditions that take precedence over a member's desired state.
 // One value is created per step and none is stored.
 #[allow(clippy::large_enum_variant)]
 pub(super) enum Precondition<'a> {
-    /// The data cannot be trusted, for the given reason.
+    /// The member's data directory cannot be trusted, for the given reason.
     Distrusted(String),
-    /// No state of the accepted generation is available. The server keeps running while its lease
-    /// lasts.
+    /// No cluster state of the accepted control plane generation is available. PostgreSQL keeps
+    /// running while its lease lasts.
     NoState,
     /// The member is not in the cluster, for the given reason, and must stop.
     Leave(String),
@@ -34,7 +34,8 @@ pub(super) enum Precondition<'a> {
 }
 
 impl<D: Database, C: Clock> MemberContext<D, C> {
-    /// Returns the first condition that holds in `snapshot`.
+    /// Returns the first condition in `snapshot` that takes precedence over the member's desired
+    /// state, or else the desired state.
     pub(super) fn check_preconditions<'a>(&self, snapshot: &'a AgentSnapshot) -> Precondition<'a> {
         let (name, cluster, node) = (&self.member.name, &self.member.cluster, &self.options.node);
         let inner = self.lock();

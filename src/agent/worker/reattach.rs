@@ -18,7 +18,8 @@ use crate::driver::{Database, Error, ExitProof, RunRole};
 use crate::scoped_state::PostmasterState;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Loads the record and reattaches, retrying until that succeeds or the agent stops.
+    /// Loads the member record and reattaches to a running PostgreSQL, retrying until that succeeds
+    /// or the agent stops.
     pub(super) async fn start_up(&mut self) {
         // At least one attempt: a server that is not reattached cannot be shut down cleanly.
         loop {

@@ -30,14 +30,16 @@ const SOURCE_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time during which a standby is not used for a second base backup.
 const SOURCE_REUSE_DELAY: Duration = Duration::from_secs(600);
 
-/// How long a reinitialization waits for an unavailable standby after all other sources have failed.
+/// How long a reinitialization waits for an unavailable standby after all other sources have
+/// failed.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Source of the next base backup.
 enum CopySource {
     Primary,
     Standby(Upstream),
-    /// Every available source keeps failing. `is_final` once no other one is worth waiting for.
+    /// Every available base backup source keeps failing. `is_final` is set once no other source is
+    /// worth waiting for.
     None {
         is_final: bool,
     },
@@ -146,7 +148,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Marks the data directory as invalid until the replacement completes.
+    /// Marks the data directory as invalid until `pg_rewind` or `pg_basebackup` has finished
+    /// replacing it.
     async fn begin_replacing(&mut self, duty: &StandbyDuty) -> Result<(), Error> {
         self.update_record(|r| {
             if !without(Mutant::ReplacingNotMarked) {
@@ -196,7 +199,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         duty.reinitialize.filter(|id| is_understood && is_usable && inner.record.copied_for < *id)
     }
 
-    /// Prefers a standby tagged `clonefrom`, then the primary, then any other standby.
+    /// Chooses the source of a base backup: preferably a standby tagged `clonefrom`, then the
+    /// primary, then any other standby.
     async fn choose_source(
         &mut self,
         duty: &StandbyDuty,

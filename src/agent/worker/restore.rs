@@ -47,7 +47,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(self.handle_outcome(outcome))
     }
 
-    /// Checks once per operation whether restored data exists.
+    /// Checks, once per in-place restore, whether data restored from a backup is ready to replace
+    /// the member's data directory.
     async fn inspect_restored(&mut self, operation: u64) {
         let inspected = self.shared.lock().epoch_memory.restored.as_ref().map(|r| r.operation);
         if inspected == Some(operation) {
@@ -92,7 +93,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Discards the state of the previous data and inspects the current data.
+    /// Inspects the data directory after a restore has swapped it, and discards what was known
+    /// about the previous one.
     async fn reinspect_after_swap(&mut self) {
         self.shared.lock().findings = DataFindings::default();
         let record = self.shared.lock().record.clone();

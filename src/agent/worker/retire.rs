@@ -14,7 +14,8 @@ use super::{LONG_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Takes one step toward stopping the member and keeping it stopped.
+    /// Takes one reconciliation step toward stopping a removed member's PostgreSQL and keeping it
+    /// stopped.
     pub(super) async fn step_removed(&mut self, reason: String, now: BootTime) -> StepDelay {
         let already_reported = self.shared.lock().problems.get("membership") == Some(&reason);
         if !already_reported {

@@ -23,9 +23,9 @@ use crate::scoped_state::PostmasterState;
 /// Streaming options of a standby, apart from its upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamOptions {
-    /// Replay delay.
+    /// Configured WAL replay delay of the standby, in milliseconds.
     delay_ms: u64,
-    /// Whether it streams under its private name.
+    /// Whether the standby streams under its private `application_name` instead of its public one.
     private: bool,
 }
 

@@ -1,3 +1,3 @@
-//! Unit tests that span several modules.
+//! Unit tests that span several modules of the agent's reconciliation worker.
 
 pub(crate) mod forget;

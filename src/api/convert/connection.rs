@@ -3,9 +3,9 @@
 use quorate_domain::ClusterState;
 use quorate_pb::v1;
 
-/// Every member's address: the primary's first, then by name. While there is no primary, the
-/// member that holds or held the newest epoch comes first. A member whose address is not
-/// `host:port` is left out.
+/// Returns every member's address for client connections: the primary's first, then by name. While
+/// there is no primary, the member that holds or held the newest epoch comes first. A member whose
+/// address is not `host:port` is left out.
 pub fn hosts(state: &ClusterState) -> Vec<v1::Host> {
     let primary = state.active_primary();
     let first = primary.or(state.tenure.as_ref().map(|t| &t.member));

@@ -1,16 +1,19 @@
-//! The `pg_hba.conf` rules that proxies enforce. Every viewer can read them, so they carry no secrets.
+//! The `pg_hba.conf` rules that proxies enforce. Every viewer can read them, so they carry no
+//! secrets.
 
 use std::net::IpAddr;
 
 use quorate_domain::spec::hba;
 use quorate_pb::v1;
 
-/// The rule for TCP connections that members write if the operator has given none.
+/// The `pg_hba.conf` rule for TCP connections that members write if the operator has given none.
 const DEFAULT_RULE: &str = "host all all all scram-sha-256";
-/// The only options that are kept. Others, such as `ldapbindpasswd` and `ldapurl`, can hold a password.
+/// The only `pg_hba.conf` authentication options that the API exposes. Others, such as
+/// `ldapbindpasswd` and `ldapurl`, can hold a password.
 const SAFE_OPTIONS: [&str; 2] = ["clientcert=verify-ca", "clientcert=verify-full"];
 
-/// The operator's rules for TCP connections; `None` if one is malformed, because members do not apply them then.
+/// Returns the operator's `pg_hba.conf` rules for TCP connections; `None` if one is malformed,
+/// because members do not apply them then.
 pub(super) fn host_rules(lines: &[String]) -> Option<v1::HostRules> {
     if lines.is_empty() {
         return Some(v1::HostRules { lines: vec![DEFAULT_RULE.to_owned()] });
@@ -21,7 +24,8 @@ pub(super) fn host_rules(lines: &[String]) -> Option<v1::HostRules> {
     Some(v1::HostRules { lines: lines.iter().filter_map(|line| redact(line)).collect() })
 }
 
-/// A well-formed rule without its comment and unsafe options; `None` for a `local` rule.
+/// Returns a well-formed `pg_hba.conf` rule without its comment and the options that can hold
+/// secrets; `None` for a `local` rule.
 fn redact(line: &str) -> Option<String> {
     let fields = hba::split_fields(line)?;
     if fields.first()? == "local" {
@@ -34,7 +38,7 @@ fn redact(line: &str) -> Option<String> {
     Some(rule.iter().cloned().chain(safe).collect::<Vec<_>>().join(" "))
 }
 
-/// Splits a field at commas outside quotes, and removes the quotes.
+/// Splits a `pg_hba.conf` field at commas outside quotes, and removes the quotes.
 fn split_options(field: &str) -> Vec<String> {
     let mut quoted = false;
     let options = field.split(|c| {

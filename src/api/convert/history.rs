@@ -34,7 +34,7 @@ pub(super) fn close_reason(reason: CloseReason) -> v1::CloseReason {
     }
 }
 
-/// Describes why an epoch was closed, as a clause.
+/// Describes why a primary's epoch was closed, as a clause for use in a sentence.
 pub(super) fn close_text(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Initial => "the first epoch is never led",

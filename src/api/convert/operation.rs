@@ -49,7 +49,7 @@ pub fn operations(
     all
 }
 
-/// Returns the scheduled operations.
+/// Returns a cluster's operations that are scheduled for later, as protobuf messages.
 pub(super) fn scheduled<'a>(
     cluster: &'a ClusterName,
     state: &'a ClusterState,
@@ -61,7 +61,7 @@ pub(super) fn scheduled<'a>(
     })
 }
 
-/// Converts a running operation, with its progress if known.
+/// Converts a running operation, such as a switchover, to protobuf, with its progress if known.
 pub(super) fn in_progress(
     cluster: &ClusterName,
     state: &ClusterState,
@@ -138,7 +138,8 @@ pub(super) fn kind(kind: &OperationKind) -> OperationDetails {
     }
 }
 
-/// Returns the state, the new primary and the failure reason.
+/// Converts a finished operation's outcome to its protobuf state, the new primary's name and the
+/// failure reason.
 pub(super) fn outcome(outcome: &OperationOutcome) -> (v1::OperationState, String, String) {
     match outcome {
         OperationOutcome::Done { primary } => {
@@ -154,7 +155,7 @@ pub(super) fn outcome(outcome: &OperationOutcome) -> (v1::OperationState, String
     }
 }
 
-/// Returns the failure reason as its history event words it.
+/// Returns the reason that an operation failed, worded as in the event history.
 pub(super) fn failure_text(why: &str) -> String {
     match operation::parse_wrong_primary(why) {
         Some((primary, target)) => format!("{primary} became primary instead of {target}"),

@@ -13,7 +13,8 @@ fn source_name(source: RecoverySource) -> &'static str {
     }
 }
 
-/// Returns the typed form, or `None` if the event is not part of a recovery.
+/// Converts a control plane recovery event to its typed protobuf form. Returns `None` for other
+/// events.
 pub(super) fn kind(kind: &EventKind) -> Option<Kind> {
     Some(match kind {
         EventKind::ControlPlaneRecovered {
@@ -44,7 +45,7 @@ pub(super) fn kind(kind: &EventKind) -> Option<Kind> {
     })
 }
 
-/// Describes a recovery event in one sentence.
+/// Describes an event of a control plane recovery in one sentence.
 pub(super) fn text(kind: &EventKind) -> String {
     match kind {
         EventKind::ControlPlaneRecovered {

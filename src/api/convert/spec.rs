@@ -18,7 +18,7 @@ pub(super) fn mode(mode: SynchronousMode) -> v1::SyncMode {
     }
 }
 
-/// Converts a spec, omitting its immutable options.
+/// Converts a cluster configuration to protobuf, omitting its immutable options.
 pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
     let role = |r: &RoleSpec| v1::RoleSpec {
         name: r.name.clone(),
@@ -114,7 +114,8 @@ pub fn spec_from(
     })
 }
 
-/// Converts one change. The settings catalog tells whether it needs a restart.
+/// Converts one change of the cluster configuration to protobuf. PostgreSQL's settings catalog
+/// tells whether it needs a restart.
 pub fn spec_change(change: &SpecChange, catalog: Option<&SettingsCatalog>) -> v1::SpecChange {
     let parameter = change.key.strip_prefix("parameters.");
     let restart = parameter.and_then(|name| catalog?.needs_restart(name));
@@ -126,7 +127,7 @@ pub fn spec_change(change: &SpecChange, catalog: Option<&SettingsCatalog>) -> v1
     }
 }
 
-/// Converts changes recorded in the history.
+/// Converts cluster configuration changes from the event history to protobuf.
 pub(super) fn past_changes(changes: &[SpecChange]) -> Vec<v1::SpecChange> {
     changes.iter().map(|change| spec_change(&change.redacted(), None)).collect()
 }
@@ -161,7 +162,7 @@ pub(super) fn refused(refused: &RefusedSpec) -> v1::RefusedSpec {
     }
 }
 
-/// Returns each registered member's progress in applying the current spec.
+/// Returns each registered member's progress in applying the current cluster configuration.
 pub fn member_settings(
     state: &ClusterState,
     observations: &Observations,
@@ -178,7 +179,7 @@ pub fn member_settings(
     state.members.keys().map(of).collect()
 }
 
-/// Formats changes as one human-readable line.
+/// Formats changes of the cluster configuration as one human-readable line.
 pub(super) fn changes_text(changes: &[SpecChange], more: u64) -> String {
     let one = |change: &SpecChange| match (&change.old, &change.new) {
         (None, Some(new)) => format!("{} = {new} added", change.key),

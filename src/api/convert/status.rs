@@ -30,12 +30,12 @@ pub struct LeaderView<'a> {
     pub lease_age: Option<Duration>,
     /// The leader's monotonic clock, which also timestamps the reports.
     pub now: BootTime,
-    /// The leader's wall clock at the same moment.
+    /// The leader's wall-clock time, read at the same moment as its monotonic clock.
     pub wall: WallMillis,
 }
 
 impl<'a> LeaderView<'a> {
-    /// Combines the observations with the committed state.
+    /// Combines the members' latest reports with the committed cluster state into a live status.
     pub fn live_status(self, state: &'a ClusterState) -> LiveStatus<'a> {
         let Self { observations, lease_age, now, .. } = self;
         LiveStatus { state, observations, lease_age, now }
@@ -122,8 +122,8 @@ fn standby_cluster(standby: &StandbyCluster<'_>) -> v1::StandbyCluster {
     }
 }
 
-/// Returns the `pg_hba.conf` rules of the most advanced member that serves reads. They come from
-/// the repository, not from this control plane.
+/// Returns the `pg_hba.conf` rules of a standby cluster, from its most advanced member that serves
+/// reads. They come from the backup repository, not from this control plane.
 fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
     let serving = standby.following.iter().filter(|(_, state)| state.serves_reads);
     match serving.max_by_key(|(_, state)| state.replayed) {
@@ -165,7 +165,8 @@ fn backups(leader_view: LeaderView<'_>) -> Option<v1::Backups> {
     })
 }
 
-/// Returns the failsafe state. `primary` is the leader's view of the primary, if it has one.
+/// Returns the cluster's failsafe status for the API. `primary` is the leader's view of the
+/// primary, if it has one.
 fn failsafe(state: &ClusterState, primary: Option<&PrimaryView>) -> v1::Failsafe {
     // The grant decides, because a spec change takes effect only in the next epoch.
     match state.open_tenure() {

@@ -12,27 +12,28 @@ use crate::handlers::operations::{Operations, PROPOSAL_TIMEOUT};
 use crate::timer::with_timeout;
 use crate::{auth, convert};
 
-/// Reason for refusing an access change, other than a rejection by the replicated state.
+/// Reason for refusing a change to API tokens, authentication or encryption, other than a rejection
+/// by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
-    /// Versions without token support would accept every caller, or apply only part of the
-    /// committed state.
+    /// A node runs an older version without API token support, which would accept every caller or
+    /// apply only part of the committed state.
     #[error("a node runs an older version, which does not know this")]
     OutdatedNodes,
-    /// Some nodes would be locked out.
+    /// Requiring encryption would lock out nodes that have recently communicated in clear text.
     #[error(
         "these nodes were spoken with in clear text during the last ten minutes, and would be left \
          behind: {}",
         .nodes.join(", ")
     )]
     PlaintextNodes {
-        /// The nodes, as the leader knows them.
+        /// The nodes that have recently communicated in clear text, as the leader knows them.
         nodes: Vec<String>,
     },
 }
 
 impl AccessError {
-    /// Returns the rule that identifies this refusal.
+    /// Returns the rule, a machine-readable error code, for this refused access change.
     pub fn rule(&self) -> Rule {
         match self {
             Self::OutdatedNodes => rule!("access.all-nodes-new"),

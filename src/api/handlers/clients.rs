@@ -26,13 +26,14 @@ const REPORT_TTL: Duration = Duration::from_secs(10);
 pub(crate) const PROXIES_MAX: usize = 500;
 const SESSIONS_MAX: usize = 50;
 const TEXT_MAX: usize = 200;
-/// Maximum number of clusters in one subscription to commands.
+/// Maximum number of clusters for which a proxy can subscribe to admin commands in one call.
 pub(crate) const CLUSTERS_MAX: usize = 1000;
 /// Maximum number of per-user, per-database entries kept for one proxy process.
 const USAGE_MAX: usize = 1000;
 /// Maximum number of usage entries of all proxies that are exported as metrics.
 const METRIC_ENTRIES_MAX: usize = 5000;
-/// Allowance for a proxy that learns of a switchover later than the primary.
+/// Extra drain time before a switchover, for a proxy that learns of the switchover later than the
+/// primary.
 const DRAIN_GRACE: Duration = Duration::from_millis(200);
 
 /// Reports that this node received from proxies while it was the leader.
@@ -62,12 +63,12 @@ impl ProxyReport {
 pub(crate) struct ProxyProcess {
     pub(crate) name: String,
     pub(crate) pid: u32,
-    /// False for a version without commands.
+    /// Whether the proxy accepts admin commands. Older versions do not.
     pub(crate) accepts_commands: bool,
 }
 
 impl ProxyRegistry {
-    /// Stores a proxy's report.
+    /// Stores a proxy's periodic report on its client connections.
     fn record_report(&self, now: BootTime, report: v1::ReportClientsRequest) {
         let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
         let mut proxy = proxy.unwrap_or_default();
@@ -89,7 +90,7 @@ impl ProxyRegistry {
         self.updates.send_replace(());
     }
 
-    /// Returns a receiver that is notified of every report.
+    /// Returns a receiver that is notified whenever a proxy reports on its clients.
     pub fn updates(&self) -> watch::Receiver<()> {
         self.updates.subscribe()
     }
@@ -114,14 +115,14 @@ impl ProxyRegistry {
         draining.map(|report| report.proxy.name.clone()).collect()
     }
 
-    /// Returns the recent reports, ordered by proxy name.
+    /// Returns the proxies' recent client reports, ordered by proxy name.
     pub fn recent(&self, now: BootTime) -> Vec<v1::Proxy> {
         let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
         recent.map(|report| report.proxy.clone()).collect()
     }
 
-    /// The metrics per user and database.
+    /// Returns the proxies' connection pool metrics, per user and database.
     pub fn pool_metrics(&self, now: BootTime) -> Vec<Sample> {
         let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
@@ -133,7 +134,7 @@ impl ProxyRegistry {
         pool_metrics::samples(usage.iter().map(|(name, usage)| (name.as_str(), usage)))
     }
 
-    /// The processes that have recently reported on a cluster.
+    /// Returns the proxy processes that have recently reported on a cluster.
     pub(crate) fn serving(&self, now: BootTime, cluster: &ClusterName) -> Vec<ProxyProcess> {
         let all = self.reports.lock_unpoisoned();
         let serves =
@@ -169,7 +170,7 @@ pub(crate) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
 }
 
 impl Operations {
-    /// Validates and stores a proxy's report.
+    /// Validates and stores a proxy's periodic report on its client connections.
     pub(crate) fn receive_proxy_report(
         &self,
         request: v1::ReportClientsRequest,

@@ -69,7 +69,7 @@ fn missing_reports_note(
     )
 }
 
-/// Snapshot of all inputs of the checks.
+/// Snapshot of all inputs of the `hactl doctor` checks.
 pub(crate) struct DoctorSnapshot {
     view: Arc<NodeView>,
     voters: Vec<Voter>,
@@ -99,7 +99,7 @@ impl DoctorSnapshot {
         }
     }
 
-    /// Returns the findings about the controllers.
+    /// Returns the `hactl doctor` findings about the controllers.
     pub(crate) fn controller_findings(&self) -> Vec<v1::Diagnosis> {
         doctor::check_controllers(&self.voters).iter().map(|d| diagnosis("", d)).collect()
     }

@@ -113,7 +113,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Waits until the members have reported which restarts a recent spec change requires.
+    /// Waits until the members have reported which restarts a recent change of the cluster
+    /// configuration requires.
     async fn await_settings_reports(&self, cluster: &ClusterName) {
         let known = || {
             let view = self.source.view();

@@ -14,9 +14,10 @@ use crate::request;
 use crate::source::{LogBatch, LogFilter, LogReader};
 use crate::timer::sleep;
 
-/// Interval between polls for new lines in follow mode.
+/// Interval between polls for new log lines while a client follows a log.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum size of a message in bytes. Lines are never split, so one long line can exceed it.
+/// Maximum size in bytes of one `ReadLogs` response message. Log lines are never split, so one long
+/// line can exceed it.
 const MESSAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// Streams the requested logs, forwarding the call if they are on another node.
@@ -81,7 +82,7 @@ fn stream_local(
 }
 
 impl LogStream {
-    /// Returns the next message, or `None` at the end.
+    /// Returns the next message of log lines, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<v1::ReadLogsResponse> {
         loop {
             if let Some(message) = self.ready.next() {
@@ -105,7 +106,8 @@ impl LogStream {
     }
 }
 
-/// Splits lines into messages of bounded size. The last message carries the `caught_up` flag.
+/// Splits log lines into response messages of bounded size. The last message carries the
+/// `caught_up` flag.
 fn split_into_messages(node: &str, part: LogBatch, caught_up: bool) -> Vec<v1::ReadLogsResponse> {
     let empty = || v1::ReadLogsResponse { node: node.to_owned(), ..Default::default() };
     let mut all = vec![v1::ReadLogsResponse { notes: part.notes, ..empty() }];

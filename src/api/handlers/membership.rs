@@ -271,7 +271,8 @@ impl Operations {
         })
     }
 
-    /// Proposes a command that passed its checks. A dry run only returns the problems.
+    /// Proposes a membership command through Raft if its checks found no problems. A dry run only
+    /// returns the problems.
     async fn propose_checked(
         &self,
         command: Command,

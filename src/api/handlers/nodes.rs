@@ -42,34 +42,34 @@ pub enum NodeError {
     /// No node has this name, including agent-only nodes.
     #[error("there is no node named {name}; nodes are {}", .known.join(", "))]
     UnknownNode { name: String, known: Vec<String> },
-    /// A forwarded call got no response.
+    /// The node to which an API call was forwarded did not respond.
     #[error("node {name} does not answer: {why}")]
     NoResponse { name: String, why: String },
     /// The node does not implement the forwarded call.
     #[error("node {name} runs an older version of hanode, which does not know this call")]
     Outdated { name: String },
-    /// A removal was canceled, but none is in progress.
+    /// The caller asked to cancel a node's removal, but the node is not being removed.
     #[error("node {name} is not being removed")]
     NotLeaving { name: String },
     #[error("node {name} still has members of clusters: {}", .members.join(", "))]
     HasMembers {
         name: String,
-        /// Members, each as `cluster/member`.
+        /// The members that still run on the node to be removed, each as `cluster/member`.
         members: Vec<String>,
     },
     /// A forced removal was requested for a live node.
     #[error("node {name} answers: only a dead node is removed by force")]
     Alive { name: String },
-    /// The reachable voters would no longer be a majority.
+    /// After the node's removal, the reachable Raft voters would no longer be a majority.
     #[error(
         "without node {name} the control plane has {voters} voters, and {reachable} of them \
          answer: that is no majority, so nothing could be decided any more"
     )]
     Majority {
         name: String,
-        /// Number of remaining voters.
+        /// Number of Raft voters that would remain after the node's removal.
         voters: usize,
-        /// Number of remaining voters that are reachable.
+        /// Number of reachable Raft voters that would remain after the node's removal.
         reachable: usize,
     },
     /// A rotation of the node secret is in progress.
@@ -84,7 +84,7 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Returns the rule that identifies this error.
+    /// Returns the rule, a machine-readable error code, for this node error.
     pub fn rule(&self) -> Rule {
         match self {
             Self::UnknownController { .. } | Self::UnknownNode { .. } => rule!("node.exists"),
@@ -179,7 +179,7 @@ fn change_text(change: &NodeChange) -> String {
 }
 
 impl Operations {
-    /// Lists the nodes after confirming leadership.
+    /// Lists the control plane's nodes, after confirming that this node is the Raft leader.
     pub(crate) async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         let state = self.confirmed_state().await?;
         let versions =

@@ -26,7 +26,7 @@ use crate::{auth, convert, request};
 
 /// Timeout of a Raft read barrier, which needs one round trip to a quorum.
 const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of a proposal. After it, the outcome is unknown.
+/// Timeout of a Raft proposal. After it, whether the command will be applied is unknown.
 pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for members' reports.
@@ -40,7 +40,8 @@ pub(crate) struct Operations {
 }
 
 impl Operations {
-    /// Returns the state after confirming, during this call, that this node is the leader.
+    /// Returns the committed control plane state after confirming, during this call, that this node
+    /// is the Raft leader.
     pub(crate) async fn confirmed_state(&self) -> Result<Arc<ControlState>, Error> {
         require_leader(&self.source.view())?;
         let late = || Error::Unavailable {
@@ -89,8 +90,8 @@ impl Operations {
         poll_until(POLL_INTERVAL, plan::RECONNECT_GRACE, || connected().then_some(())).await;
     }
 
-    /// Waits until a new leader has seen a renewal of a primary that reports. Until then a healthy
-    /// primary looks like one that has lost its lease.
+    /// Waits until a newly elected leader has seen a lease renewal from a primary that reports its
+    /// status. Until then a healthy primary looks like one that has lost its lease.
     async fn await_first_renewal(&self, cluster: &ClusterName) {
         let is_known = || {
             let view = self.source.view();
@@ -268,7 +269,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Returns the operation that an earlier request with the same token started, if any.
+    /// Returns the operation that an earlier request with the same idempotency token started, if
+    /// any.
     pub(crate) async fn replay_request(
         &self,
         cluster: &ClusterName,
@@ -286,8 +288,8 @@ impl Operations {
         }))
     }
 
-    /// Proposes the change that starts an operation. The given message holds the fields that are
-    /// known in advance.
+    /// Starts an operation, such as a switchover, by proposing `change` through Raft. `started`
+    /// holds the fields of the response that are known in advance.
     pub(crate) async fn start(
         &self,
         cluster: ClusterName,
@@ -379,7 +381,8 @@ pub(crate) fn require_leader(view: &NodeView) -> Result<(), Error> {
     }
 }
 
-/// Returns an operation's problems in a dry run, and refuses the operation otherwise.
+/// Handles the problems found by an operation's preliminary checks: returns them in a dry run, and
+/// refuses the operation otherwise.
 pub(crate) fn report_or_refuse(
     checked: Result<(), Vec<OperationProblem>>,
     dry_run: bool,

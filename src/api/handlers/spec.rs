@@ -145,7 +145,8 @@ fn no_revision(cluster: &ClusterState, revision: u64) -> Error {
     quorate_domain::Rejection::NoSuchRevision { revision, kept }.into()
 }
 
-/// Returns the parameters whose value differs in `new`.
+/// Returns the PostgreSQL parameters whose value differs in the requested cluster configuration,
+/// `new`.
 fn changed_parameters<'a>(
     old: &ClusterSpec,
     new: &'a ClusterSpec,
@@ -191,7 +192,8 @@ fn members_without_tls(observed: &Observations) -> Option<ConfigProblem> {
     })
 }
 
-/// Reports a missing library that would make a start, or every new session, fail.
+/// Builds the configuration problem for a missing preload library, which would make PostgreSQL's
+/// start, or every new session, fail.
 fn missing_library(missing: &preload_libraries::MissingLibrary) -> ConfigProblem {
     let members: Vec<_> = missing.members.iter().map(ToString::to_string).collect();
     let key = format!("parameters.{}", missing.setting);

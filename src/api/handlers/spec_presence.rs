@@ -1,16 +1,20 @@
-//! Decides whether a field that is absent from an `UpdateSpec` request means "off" or "unknown to the client".
+//! Decides whether a field that is absent from an `UpdateSpec` request means "off" or "unknown to
+//! the client".
 //!
-//! `UpdateSpec` replaces the whole configuration, and a client cannot send fields that were added after it was built.
-//! Such fields are therefore `optional`, and an absent one keeps its value (see [`crate::convert::spec_from`]).
+//! `UpdateSpec` replaces the whole configuration, and a client cannot send fields that were added
+//! after it was built. Such fields are therefore `optional`, and an absent one keeps its value (see
+//! [`crate::convert::spec_from`]).
 //!
-//! The second release declared `encryption_required` and `early_takeover` as plain `bool`, so its clients omit `false`.
-//! This module restores that `false` wherever the client provably knows the two fields.
+//! The second release declared `encryption_required` and `early_takeover` as plain `bool`, so its
+//! clients omit `false`. This module restores that `false` wherever the client provably knows the
+//! two fields.
 
 use quorate_domain::state::access::CallerAuth;
 use quorate_pb::v1;
 use tonic::Request;
 
-/// Fills in the fields that a client of the second release omitted because they are false.
+/// Fills in `encryption_required` and `early_takeover` where a client of Quorate's second release
+/// omitted them because they are false.
 pub(crate) fn restore_omitted_flags(request: &mut Request<v1::UpdateSpecRequest>) {
     let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
     let way = crate::auth::caller().map(|caller| caller.way);
@@ -20,8 +24,9 @@ pub(crate) fn restore_omitted_flags(request: &mut Request<v1::UpdateSpecRequest>
     }
 }
 
-/// The `hactl` of the first release can use neither API tokens nor the local socket. Other programs can add a token to
-/// stubs of any age, so `hactl` is recognized by its gRPC library and by the `user@host` that it sends.
+/// Checks whether the caller is a `hactl` newer than the first release, which could use neither API
+/// tokens nor the local socket. Other programs can add a token to gRPC stubs of any age, so `hactl`
+/// is recognized by its gRPC library and by the `user@host` that it sends.
 fn is_recent_hactl(user_agent: Option<&str>, requested_by: &str, way: Option<CallerAuth>) -> bool {
     matches!(way, Some(CallerAuth::Socket | CallerAuth::Key))
         && user_agent.is_some_and(|agent| agent.starts_with("tonic/"))
@@ -57,7 +62,8 @@ mod tests {
         messages.find(|message| message.name() == "ClusterSpec").unwrap().field
     }
 
-    /// Returns the message as sent by a client that knows the fields up to `field_max`.
+    /// Returns the cluster configuration as sent by an older client that knows only the protobuf
+    /// fields up to `field_max`.
     fn sent_by_old_client(spec: &ClusterSpec, field_max: i32) -> v1::ClusterSpec {
         use prost::encoding::{DecodeContext, decode_key, skip_field};
         let bytes = convert::spec(spec).encode_to_vec();

@@ -97,7 +97,7 @@ fn base_status(view: &NodeView, only: Option<&ClusterName>) -> Result<v1::Status
     })
 }
 
-/// Returns the status without the values that change merely as time passes.
+/// Returns the API status message without the values that change merely as time passes.
 pub(crate) fn without_time_fields(status: &v1::Status) -> v1::Status {
     let mut status = status.clone();
     status.at_unix_ms = 0;

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// message.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Resources that every stream holds.
+/// Resources that every streaming API call holds while it is open.
 pub(crate) struct StreamContext {
     pub(crate) source: Arc<dyn NodeSource>,
     pub(crate) shutdown: watch::Receiver<bool>,
@@ -43,7 +43,7 @@ impl StreamContext {
     }
 }
 
-/// Completes when the node shuts down or drops its end of the channel.
+/// Completes when the node shuts down or drops the sender of the shutdown signal.
 pub(crate) async fn await_shutdown(shutdown: &mut watch::Receiver<bool>) {
     // An error means that the sender is gone.
     let _ = shutdown.wait_for(|stop| *stop).await;
@@ -51,16 +51,17 @@ pub(crate) async fn await_shutdown(shutdown: &mut watch::Receiver<bool>) {
 
 /// Parameters of a status watch.
 pub(crate) struct StatusQuery {
-    /// The cluster, or `None` for all.
+    /// The cluster whose status is watched, or `None` for all clusters.
     pub(crate) cluster: Option<ClusterName>,
-    /// Whether only the leader may answer.
+    /// Whether only the control plane leader may answer the status query.
     pub(crate) from_leader: bool,
-    /// Whether to include summaries and findings.
+    /// Whether the status includes cluster summaries and diagnostic findings.
     pub(crate) with_summary: bool,
 }
 
 impl StatusQuery {
-    /// Returns the status if this node may answer.
+    /// Returns the requested cluster status. Fails if only the leader may answer and this node is
+    /// not the leader.
     pub(crate) fn run(&self, view: &Arc<NodeView>) -> Result<v1::Status, Error> {
         if self.from_leader {
             require_leader(view)?;
@@ -82,7 +83,7 @@ struct StatusWatch {
     finished: bool,
 }
 
-/// Streams the status: immediately, on every change, and at each heartbeat.
+/// Streams cluster status to an API client: immediately, on every change, and at each heartbeat.
 pub(crate) fn statuses(
     context: StreamContext,
     query: StatusQuery,
@@ -150,7 +151,7 @@ struct HistoryWatch {
     finished: bool,
 }
 
-/// Streams the events with an ID above `after`, including future ones.
+/// Streams the history events with an ID above `after`, including future ones.
 pub(crate) fn events(
     context: StreamContext,
     cluster: ClusterName,

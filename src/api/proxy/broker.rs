@@ -1,7 +1,8 @@
 //! Delivers commands from the leader to subscribed proxies, and collects their results.
 //!
-//! A proxy needs only the viewer role, so the broker trusts none: subscriptions with the same name do not replace
-//! each other, a result counts only with the ticket that was sent on that subscription, and its size is bounded.
+//! A proxy needs only the viewer role, so the broker trusts none: subscriptions with the same name
+//! do not replace each other, a result counts only with the ticket that was sent on that
+//! subscription, and its size is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +17,8 @@ use crate::handlers::clients::{PROXIES_MAX, sanitize, sanitize_cluster};
 
 /// Maximum number of commands that wait for one proxy to read them.
 const QUEUE_MAX: usize = 32;
-/// Maximum size of all results of one command. Clients read responses of up to twice that.
+/// Maximum total size in bytes of the proxies' results for one admin command. API clients accept
+/// responses of up to twice that.
 const RESULTS_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 type Ticket = [u8; 16];
@@ -49,7 +51,7 @@ struct PendingResult {
     done: oneshot::Sender<v1::ProxyResult>,
 }
 
-/// The commands for one proxy. Dropping it unsubscribes.
+/// The stream of admin commands for one proxy. Dropping it unsubscribes the proxy.
 pub(crate) struct Subscription {
     broker: Arc<CommandBroker>,
     id: u64,
@@ -62,7 +64,7 @@ pub(crate) struct Delivery {
     ticket: Ticket,
     pub(crate) proxy: String,
     pub(crate) process: u32,
-    /// Fails if the proxy disconnects first.
+    /// Receives the proxy's result for the admin command. Fails if the proxy disconnects first.
     pub(crate) result: oneshot::Receiver<v1::ProxyResult>,
 }
 
@@ -90,7 +92,8 @@ impl CommandBroker {
         self.lock().subscribers.values().any(|s| s.proxy.name == name && s.proxy.process == process)
     }
 
-    /// Sends a command to the proxies of its cluster, or to those with the name `only`.
+    /// Sends an admin command to all proxies of the command's cluster, or to those with the name
+    /// `only`.
     pub(crate) fn send(
         self: &Arc<Self>,
         command: &v1::ProxyCommand,
@@ -125,8 +128,8 @@ impl CommandBroker {
         Ok(targets.zip(tickets).map(deliver).collect())
     }
 
-    /// Accepts one part of a result. Duplicate parts and parts that are no longer awaited are
-    /// ignored.
+    /// Accepts one part of a proxy's result for an admin command. Duplicate parts and parts that
+    /// are no longer awaited are ignored.
     pub(crate) fn receive(&self, report: v1::ReportProxyResultRequest) {
         let Ok(ticket) = Ticket::try_from(report.ticket) else { return };
         let mut part = report.result.unwrap_or_default();
@@ -147,7 +150,8 @@ impl CommandBroker {
 }
 
 impl PendingResult {
-    /// Adds the rows that fit. `matched` and `remaining` still count the others.
+    /// Appends the rows of one part of a proxy's result, up to the size limit. `matched` and
+    /// `remaining` still count the dropped rows.
     fn append(&mut self, mut part: v1::ProxyResult) {
         let bytes_left = &mut self.bytes_left;
         let mut fits = |bytes: usize| {
@@ -184,7 +188,8 @@ impl Drop for Delivery {
     }
 }
 
-/// Makes the names that clients have chosen safe for a terminal.
+/// Sanitizes the client-chosen names in a proxy's command result, so that they are safe to print on
+/// a terminal.
 fn sanitize_result(result: &mut v1::ProxyResult) {
     result.paused_databases.iter_mut().for_each(sanitize);
     result.summary.iter_mut().for_each(sanitize_cluster);

@@ -1,4 +1,5 @@
-//! The calls that administer proxies: validates a command, sends it through the broker, and reports on every proxy.
+//! The calls that administer proxies: validates a command, sends it through the broker, and reports
+//! on every proxy.
 
 use std::time::Duration;
 
@@ -18,9 +19,11 @@ use crate::{auth, request};
 
 /// Time for a proxy to respond, in addition to the command's `wait_ms`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a proxy to return a summary. If it is late, its last periodic report is used.
+/// Time for a proxy to return a summary of its clients. If it is late, its last periodic report is
+/// used.
 const SUMMARY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time after an election within which proxies find the new leader. A command would miss some of them before.
+/// Time after an election within which proxies find the new leader. An admin command sent earlier
+/// would miss some proxies.
 const DISCOVERY_GRACE: Duration = Duration::from_secs(3);
 /// How long a command waits for a proxy that has reported and not yet subscribed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,7 +107,8 @@ async fn collect(deliveries: Vec<Delivery>, timeout: Duration) -> Vec<v1::ProxyR
     join_all(results).await
 }
 
-/// Adds the proxies that report to the leader and could not be sent the command.
+/// Adds to an admin command's results the proxies that report to the leader but could not be sent
+/// the command.
 fn with_unreached(
     mut results: Vec<v1::ProxyResult>,
     expected: Vec<ProxyProcess>,
@@ -125,8 +129,8 @@ fn invalid(field: &'static str, value: impl ToString, problem: impl Into<String>
     Error::Field { field, value: value.to_string(), problem: problem.into() }
 }
 
-/// Checks a command and fills in its defaults. A filter that an action would ignore is refused, because the action
-/// would then affect more than the caller meant.
+/// Validates an admin command for proxies and fills in its defaults. A filter that the command's
+/// action would ignore is refused, because the action would then affect more than the caller meant.
 fn validate(mut command: v1::ProxyCommand) -> Result<v1::ProxyCommand, Error> {
     let allowed: &[&str] = match command.action() {
         ProxyAction::Unspecified => {

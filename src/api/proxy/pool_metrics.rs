@@ -9,8 +9,8 @@ pub type Sample = (&'static str, Vec<String>, u64);
 
 const LONGEST_WAIT: &str = "quorate_proxy_pool_longest_wait_seconds";
 
-/// Returns the samples for each proxy name and usage. Processes with the same name, as after a
-/// reload, are added up.
+/// Returns the connection pool metric samples per proxy name, user and database. Proxy processes
+/// with the same name, as after a reload, are added up.
 pub(crate) fn samples<'a>(
     usages: impl Iterator<Item = (&'a str, &'a v1::PoolUsage)>,
 ) -> Vec<Sample> {

@@ -22,13 +22,14 @@ const PACK_CACHE_SIZE: usize = 12;
 pub struct DedupIndex {
     /// The files of the newest backup.
     files: FileIndex,
-    /// Parts that an interrupted backup has written since, by file and part index.
+    /// File parts that an interrupted backup uploaded after the newest complete backup, by file and
+    /// part index.
     newer: BTreeMap<FilePath, BTreeMap<u32, PackSlot>>,
     /// ID of the newest backup, if there is one.
     pub newest: Option<String>,
 }
 
-/// All known packs, each identified by an index.
+/// Table that assigns an index to every known pack (a repository object with data blocks).
 #[derive(Default)]
 pub struct PackTable {
     pub all: Vec<Pack>,
@@ -36,7 +37,7 @@ pub struct PackTable {
 }
 
 impl PackTable {
-    /// Returns the index of a pack, adding it with length 0 if it is new.
+    /// Returns a pack's index in the pack table, adding the pack with length 0 if it is new.
     pub fn index_of(&mut self, id: &str) -> u32 {
         if let Some(number) = self.numbers.get(id) {
             return *number;
@@ -58,8 +59,8 @@ impl PackTable {
 }
 
 impl DedupIndex {
-    /// Builds the index from the repositories. Unreadable data counts as absent and is uploaded
-    /// again.
+    /// Builds the deduplication index from the backup repositories. Unreadable data counts as
+    /// absent and is uploaded again.
     pub async fn load(
         repositories: &Repositories,
         cipher: &Cipher,
@@ -108,7 +109,8 @@ impl DedupIndex {
         Ok((dedup, packs))
     }
 
-    /// Indexes those parts of a backup whose packs all exist.
+    /// Adds a backup's file parts to the deduplication index, except those that need a missing
+    /// pack.
     fn add_manifest(
         &mut self,
         manifest: Manifest,
@@ -143,7 +145,7 @@ impl DedupIndex {
         self.files.sort();
     }
 
-    /// Indexes the parts in a pack.
+    /// Adds the file parts stored in a pack to the deduplication index.
     fn add_pack(&mut self, contents: &PackContents, pack: u32) {
         for nth in 0..contents.len() {
             let Ok(part) = contents.part(nth) else { continue };
@@ -154,7 +156,7 @@ impl DedupIndex {
         }
     }
 
-    /// Clears the index, so that everything is uploaded again.
+    /// Clears the deduplication index, so that all data is uploaded again.
     pub fn clear(&mut self) {
         (self.files, self.newer) = Default::default();
     }

@@ -43,7 +43,8 @@ impl FileIndex {
         Self { rows: Vec::with_capacity(files), ..Self::default() }
     }
 
-    /// Adds a file. It is found only after [`FileIndex::sort`].
+    /// Adds a file of the previous backup to the index. Lookups find it only after
+    /// [`FileIndex::sort`].
     pub fn add(
         &mut self,
         name: &FilePath,

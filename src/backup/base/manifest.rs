@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use super::pack;
 use crate::{Cipher, Error, ObjectInfo, Repositories};
 
-/// Maximum uncompressed sizes of a summary and of a file list.
+/// Maximum uncompressed sizes of a backup manifest's summary and of its file list.
 const SUMMARY_BYTES_MAX: usize = 1 << 20;
 const LIST_BYTES_MAX: usize = 1 << 30;
 /// Size of the first read of a manifest, which usually covers the summary.
 const SUMMARY_PREFETCH_BYTES: u64 = 16 << 10;
-/// Number of summaries that are read concurrently.
+/// Number of backup summaries that are read from the repositories concurrently.
 const READ_CONCURRENCY: usize = 16;
 
 /// Metadata of a backup, without its file list.
@@ -28,7 +28,7 @@ const READ_CONCURRENCY: usize = 16;
 pub struct BackupSummary {
     /// Backup ID. Newer IDs sort last.
     pub id: String,
-    /// Label given by the requester.
+    /// Label given to the backup by whoever requested it.
     pub label: String,
     /// The cluster's system identifier.
     pub system: SystemId,
@@ -38,19 +38,19 @@ pub struct BackupSummary {
     pub standby: bool,
     /// Timeline at the start of the backup.
     pub timeline: Timeline,
-    /// First LSN that a restore needs.
+    /// Start LSN of the backup: a restore needs the WAL from here on.
     pub start: Lsn,
     /// Timeline at the end of the backup. It differs if a standby followed a failover.
     pub stop_timeline: Timeline,
     /// LSN from which the backup is consistent.
     pub stop: Lsn,
-    /// Start time, by PostgreSQL's clock.
+    /// Start time of the backup, by PostgreSQL's clock.
     pub began: WallMillis,
-    /// End time. Later commits can be recovered from this backup.
+    /// End time of the backup. Later commits can be recovered from this backup.
     pub ended: WallMillis,
     /// First transaction ID assigned after the backup.
     pub next_xid: u64,
-    /// Total size of the files.
+    /// Total size of the backed-up files, in bytes.
     pub data_bytes: u64,
     /// Bytes that the backup added to each repository.
     pub new_bytes: u64,
@@ -61,7 +61,7 @@ pub struct BackupSummary {
 }
 
 impl BackupSummary {
-    /// Checks that no page had a wrong checksum.
+    /// Checks that no page in the backup had a wrong checksum.
     pub fn is_good(&self) -> bool {
         self.damaged.is_empty()
     }
@@ -128,21 +128,22 @@ impl FilePath {
     }
 }
 
-/// A pack that a backup needs.
+/// A pack (a repository object with data blocks) that a backup needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pack {
     pub id: String,
-    /// Size of the pack object.
+    /// Size of the pack in the repository, in bytes.
     pub bytes: u64,
-    /// Offset of the table of contents, if the backup needs it.
+    /// Offset of the pack's table of contents, if the backup needs that table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<u64>,
-    /// The packs that its block lists refer to, by index in the manifest.
+    /// The packs that this pack's block lists refer to, by index in the manifest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<u32>,
 }
 
-/// Location of a part's block list: the pack index and the part index within that pack.
+/// Where a backed-up file part's block list is stored: the index of its pack, and the part's index
+/// within that pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PackSlot(pub u32, pub u32);
 
@@ -178,13 +179,13 @@ pub enum EntryKind {
 pub struct ManifestEntry {
     /// Path relative to the data directory. Tablespace contents are below `pg_tblspc`.
     pub path: FilePath,
-    /// Permission bits.
+    /// Unix permission bits of the backed-up file or directory.
     pub mode: u32,
     pub kind: EntryKind,
 }
 
 impl ManifestEntry {
-    /// Returns the file size, or 0 for other entries.
+    /// Returns the size of a backed-up file, or 0 for a directory or symbolic link.
     pub fn bytes(&self) -> u64 {
         match self.kind {
             EntryKind::File { bytes, .. } => bytes,
@@ -276,7 +277,7 @@ fn decrypt_manifest<L: DeserializeOwned>(
     Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
 }
 
-/// Authenticates a whole manifest, and returns the packs that it needs.
+/// Decrypts and authenticates a whole backup manifest, and returns the packs that the backup needs.
 pub(crate) fn decrypt_pack_list(
     cipher: &Cipher,
     id: &str,
@@ -285,7 +286,8 @@ pub(crate) fn decrypt_pack_list(
     decrypt_manifest(cipher, id, object).map(|(_, PackList { packs })| packs)
 }
 
-/// The file list without its entries, which make up nearly all of it.
+/// A manifest's list of packs, parsed without the file entries, which make up nearly all of the
+/// manifest.
 #[derive(Deserialize)]
 struct PackList {
     packs: Vec<Pack>,
@@ -343,7 +345,8 @@ pub async fn find_missing_object(
 pub struct BackupList {
     /// Readable backups, oldest first.
     pub readable: Vec<BackupSummary>,
-    /// Errors of the unreadable backups. The objects that they need are unknown.
+    /// Errors of the backups whose manifests cannot be read. Which repository objects those backups
+    /// need is unknown.
     pub unreadable: Vec<Error>,
 }
 

@@ -13,16 +13,17 @@ use super::part::{FilePart, Frame, PART_BYTES};
 use super::varint::{VarintReader, put_varint};
 use crate::{Cipher, Error, Repositories};
 
-/// Size at which a pack is closed.
+/// Size in bytes at which a pack of backup blocks is closed and uploaded.
 const PACK_BYTES: usize = 6 << 20;
 /// Amount of file data at which a pack is closed. Data that is in no pack yet is processed again
 /// after an interruption.
 const PLAIN_BYTES: usize = 64 << 20;
-/// Size of the block lists at which a pack is closed. They are kept in memory for comparison.
+/// Total size of its block lists at which a pack is closed. The lists are kept in memory for
+/// comparison.
 const LISTS_BYTES: usize = 1 << 20;
 /// Maximum size of a pack's table of contents.
 const CONTENTS_BYTES_MAX: usize = 8 << 20;
-/// Size of the trailer, which holds the offset of the table of contents.
+/// Size of a pack's trailer, which holds the offset of the pack's table of contents.
 const TRAILER_BYTES: usize = 8;
 
 /// Returns the object name of a pack.
@@ -30,7 +31,8 @@ pub fn name(id: &str) -> String {
     format!("pack/{id}")
 }
 
-/// Returns the name under which a frame is encrypted.
+/// Returns the name under which a frame (a group of blocks) is encrypted. It consists of the pack
+/// ID and the frame's offset.
 fn frame_name(id: &str, at: u32) -> String {
     format!("pack/{id}@{at}")
 }
@@ -40,23 +42,23 @@ fn contents_name(id: &str) -> String {
     format!("pack/{id}@contents")
 }
 
-/// Builds a pack in memory.
+/// Builds a pack, a repository object with backup blocks, in memory.
 pub struct PackWriter<'a> {
     cipher: &'a Cipher,
     bytes: Vec<u8>,
-    /// This pack, followed by all others that its block lists refer to.
+    /// IDs of the pack being built and then of all other packs that its block lists refer to.
     packs: Vec<String>,
     lists: Vec<u8>,
     lengths: Vec<usize>,
-    /// Uncompressed size of its parts.
+    /// Uncompressed size of the file parts in the pack being built.
     plain: usize,
 }
 
-/// A finished pack.
+/// A complete pack of backup blocks, ready for upload.
 pub struct FinishedPack {
-    /// The packs that its block lists refer to, itself first.
+    /// IDs of the packs that this pack's block lists refer to, starting with its own.
     pub packs: Vec<String>,
-    /// Offset of the table of contents.
+    /// Byte offset of the table of contents within the pack.
     pub contents: u64,
     pub bytes: Bytes,
 }
@@ -67,7 +69,7 @@ impl<'a> PackWriter<'a> {
         Self { cipher, bytes, packs: vec![id], lists: Vec::new(), lengths: Vec::new(), plain: 0 }
     }
 
-    /// Compresses and encrypts blocks, and appends them as one frame.
+    /// Compresses and encrypts data blocks, and appends them to the pack as one frame.
     pub fn add_frame(&mut self, plain: &[u8]) -> Frame {
         let at = u32::try_from(self.bytes.len()).expect("a pack is closed long before");
         let encrypted = self.cipher.encrypt(&frame_name(&self.packs[0], at), plain);
@@ -109,7 +111,7 @@ impl<'a> PackWriter<'a> {
             || self.plain >= PLAIN_BYTES
     }
 
-    /// Appends the table of contents and the trailer.
+    /// Completes the pack by appending its table of contents and its trailer.
     pub fn finish(mut self) -> FinishedPack {
         let contents = self.bytes.len() as u64;
         let mut plain = Vec::with_capacity(self.lists.len() + 4096);
@@ -131,7 +133,7 @@ impl<'a> PackWriter<'a> {
 
 /// A pack's table of contents.
 pub struct PackContents {
-    /// The packs that its block lists refer to, itself first.
+    /// IDs of the packs that this pack's block lists refer to, starting with its own.
     pub packs: Vec<String>,
     plain: Vec<u8>,
     lists: Vec<Range<usize>>,
@@ -156,12 +158,12 @@ impl PackContents {
         Some(Self { packs, plain, lists })
     }
 
-    /// Returns the number of parts.
+    /// Returns the number of file parts in the pack's table of contents.
     pub fn len(&self) -> u32 {
         u32::try_from(self.lists.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the block list of the `nth` part.
+    /// Returns the block list of the `nth` file part in the pack.
     pub fn part(&self, nth: u32) -> Result<FilePart, Error> {
         let range = self.lists.get(nth as usize).cloned();
         let part = range.and_then(|range| FilePart::read(&self.plain[range]));
@@ -202,7 +204,7 @@ pub async fn read<T>(
     found.ok_or_else(|| damaged(id, "no site has it"))
 }
 
-/// Decrypts and decompresses a frame.
+/// Decrypts and decompresses a frame, a group of data blocks in a backup pack.
 pub fn decrypt_frame(
     cipher: &Cipher,
     id: &str,

@@ -5,7 +5,7 @@ use quorate_types::Lsn;
 
 use super::part::BLOCK_BYTES;
 
-/// Initial values of the checksum's 32 lanes.
+/// Initial values of the 32 parallel partial sums in PostgreSQL's page checksum algorithm.
 const LANES: [u32; 32] = [
     0x5B1F_36E9,
     0xB852_5960,
@@ -86,7 +86,7 @@ pub struct RelationFile<'a> {
     pub node: &'a str,
     /// `fsm`, `vm` or `init`; empty for the main fork.
     pub fork: &'a str,
-    /// Segment number.
+    /// Segment number of the relation file, such as 1 for `16384.1`.
     pub segment: u32,
 }
 

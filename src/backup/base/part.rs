@@ -30,14 +30,16 @@ pub fn id(block: &[u8]) -> BlockId {
     id
 }
 
-/// Location of a frame.
+/// Location in a backup pack of a frame: a group of blocks that are compressed and encrypted
+/// together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frame {
-    /// Index of the pack in the table of contents that refers to it.
+    /// The pack that holds the frame, as an index into the pack list of the referring table of
+    /// contents.
     pub pack: u32,
-    /// Offset in the pack.
+    /// Byte offset of the frame in its pack.
     pub offset: u32,
-    /// Length in the pack.
+    /// Stored length of the frame in its pack, in bytes.
     pub bytes: u32,
 }
 
@@ -48,32 +50,33 @@ impl Frame {
     }
 }
 
-/// One block of a part.
+/// Hash and storage location of one 8 KiB block of a backed-up file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Block {
-    /// Hash of the content.
+    /// Hash of the block's content, used for deduplication.
     pub id: BlockId,
-    /// The frame that contains the block.
+    /// Location of the frame, the compressed and encrypted group of blocks, that contains this
+    /// block.
     pub frame: Frame,
-    /// Index of the block in that frame.
+    /// Index of the block within its frame.
     pub nth: u32,
 }
 
-/// One part of a file, with its block list.
+/// Up to 256 consecutive blocks of a backed-up file, with the storage location of each.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilePart {
-    /// The file, relative to the data directory.
+    /// Path of the backed-up file, relative to the data directory.
     pub path: Vec<u8>,
-    /// Index of the part in the file.
+    /// Zero-based index of this part among the parts into which the backed-up file is split.
     pub nth: u32,
     /// Size of the part. Less than [`PART_BYTES`] at the end of the file.
     pub bytes: u32,
-    /// The blocks. The last one can be short.
+    /// The file part's 8 KiB blocks, in order. The last one can be shorter.
     pub blocks: Vec<Block>,
 }
 
 impl FilePart {
-    /// Serializes the block list.
+    /// Serializes the file part's block list for a pack's table of contents.
     pub fn write(&self, to: &mut Vec<u8>) {
         put_varint(to, self.path.len() as u64);
         to.extend_from_slice(&self.path);

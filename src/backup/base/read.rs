@@ -16,7 +16,7 @@ const RETRY_DELAYS_MS: [u64; 4] = [1, 10, 100, 500];
 /// A page whose checksum is wrong.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ChecksumFailure {
-    /// Page number in the file.
+    /// Number of the damaged page within its file.
     pub page: u64,
     /// LSN of the page's last change. If the backup's WAL contains it, replay repairs the page.
     pub lsn: Lsn,
@@ -27,12 +27,12 @@ pub struct ChecksumFailure {
 pub struct PageCheck {
     /// Block number of the file's first page in the relation.
     pub first: u32,
-    /// Whether to reread a page that fails.
+    /// Whether to reread a page whose checksum is wrong, in case it was being written.
     pub retry: bool,
 }
 
-/// Reads the part at `offset`, up to the end of the file or the part. Returns the number of bytes
-/// read.
+/// Reads the file part that starts at `offset`, until the buffer is full or the file ends. Returns
+/// the number of bytes read.
 pub fn part(file: &File, offset: u64, into: &mut [u8; PART_BYTES]) -> io::Result<usize> {
     let mut done = 0;
     while done < PART_BYTES {
@@ -46,12 +46,13 @@ pub fn part(file: &File, offset: u64, into: &mut [u8; PART_BYTES]) -> io::Result
     Ok(done)
 }
 
-/// Allocates a buffer for one part.
+/// Allocates a buffer for one file part, the unit in which a backup reads files.
 pub fn part_buffer() -> Box<[u8; PART_BYTES]> {
     vec![0; PART_BYTES].into_boxed_slice().try_into().expect("it has this length")
 }
 
-/// Verifies the pages in `content`, which was read at `offset`. Torn pages are read again.
+/// Verifies the checksums of the pages in `content`, which was read at `offset`. Torn pages are
+/// read again.
 pub fn verify_pages(
     file: &File,
     offset: u64,

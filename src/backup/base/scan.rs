@@ -64,7 +64,8 @@ const DEPTH_MAX: usize = 32;
 /// Result of scanning a data directory.
 #[derive(Debug, Default)]
 pub struct DataDirListing {
-    /// Entries, each directory before its contents. The control file is not included.
+    /// Files, directories and links to back up, each directory before its contents. The control
+    /// file is not included.
     pub entries: Vec<ManifestEntry>,
     /// Tablespace locations, by OID.
     pub tablespaces: BTreeMap<u32, FilePath>,
@@ -88,7 +89,8 @@ impl ReadError {
     }
 }
 
-/// Maps "not found" to `None`. The WAL also records the removal.
+/// Maps a "not found" error to `None`. A file may be removed during a backup, because the WAL also
+/// records the removal.
 pub fn if_exists<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, ReadError> {
     match result {
         Ok(value) => Ok(Some(value)),

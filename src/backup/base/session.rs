@@ -9,21 +9,23 @@ use tokio_postgres::{Client, Row};
 
 use super::Error;
 
-/// Timeout of an ordinary query.
+/// Timeout of an ordinary query in the SQL session of a base backup.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of the checkpoint. A spread checkpoint takes as long as a regular one.
+/// Timeout of the checkpoint that starts a base backup. A spread checkpoint takes as long as a
+/// regular one.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
-/// A backup session, with the properties of its server.
+/// The SQL session that holds PostgreSQL in backup mode, with the properties of that server.
 pub struct BackupSession<'a> {
     client: &'a Client,
-    /// `server_version_num`.
+    /// The `server_version_num` of the PostgreSQL being backed up.
     pub version: u32,
-    /// Whether the server is a standby.
+    /// Whether the PostgreSQL being backed up is a standby.
     pub standby: bool,
     /// The cluster's system identifier.
     pub system: SystemId,
-    /// Name of the server's subdirectory in a tablespace.
+    /// Name of PostgreSQL's version-specific subdirectory in each tablespace, such as
+    /// `PG_15_202209061`.
     pub tablespace_dir: String,
     /// Whether data checksums are enabled.
     pub checksums: bool,
@@ -33,7 +35,7 @@ pub struct BackupSession<'a> {
 
 /// Result of starting a backup.
 pub struct BackupStart {
-    /// Start time, by PostgreSQL's clock.
+    /// Start time of the backup, by PostgreSQL's clock.
     pub at: WallMillis,
     /// First LSN that the backup needs.
     pub start: Lsn,
@@ -41,7 +43,7 @@ pub struct BackupStart {
 
 /// Result of stopping a backup.
 pub struct BackupStop {
-    /// End time, by PostgreSQL's clock.
+    /// End time of the backup, by PostgreSQL's clock.
     pub at: WallMillis,
     /// The content of `backup_label`.
     pub label: String,
@@ -84,7 +86,7 @@ fn label_field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
 }
 
 impl<'a> BackupSession<'a> {
-    /// Configures the session and queries the server's properties.
+    /// Configures an SQL session for a base backup, and queries the PostgreSQL server's properties.
     pub async fn new(client: &'a Client) -> Result<Self, Error> {
         let set = "SET statement_timeout = 0; SET search_path = pg_catalog; \
                    SET client_min_messages = error; SET lock_timeout = 0; \

@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 
 use quorate_types::lock::MutexExt;
 
-/// Progress counters that observers poll.
+/// Progress counters of a backup or restore, which other tasks poll.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// Bytes processed.
+    /// Bytes that the backup or restore has processed so far.
     pub done: AtomicU64,
-    /// Total bytes, or 0 until known.
+    /// Total bytes that the backup or restore must process, or 0 until known.
     pub total: AtomicU64,
-    /// Count of work that has no size: files created or synced.
+    /// Number of files created or synced so far, which shows progress that is not measured in
+    /// bytes.
     pub steps: AtomicU64,
 }
 
@@ -22,20 +23,19 @@ impl Progress {
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Adds processed bytes.
     pub(crate) fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
-/// Limits the combined read rate of all threads.
+/// Limits the combined read rate of all backup threads.
 pub struct RateLimiter {
     bytes_per_second: Option<u64>,
     free_from: Mutex<Instant>,
 }
 
 impl RateLimiter {
-    /// Creates a limiter. `None` means unlimited.
+    /// Creates a read rate limiter. `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, free_from: Mutex::new(Instant::now()) }
     }

@@ -9,11 +9,11 @@ pub fn put_varint(to: &mut Vec<u8>, mut number: u64) {
     to.push(number as u8);
 }
 
-/// Cursor over the unread bytes.
+/// Decodes varints and raw bytes from a slice, which holds the bytes not yet read.
 pub struct VarintReader<'a>(pub &'a [u8]);
 
 impl<'a> VarintReader<'a> {
-    /// Reads `count` bytes.
+    /// Consumes the next `count` bytes of the input. Returns `None` if fewer remain.
     pub fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;

@@ -28,25 +28,24 @@ const PACKS_MAX: usize = 32;
 /// Maximum number of damaged pages that are reported and reread.
 pub const CHECKSUM_FAILURES_MAX: usize = 20;
 
-/// Result of one worker thread.
+/// The file parts that one backup worker thread stored, and the files that it found deleted.
 #[derive(Default)]
 pub struct WorkerOutput {
-    /// Stored parts: file index, part index, size and location.
+    /// File parts that the backup thread stored, each as file index, part index, size and location.
     pub parts: Vec<(u32, u32, u32, PackSlot)>,
     /// Files that were deleted during the backup.
     pub deleted: BTreeSet<u32>,
 }
 
-/// State shared by the worker threads.
+/// State shared by the worker threads of one base backup.
 pub struct BackupRun {
-    /// Backup ID.
     pub id: String,
-    /// The data directory.
+    /// The PostgreSQL data directory that is being backed up.
     pub data: PathBuf,
     /// The OS user with whose permissions files are opened.
     pub user: OsUser,
     pub files: Vec<FilePath>,
-    /// Parts to read: file index and part index.
+    /// File parts that the backup must read, each as file index and part index.
     pub todo: Vec<(u32, u32)>,
     /// Number of pages in a relation segment file, if checksums are verified.
     pub segment_pages: Option<u32>,
@@ -59,15 +58,15 @@ pub struct BackupRun {
     pub pack_cache: PackCache,
     /// Pages with a wrong checksum, and the LSN of their last change.
     pub checksum_failures: Mutex<Vec<(String, Lsn)>>,
-    /// Index of the next part to read.
+    /// Index in `todo` of the next file part for a worker thread to back up.
     pub next: AtomicUsize,
     /// Set to cancel the backup.
     pub stop: Arc<AtomicBool>,
-    /// The runtime on which uploads run.
+    /// The async runtime on which the backup threads run their uploads.
     pub runtime: Handle,
 }
 
-/// The pack that a thread is filling, and the previous one while it uploads.
+/// The pack of blocks that a backup thread is filling, and the previous pack while it uploads.
 struct PackUploader<'a> {
     run: &'a BackupRun,
     pack: pack::PackWriter<'a>,
@@ -88,7 +87,7 @@ impl<'a> PackUploader<'a> {
         (pack::PackWriter::new(&run.cipher, id), number)
     }
 
-    /// Waits until at most `left` uploads are in progress.
+    /// Waits until at most `left` pack uploads are in progress.
     fn await_uploads(&mut self, left: usize) -> Result<(), Error> {
         while self.uploads.len() > left {
             let Some(upload) = self.uploads.pop_front() else { break };
@@ -111,7 +110,8 @@ impl<'a> PackUploader<'a> {
         Ok(())
     }
 
-    /// Stores a part, referring to the blocks that already exist.
+    /// Adds a file part to the backup. Blocks that are already stored are referenced instead of
+    /// stored again.
     fn store_part(&mut self, path: &FilePath, nth: u32, content: &[u8]) -> PackSlot {
         let ids: Vec<_> = content.chunks(BLOCK_BYTES).map(part::id).collect();
         let old =
@@ -224,7 +224,7 @@ impl BackupRun {
         Ok((content.len() as u64, slot))
     }
 
-    /// Processes parts until none are left.
+    /// Runs one backup worker thread: reads and stores file parts until none are left.
     pub fn run_worker(&self) -> Result<WorkerOutput, Error> {
         lower_thread_priority();
         let (mut output, mut uploader, mut buffer) =

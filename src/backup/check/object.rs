@@ -12,12 +12,13 @@ use crate::scheduler::OpenRepository;
 use crate::wal::{self, WalChunk};
 use crate::{Cipher, Error};
 
-/// Upper bound for the content of a control object. Retention marks are the largest.
+/// Maximum content size of a control object (metadata in a backup repository). Retention marks are
+/// the largest.
 const CONTROL_BYTES_MAX: usize = 256 << 20;
-/// A pack ends with the offset of its table of contents.
+/// Size of a pack's trailer, which holds the offset of the pack's table of contents.
 const TRAILER_BYTES: usize = 8;
 
-/// Information extracted from a valid object.
+/// Information extracted from a backup repository object that passed validation.
 #[derive(Debug, Clone)]
 pub(crate) enum ValidObject {
     Wal {
@@ -96,7 +97,8 @@ fn table_of_contents(
     Ok((pack::decrypt_contents(cipher, id, encrypted)?, offset))
 }
 
-/// Returns the frames that a pack holds itself. They fill it up to its table of contents.
+/// Returns the frames stored in this pack, as opposed to those it references in other packs. They
+/// fill the pack up to its table of contents.
 fn own_frames(contents: &PackContents) -> Result<BTreeSet<Frame>, Error> {
     let mut frames = BTreeSet::new();
     for nth in 0..contents.len() {
@@ -106,7 +108,7 @@ fn own_frames(contents: &PackContents) -> Result<BTreeSet<Frame>, Error> {
     Ok(frames)
 }
 
-/// Returns a frame's encrypted bytes if they are intact in this copy.
+/// Returns a frame's encrypted bytes if they are intact in the given copy of its pack.
 fn intact_frame<'a>(
     cipher: &Cipher,
     id: &str,

@@ -9,15 +9,16 @@ use crate::scheduler::{OpenRepository, RangeEnd, RestorableRange};
 use crate::wal::{TimelineLsn, WalChunk};
 use crate::{Error, test_restore};
 
-/// The result of a check.
+/// The result of checking the backup repositories for damaged or missing objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CheckReport {
-    /// Start time of the check.
+    /// Start time of the repository check.
     pub began: WallMillis,
-    /// End time of the check.
+    /// End time of the repository check.
     pub ended: WallMillis,
-    /// The repositories that were read. A stored report keeps the previous result of the others.
+    /// Results for the repositories that this check read. A stored report also keeps the previous
+    /// results of the others.
     pub repositories: Vec<RepositoryReport>,
     /// The objects that no repository has intact.
     pub lost: BTreeSet<String>,
@@ -29,28 +30,28 @@ pub struct CheckReport {
     pub problems: Vec<String>,
     /// The highest LSN that this or an earlier check or test restore has seen.
     pub wal_end: Option<TimelineLsn>,
-    /// Whether the WAL now ends before `wal_end`.
+    /// Whether the archived WAL now ends before the highest LSN seen so far (`wal_end`).
     pub lacks_tail: bool,
     /// The WAL segment size.
     pub segment_bytes: Option<u64>,
-    /// Why the report could not be stored.
+    /// Why this check report could not be written to the backup repositories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub not_stored: Option<String>,
 }
 
-/// The result for one repository.
+/// The result of checking one backup repository for damaged or missing objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RepositoryReport {
     /// The repository's address.
     pub repository: String,
-    /// Time of the check.
+    /// When this repository was checked.
     pub checked: WallMillis,
-    /// Reason why the check is incomplete.
+    /// Why the check of this repository is incomplete.
     pub error: Option<String>,
-    /// The number of objects read.
+    /// Number of objects that the check read from this repository.
     pub objects: u64,
-    /// Total size of the objects read.
+    /// Total size in bytes of the objects that the check read from this repository.
     pub bytes: u64,
     /// The number of objects that were damaged.
     pub damaged: u64,
@@ -61,21 +62,23 @@ pub struct RepositoryReport {
     pub late: u64,
     /// The number of objects that were repaired.
     pub repaired: u64,
-    /// The number of objects that are still bad here, not counting the lost ones.
+    /// Number of objects that remain damaged or missing in this repository, not counting those that
+    /// no repository has intact.
     pub unrepaired: u64,
-    /// The first findings.
+    /// The first damaged or missing objects found in this repository. The list is limited in
+    /// length.
     pub findings: Vec<BadCopy>,
     /// Ranges that this repository can restore on its own after the check, newest first.
     pub restorable: Vec<TimeRange>,
 }
 
-/// A bad copy of an object.
+/// A damaged or missing copy of an object in one backup repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BadCopy {
     pub object: String,
     pub problem: CopyProblem,
     pub repaired: bool,
-    /// Details, including the reason for a failed repair.
+    /// Description of the copy's defect, including why a repair failed.
     pub detail: String,
 }
 
@@ -83,7 +86,7 @@ pub struct BadCopy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyProblem {
-    /// The copy does not authenticate or decompress.
+    /// The repository's copy of the object fails authentication or decompression.
     Damaged,
     Missing,
 }
@@ -95,7 +98,7 @@ pub struct TimeRange {
     pub to_unix_ms: u64,
     pub from_lsn: Lsn,
     pub to_lsn: Lsn,
-    /// Reason why the range ends.
+    /// Why a restore cannot go past the end of this time range.
     pub end: RangeEnd,
 }
 
@@ -149,7 +152,7 @@ impl CheckReport {
         self.repositories.iter().find(|one| one.repository == repository)
     }
 
-    /// The lost WAL objects.
+    /// Returns the archived WAL objects that no repository has intact.
     pub fn lost_wal(&self) -> impl Iterator<Item = WalChunk> {
         self.lost.iter().filter_map(|name| WalChunk::parse(name))
     }
@@ -189,7 +192,7 @@ impl CheckReport {
         self
     }
 
-    /// Replaces the stored report in these repositories.
+    /// Writes this check report to the given repositories, replacing the previous one.
     pub(super) async fn store(
         &self,
         repo: &OpenRepository,

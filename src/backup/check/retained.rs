@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::retention::{self, Hold, Holds};
 use crate::{Cipher, Error, Repositories, test_restore};
 
-/// The objects that have not expired.
+/// The objects that have not expired, which every backup repository should therefore have.
 #[derive(Debug)]
 pub(crate) struct RetainedObjects {
     /// Objects that retention has marked, and backups that the operator has expired.

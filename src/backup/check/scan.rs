@@ -30,30 +30,30 @@ pub(super) fn is_recent(at: WallMillis) -> bool {
     Duration::from_millis(now().0.saturating_sub(at.0)) < UPLOAD_GRACE
 }
 
-/// One repository during a scan.
+/// The state of one backup repository while its objects are checked.
 pub(super) struct RepositoryScan {
-    /// Handle that accesses only this repository.
+    /// Client for the repository being checked, with no fallback to the other repositories.
     pub(super) handle: Repositories,
     pub(super) report: RepositoryReport,
-    /// Whether its identity object names this cluster. Nothing is written to it otherwise: it may
-    /// be an empty mount point.
+    /// Whether the repository's identity object names this cluster. If not, nothing is written to
+    /// the repository: it may be an empty mount point.
     pub(super) is_ours: bool,
     /// The objects that this repository needs and does not have intact.
     pub(super) bad: BTreeSet<String>,
 }
 
-/// An object to read.
+/// An object that the repository check has to download and validate.
 struct ObjectJob {
     name: String,
-    /// An estimate of the memory that reading it takes.
+    /// Estimated memory needed to read the object, in bytes.
     bytes: u64,
     /// The repositories that must have the object.
     required: Vec<usize>,
-    /// Whether a copy may have been deleted since the listing.
+    /// Whether a copy of the object may have been deleted since the repositories were listed.
     may_vanish: bool,
 }
 
-/// A repository's copy of an object.
+/// The state in which the check found one repository's copy of an object.
 #[derive(Debug)]
 enum CopyState {
     Intact(u64),
@@ -63,12 +63,12 @@ enum CopyState {
     Unknown(Error),
 }
 
-/// Result of examining one object.
+/// Result of validating the copies of one object across the backup repositories.
 struct ObjectOutcome {
     name: String,
-    /// `None` if no repository has it intact.
+    /// The validated object; `None` if no repository has an intact copy.
     valid: Option<ValidObject>,
-    /// The copies of the required repositories.
+    /// The state of the object's copy in each repository that must have it, by repository index.
     copies: Vec<(usize, CopyState)>,
     /// Whether every configured repository was queried and responded.
     is_certain: bool,
@@ -194,8 +194,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Checks the key objects that the caller's secrets can unwrap. A wrapping that one repository
-    /// lacks may have been removed on purpose, so only those that members maintain are required.
+    /// Checks the stored encryption keys that the caller's secrets can unwrap. A wrapped key that
+    /// one repository lacks may have been removed on purpose, so only those that members maintain
+    /// are required.
     async fn check_key_objects(&mut self) {
         let (OpenRepository { keys, .. }, mut jobs) = (self.repo, Vec::new());
         let maintained = keys.required_objects();
@@ -211,7 +212,7 @@ impl<'a> Scan<'a> {
         self.examine_all(jobs, |_| {}).await;
     }
 
-    /// The repositories to read that have not failed.
+    /// Returns the indexes of the repositories that are selected for the check and have not failed.
     fn selected(&self) -> Vec<usize> {
         self.working().filter(|index| self.options.repositories.contains(index)).collect()
     }
@@ -263,8 +264,9 @@ impl<'a> Scan<'a> {
         listing.into_iter().map(job).collect()
     }
 
-    /// WAL objects overlap, and small ones are deleted once a larger one has replaced them. So a
-    /// repository needs an object only if its intact ones do not contain that WAL.
+    /// Checks one folder of archived WAL. WAL objects overlap, and small ones are deleted once a
+    /// larger one has replaced them. So a repository needs an object only if its intact ones do not
+    /// contain that WAL.
     async fn check_wal_folder(&mut self, folder: &str) {
         // The last entry stands for all repositories together.
         let mut intact = vec![ChunkRuns::default(); self.repositories.len() + 1];
@@ -323,7 +325,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Examines objects in their order, and records the outcomes.
+    /// Validates the given repository objects in order, and records each outcome for the check
+    /// report.
     async fn examine_all(&mut self, jobs: Vec<ObjectJob>, mut each: impl FnMut(&ObjectOutcome)) {
         let mut rest = &jobs[..];
         while !rest.is_empty() {
@@ -347,7 +350,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Returns the size of the intact copies.
+    /// Adds one object's outcome to the check results. Returns the total size of its intact copies.
     fn record(&mut self, ObjectOutcome { name, valid, copies, is_certain }: ObjectOutcome) -> u64 {
         let is_bad = copies.iter().any(|(_, copy)| matches!(copy, CopyState::Bad(..)));
         let mut is_late = false;
@@ -375,7 +378,8 @@ impl<'a> Scan<'a> {
         downloaded
     }
 
-    /// Downloads and validates one copy. A damaged one comes with its bytes.
+    /// Downloads and validates one repository's copy of an object. If the copy is damaged, its
+    /// bytes are returned too.
     async fn fetch(
         &self,
         index: usize,
@@ -496,7 +500,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Removes an unreadable record. Test restores and retention write new ones.
+    /// Removes an unreadable test restore or retention record from the repositories. Test restores
+    /// and retention write new ones.
     async fn discard(&self, outcome: &mut ObjectOutcome) {
         let names = std::slice::from_ref(&outcome.name);
         if outcome.copies.is_empty() || self.repo.repositories.remove(names).await.is_err() {

@@ -34,7 +34,7 @@ const ERROR_CHARS_MAX: usize = 300;
 #[derive(Debug, Clone)]
 pub struct CommandJob {
     command: String,
-    /// The command is terminated after this time.
+    /// Time after which the external backup command is terminated.
     timeout: Duration,
     interval: Duration,
     cluster: String,
@@ -42,15 +42,15 @@ pub struct CommandJob {
     socket_dir: PathBuf,
     port: u16,
     run_as: Option<String>,
-    /// Status file from which the agent reads the result.
+    /// Status file from which the agent reads the result of the backup command.
     status_file: PathBuf,
     /// Control plane endpoints.
     endpoints: Vec<String>,
 }
 
 impl CommandJob {
-    /// Returns the job for a member, or `None` if no command or no automatic backups are
-    /// configured.
+    /// Returns the job that runs a member's external backup command, or `None` if no command or no
+    /// automatic backups are configured.
     pub fn from_config(
         member: &quorate_config::MemberConfig,
         config: &Config,
@@ -70,7 +70,7 @@ impl CommandJob {
         })
     }
 
-    /// Runs the command as PostgreSQL's OS user.
+    /// Runs the external backup command as PostgreSQL's OS user.
     async fn run(&self, turn: WorkerRole) -> Result<(), String> {
         let user = OsUser::resolve(self.run_as.as_deref()).map_err(|error| error.to_string())?;
         let role = if turn == WorkerRole::Primary { "primary" } else { "standby" };
@@ -100,7 +100,7 @@ impl CommandJob {
     }
 }
 
-/// Runs the command whenever a backup is due and it is this member's turn.
+/// Runs the external backup command whenever a backup is due and it is this member's turn.
 pub async fn run_scheduler(job: CommandJob) {
     let path = job.status_file.clone();
     let saved = spawn_blocking(move || atomic_file::read(&path).ok().flatten()).await;
@@ -163,14 +163,15 @@ pub async fn run_scheduler(job: CommandJob) {
 #[derive(Debug, PartialEq, Eq)]
 struct CommandStatus {
     turn: WorkerRole,
-    /// When the command last succeeded on any member.
+    /// When the external backup command last succeeded on any member.
     last_success: Option<WallMillis>,
-    /// When another member started the command, if it is still running.
+    /// When another member started the external backup command, if it is still running.
     running_since: Option<WallMillis>,
 }
 
 impl CommandStatus {
-    /// Returns `None` unless the member is the primary or a streaming standby.
+    /// Extracts the backup command's state from the cluster status. Returns `None` unless `member`
+    /// is the primary or a streaming standby.
     fn from_cluster(cluster: &v1::Cluster, member: &str) -> Option<Self> {
         let local = cluster.members.iter().find(|one| one.name == member)?;
         let turn = match local.role() {

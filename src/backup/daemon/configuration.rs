@@ -25,8 +25,8 @@ use crate::scheduler::{BackupMember, OpenRepository};
 use crate::{Repositories, wal};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which the primary's node polls the revision. Other nodes use the longer interval
-/// below.
+/// Interval at which the primary's node polls the control plane for a new revision of the cluster
+/// configuration. Other nodes poll less often.
 const PRIMARY_INTERVAL: Duration = Duration::from_secs(1);
 const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ pub enum Error {
     /// The repository is not set up yet, or belongs to another control plane.
     #[error("the repository does not belong to this control plane")]
     NotOwner,
-    /// The repository failed.
+    /// An operation on the backup repository failed.
     #[error(transparent)]
     Repository(#[from] crate::Error),
     /// A parameter cannot be written to a file.
@@ -81,7 +81,8 @@ impl CurrentSpec {
         Ok(Self { spec, revision: response.current_revision, ran_before })
     }
 
-    /// This control plane as the destination of a merge.
+    /// Returns this control plane's cluster configuration as the destination for merging in a
+    /// stored one.
     pub fn destination(&self) -> MergeDestination<'_> {
         let members = self.spec.bootstrap_members.len();
         MergeDestination {
@@ -105,7 +106,8 @@ impl CurrentSpec {
     }
 }
 
-/// Stores each new revision while `member` is the primary.
+/// Backs up each new revision of the cluster configuration to the repositories while `member` is
+/// the primary.
 pub(super) async fn back_up_revisions(
     member: BackupMember,
     repositories: Repositories,
@@ -203,8 +205,8 @@ pub async fn read_newest(
     Ok((stored, warnings))
 }
 
-/// Gives a restored data directory the newest stored configuration instead of the base backup's. Returns warnings for
-/// the operator.
+/// Gives a restored data directory the newest stored configuration instead of the base backup's.
+/// Returns warnings for the operator.
 ///
 /// # Errors
 /// The repository does not answer, or a file cannot be written.
@@ -238,7 +240,8 @@ pub fn install(spec: Option<&ClusterSpec>, data: &Path, user: &OsUser) -> Result
     Ok(())
 }
 
-/// Writes as PostgreSQL's user, who controls the directory.
+/// Writes a file in the data directory with the permissions of PostgreSQL's OS user, who controls
+/// that directory.
 fn write(path: &Path, content: &[u8], user: &OsUser) -> Result<(), files::Error> {
     files::as_user(user, path, || files::write_atomic(path, content, 0o600, user))
 }

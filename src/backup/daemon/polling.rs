@@ -7,12 +7,13 @@ use tokio::time::Instant;
 
 /// Longest time between two polls for WAL, unless the archive interval is longer.
 pub(super) const WAL_INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// Bounds of the time between two reads of the owner, the timelines and the cluster configuration.
+/// Minimum and maximum time between two reads of a repository's metadata: its owner, timelines and
+/// cluster configuration.
 const METADATA_INTERVAL_MIN: Duration = Duration::from_secs(3);
 const METADATA_INTERVAL_BUSY: Duration = Duration::from_secs(30);
 const METADATA_INTERVAL_MAX: Duration = Duration::from_secs(480);
-/// WAL that arrives after a long pause is usually the idle primary's heartbeat. It ends the backoff only if more
-/// follows between these times.
+/// Time window after a WAL arrival in which further WAL must arrive to end the polling backoff. A
+/// single arrival after a long pause is usually the idle primary's heartbeat.
 const SAME_ARRIVAL_WINDOW: Duration = Duration::from_secs(3);
 const PROBATION_WINDOW: Duration = Duration::from_secs(10);
 
@@ -31,7 +32,8 @@ impl PollSchedule {
         Self { interval, streaming: false, idle_since: now, arrived_at: now, metadata_read_at: now }
     }
 
-    /// Records a sample of the server.
+    /// Updates the polling backoff from a sample of the standby: whether its replay advanced and
+    /// whether it is streaming.
     pub(super) fn record(&mut self, advanced: bool, streaming: bool, now: Instant) {
         if streaming != self.streaming {
             // A lost stream may mean a failover or a demotion.

@@ -13,8 +13,8 @@ use crate::scheduler::SchedulerSignals;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a token stays valid without a response, so that a Raft election does not trigger
-/// polling of the repositories.
+/// Time for which the last refresh token stays valid while the control plane does not respond, so
+/// that a Raft election does not trigger polling of the backup repositories.
 const TOKEN_TTL: Duration = Duration::from_secs(30);
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the last WAL to be archived before the process exits.
@@ -28,7 +28,7 @@ pub(super) struct BackupSchedulers {
 }
 
 impl BackupSchedulers {
-    /// The signals for a member of `cluster`.
+    /// Returns the refresh and shutdown signals for the backup scheduler of a member of `cluster`.
     pub(super) fn signals(&self, cluster: &str, endpoints: Vec<String>) -> SchedulerSignals {
         let (token, refresh_token) = watch::channel(None);
         tokio::spawn(relay_token(cluster.to_owned(), endpoints, token));

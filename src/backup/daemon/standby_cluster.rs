@@ -43,17 +43,19 @@ use crate::wal::{WalRange, now};
 
 /// Interval between checks with the control plane that the cluster is still a standby cluster.
 const CONTROL_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Timeout for PostgreSQL and for the control plane.
+/// Timeout for requests to PostgreSQL and to the control plane.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum backoff after failed attempts. Each attempt reads the repository.
+/// Maximum backoff between failed attempts to follow the primary cluster. Each attempt reads the
+/// backup repository.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Bounds of the backoff before a server that failed to start with the cluster's settings tries
 /// them again.
 const READS_BACKOFF_MIN: Duration = Duration::from_secs(30);
 const READS_BACKOFF_MAX: Duration = Duration::from_secs(3600);
-/// Maximum number of characters of the requester's name in the history.
+/// Maximum number of characters of a requester's name that are recorded in the event history.
 const REQUESTER_CHARS_MAX: usize = 90;
-/// Number of failed starts after which the data is restored again.
+/// Number of failed PostgreSQL starts after which the member's data is restored from a backup
+/// again.
 const FAILURES_MAX: u32 = 2;
 
 /// A member of a standby cluster.
@@ -74,7 +76,8 @@ pub(super) struct StandbyClusterTask {
     pub(super) state: Arc<FollowerState>,
 }
 
-/// State that persists across attempts.
+/// State of a standby cluster member that persists across its attempts to follow the primary
+/// cluster.
 #[derive(Default)]
 pub(super) struct FollowerState {
     /// Whether the cluster is awaiting its members, according to the control plane's last response.
@@ -83,7 +86,8 @@ pub(super) struct FollowerState {
     /// This control plane's configuration of the cluster.
     configuration: Mutex<Option<CurrentSpec>>,
     fallback: Mutex<Option<SettingsFallback>>,
-    /// The highest limits that the WAL has required.
+    /// The highest values of server limits, such as `max_connections`, that the replayed WAL has
+    /// required.
     required_limits: Mutex<BTreeMap<&'static str, u64>>,
 }
 
@@ -91,7 +95,8 @@ pub(super) struct FollowerState {
 struct SettingsFallback {
     mode: StandbyMode,
     reason: String,
-    /// When to retry the settings. The next field is the length of that delay.
+    /// When to try again to start PostgreSQL with the cluster's settings. `backoff` is the length
+    /// of that delay.
     retry_at: Instant,
     backoff: Duration,
 }
@@ -108,7 +113,8 @@ struct PrimaryCluster {
 }
 
 impl PrimaryCluster {
-    /// Returns the restorable range, without the state of the server.
+    /// Returns the range that the primary cluster's backups can restore, without the state of the
+    /// local server.
     fn coverage(&self, leader: &str) -> BackupCoverage {
         BackupCoverage {
             looked: now(),
@@ -296,7 +302,8 @@ impl StandbyClusterTask {
         ))
     }
 
-    /// Continues with fewer settings after a start in `failed` mode. Returns false if there are no fewer.
+    /// Falls back to a mode with fewer of the cluster's settings after PostgreSQL failed to start
+    /// in mode `failed`. Returns false if no such mode is left.
     fn fall_back(&self, failed: StandbyMode, reason: &str, log: &str) -> bool {
         let mode = match failed {
             StandbyMode::Reads | StandbyMode::Rehearsal => StandbyMode::ReplayOnly,
@@ -332,7 +339,8 @@ impl StandbyClusterTask {
         let Some(_lock) = promotion::lock_for_follower(&self.state_dir).map_err(error_text)? else {
             return Ok(());
         };
-        // After a demotion the agent may still be stopping its server. The agent reports any other server.
+        // After a demotion the agent may still be stopping its server. The agent reports any other
+        // server.
         if is_in_use(&self.settings.data_dir)
             && crate::restore::server_in(&self.settings.data_dir).is_some()
         {

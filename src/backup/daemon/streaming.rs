@@ -42,7 +42,7 @@ pub(super) struct RemoteStreaming<'a> {
 pub(super) struct StreamingState {
     /// The `primary_conninfo` that was last written.
     conninfo: String,
-    /// Whether the server may not have reloaded that value yet.
+    /// Whether PostgreSQL may not have reloaded the last written `primary_conninfo` yet.
     reload_pending: bool,
     failures: u32,
     last_error: String,

@@ -38,7 +38,7 @@ use crate::wal::{WalRange, now};
 
 /// Rate limit if none is configured for backups. A test restore is not urgent.
 const DEFAULT_BYTES_PER_SECOND: u64 = 50 << 20;
-/// Timeout for the WAL of a backup to be archived. The next constant is the polling interval.
+/// Maximum time that a test restore waits for the backup's WAL to be archived.
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const WAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between disk space checks during a test restore.
@@ -60,7 +60,7 @@ const EXCERPT_CHARS_MAX: usize = 300;
 /// Directories, OS user and settings for the test restores of one member.
 #[derive(Debug, Clone)]
 pub struct TestRestoreEnv {
-    /// Work directory next to the data directory.
+    /// Work directory for test restores, next to the member's data directory.
     dir: PathBuf,
     /// Directory for fetched WAL files, writable only by this process.
     wal_dir: PathBuf,
@@ -71,7 +71,6 @@ pub struct TestRestoreEnv {
     query: Option<String>,
     database: String,
     bytes_per_second: u64,
-    /// The retention period.
     retention: Duration,
 }
 
@@ -353,8 +352,8 @@ impl TestRestoreEnv {
         }
     }
 
-    /// Restores the backup, replays WAL and checks the tables. An error says nothing about the
-    /// backup.
+    /// Restores the backup, replays WAL and checks the tables. An error means that the test could
+    /// not run, not that the backup is bad.
     async fn restore(
         &self,
         repository: &OpenRepository,
@@ -509,8 +508,8 @@ impl TestRestoreFindings {
     }
 }
 
-/// Settings for the checking sessions. They override `ALTER DATABASE` and `ALTER ROLE`, whose limits
-/// are meant for production traffic.
+/// Returns the settings for the sessions that check a test restore's tables. They override `ALTER
+/// DATABASE` and `ALTER ROLE`, whose limits are meant for production traffic.
 fn session_options(major: u32) -> String {
     let settings = [
         (0, "statement_timeout=0"),

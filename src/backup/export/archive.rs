@@ -19,7 +19,8 @@ use crate::base::scan::CONTROL_FILE;
 use crate::base::{BackupSummary, Progress};
 use crate::scheduler::OpenRepository;
 
-/// Tablespaces are unpacked here, so that the archive writes to no absolute path.
+/// Directory in the exported tar file that holds the tablespaces, so that unpacking writes to no
+/// absolute path.
 const TABLESPACES: &str = "tablespaces";
 /// Maximum size of a file that is treated as a configuration file.
 const CONFIGURATION_BYTES_MAX: u64 = 16 << 20;

@@ -12,19 +12,20 @@ use crate::base::scan::CONTROL_FILE;
 use crate::restore::fetch::{FetchedFrames, FrameBatch};
 use crate::{Cipher, Error, Repositories};
 
-/// Limits the block lists held for one batch when the data compresses very well.
+/// Maximum number of file parts fetched in one batch. It limits the memory for block lists when the
+/// data compresses very well.
 const BATCH_PARTS: usize = 256;
 
-/// Yields the parts of some files. The frames of several parts are fetched together, so that
-/// small files do not cost a request each.
+/// Reads files of a base backup part by part. The compressed frames of several parts are fetched
+/// together, so that small files do not cost a request each.
 pub(super) struct PartReader<'a> {
     repositories: &'a Repositories,
     cipher: &'a Cipher,
     manifest: &'a Manifest,
     pack_cache: PackCache,
     slots: Box<dyn Iterator<Item = Option<PackSlot>> + Send + 'a>,
-    /// Parts whose frames refer to `packs`. `None` is a part that was truncated away during the
-    /// backup.
+    /// The file parts of the current batch, whose frames are stored in `packs`. `None` is a part
+    /// that was truncated away during the backup.
     batch: VecDeque<Option<FilePart>>,
     packs: Vec<String>,
     fetched: Option<FetchedFrames>,
@@ -45,8 +46,8 @@ impl<'a> PartReader<'a> {
         Self { repositories, cipher, manifest, pack_cache, slots, batch, packs, fetched: None }
     }
 
-    /// Returns the next part. Trailing zeros may be omitted, so it can be shorter than its range in
-    /// the file.
+    /// Returns the content of the next part of a backed-up file. Trailing zeros may be omitted, so
+    /// it can be shorter than its range in the file.
     pub(super) async fn next(&mut self) -> Result<Vec<u8>, Error> {
         if self.batch.is_empty() {
             self.fetch_batch().await?;

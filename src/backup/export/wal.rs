@@ -16,7 +16,7 @@ use crate::wal::{self, WalFetcher, WalRange};
 pub struct ExportRange {
     /// The timeline to follow; its ancestors are included.
     pub timeline: Timeline,
-    /// The first LSN.
+    /// The LSN at which the WAL export starts.
     pub from: Lsn,
     /// The LSN up to which WAL is needed; `None` for all archived WAL.
     pub to: Option<Lsn>,
@@ -45,7 +45,7 @@ impl WalExport {
         Self::open(repository, range, end.map(Lsn)).await
     }
 
-    /// Like `segments`, but exports no WAL after `cut`.
+    /// Prepares a WAL export like `segments`, but omits all WAL after the LSN `cut`.
     pub(super) async fn open(
         repository: &OpenRepository,
         range: ExportRange,

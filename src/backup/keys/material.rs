@@ -22,7 +22,7 @@ const TAG_AT: usize = 24;
 const GENERATION_AT: usize = 26;
 const CHECK_AT: usize = 28;
 
-/// HMAC-SHA256 of a label.
+/// Derives a subkey from `key` as the HMAC-SHA256 of `label`.
 pub(super) fn derive_key(key: &[u8], label: impl AsRef<[u8]>) -> [u8; 32] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     hmac::sign(&key, label.as_ref()).as_ref().try_into().expect("SHA-256 has 32 bytes")
@@ -54,7 +54,8 @@ fn cluster_tag(prefix: &str) -> [u8; 2] {
     *derive_key(prefix.as_bytes(), "quorate backup cluster").first_chunk().expect("it is longer")
 }
 
-/// Whether this is a format 2 key that was created for the cluster with this prefix, `CLUSTER/SYSTEM`.
+/// Whether this is a format 2 key that was created for the cluster with this prefix,
+/// `CLUSTER/SYSTEM`.
 pub(super) fn is_of_cluster(key: &Key, prefix: &str) -> bool {
     generation(key) > 0 && key[TAG_AT..GENERATION_AT] == cluster_tag(prefix)
 }
@@ -67,7 +68,7 @@ fn format_2(mut key: Key, prefix: &str, generation: u16) -> Key {
     key
 }
 
-/// The first key of a new repository.
+/// Creates the first encryption key of a new backup repository.
 pub(super) fn first_key(prefix: &str) -> Result<Key, Error> {
     let mut key = [0; 32];
     getrandom::fill(&mut key)

@@ -9,7 +9,8 @@ const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const ROWS: usize = 4;
 const ROW_SYMBOLS: usize = 16;
 
-/// The checksum of a row. That of the last row covers the whole key.
+/// Returns the checksum for one row of a printed encryption key. The last row's checksum covers the
+/// whole key.
 fn row_checksum(row: usize, key: &[u8]) -> [u8; 2] {
     let checked = if row == ROWS - 1 { key } else { &key[row * 8..row * 8 + 8] };
     let text = [b"quorate backup key", &[row as u8][..], checked].concat();

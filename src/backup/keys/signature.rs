@@ -1,7 +1,7 @@
 //! Authenticates the control objects, `id` and `timeline/`, which are not encrypted.
 //!
-//! A signature has one MAC for each key that the writer knew, and any of them suffices. A cluster that lacks the newest key
-//! must still be able to learn that another data center was promoted.
+//! A signature has one MAC for each key that the writer knew, and any of them suffices. A cluster
+//! that lacks the newest key must still be able to learn that another data center was promoted.
 
 use quorate_types::hex;
 use ring::{digest, hmac};
@@ -13,7 +13,8 @@ fn message(name: &str, content: &[u8]) -> Vec<u8> {
     [b"quorate backup control\0", name.as_bytes(), b"\0", content].concat()
 }
 
-/// Identifies an unsigned control object in the record of a key.
+/// Returns the digest under which a key record lists a control object that is valid without a
+/// signature.
 pub(crate) fn unsigned_digest(name: &str, content: &[u8]) -> String {
     hex::encode(&digest::digest(&digest::SHA256, &message(name, content)).as_ref()[..16])
 }

@@ -5,13 +5,14 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 use super::material::{Key, derive_key, generation, key_id};
 
-/// The last part of the name of the marker that a key was printed.
+/// Last path component of the marker object which records that an encryption key was printed.
 const PRINTED: &str = "people";
 const RECORD_PREFIX: &str = "generation-";
-/// Versions that only know format 1 do not find a wrapping with this prefix, so they cannot write with its key.
+/// Name prefix of a wrapped format 2 key. Releases that know only format 1 do not find such an
+/// object, so they cannot write with its key.
 const WRAPPING_PREFIX: &str = "secret-";
 
-/// An object under `key/NUMBER/`.
+/// The kind of a repository object in an encryption key's folder, `key/NUMBER/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyObject<'a> {
     /// The key, wrapped for the secret with this fingerprint.
@@ -22,7 +23,8 @@ pub(super) enum KeyObject<'a> {
     Printed,
 }
 
-/// The key number and the kind of an object; `None` for any other name.
+/// Parses an object name under `key/` into the key ID and the kind of object; `None` for any other
+/// name.
 pub(super) fn parse(name: &str) -> Option<(&str, KeyObject<'_>)> {
     let (number, rest) = name.strip_prefix("key/")?.split_once('/')?;
     let object = match rest.strip_prefix(RECORD_PREFIX) {

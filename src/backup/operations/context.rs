@@ -18,7 +18,7 @@ pub struct BackupContext {
     pub backup: BackupConfig,
     /// All repositories, or only the one that `--repository` selects (read-only then).
     pub repositories: Repositories,
-    /// The index of that repository in the configuration.
+    /// Index in the configuration of the repository that `--repository` selects.
     pub repository: Option<usize>,
     /// The node's configuration, if this machine is a node.
     pub node: Option<Config>,
@@ -56,7 +56,8 @@ impl BackupContext {
                     .push((name.clone(), system.rsplit('/').next().unwrap_or_default().to_owned()));
             }
         }
-        // A location that has lost its backups is an error, which `open` reports, and not an empty list.
+        // A location that has lost its backups is an error, which `open` reports, and not an empty
+        // list.
         for member in self.members().filter(|m| cluster.is_none_or(|name| name == m.cluster)) {
             if clusters.iter().all(|(name, _)| *name != member.cluster) {
                 clusters.extend(member.known_system().map(|system| (member.cluster, system)));
@@ -65,7 +66,7 @@ impl BackupContext {
         Ok(clusters)
     }
 
-    /// Returns the members of this node, or none if its secret is lost.
+    /// Returns the members of this node, or none if the node's control plane secret is lost.
     fn members(&self) -> impl Iterator<Item = scheduler::BackupMember> {
         self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
     }

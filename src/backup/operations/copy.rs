@@ -38,13 +38,13 @@ const SPOOL_DIR: &str = "copy";
 /// is.
 const REPLAY_BYTES_ALLOWED: u64 = 1 << 30;
 
-/// Source and destination of a copy.
+/// Source and destination for cloning a member from the backups.
 #[derive(Debug)]
 pub struct CopyJob {
     pub cluster: String,
-    /// The cluster's member on this node.
+    /// Name of the local member that is cloned from the backups.
     pub member: String,
-    /// The system identifier.
+    /// PostgreSQL system identifier of the cluster to clone.
     pub system: String,
     /// The timeline of the primary that the copy is to follow.
     pub timeline: u32,
@@ -71,10 +71,9 @@ pub enum Error {
     /// The configuration is invalid.
     #[error(transparent)]
     Settings(#[from] crate::daemon::Error),
-    /// The backups are not suitable for this copy.
+    /// The backups are not suitable for cloning this member.
     #[error("{0}")]
     Unusable(String),
-    /// A repository error.
     #[error(transparent)]
     Repository(#[from] crate::Error),
     /// Restoring the files failed.
@@ -86,7 +85,6 @@ pub enum Error {
     /// PostgreSQL's programs or OS user cannot be used.
     #[error("{0}")]
     Host(String),
-    /// A timeline history error.
     #[error(transparent)]
     History(#[from] timeline_history::Error),
     /// A file cannot be written.

@@ -1,4 +1,4 @@
-//! Errors of the operations, and the hints for refusals.
+//! Errors of restore, promotion and demotion, and the hints shown when one is refused.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use quorate_pb::v1;
 use quorate_types::{Lsn, Timeline};
 
-/// Why an operation did not complete.
+/// Why a restore, promotion, demotion or other backup operation did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An argument or the configuration is wrong.
@@ -36,12 +36,13 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Error {
     Error::Failed(error.to_string())
 }
 
-/// A condition that prevents an operation.
+/// A condition that prevents a restore, promotion, demotion or other backup operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("{} is the data directory of member {member}", dir.display())]
     MemberDataDir { dir: PathBuf, member: String },
-    /// `may_be_idle` is set if the target is after the end of the archived WAL.
+    /// The recovery target cannot be reached. `may_be_idle` is set if it is after the end of the
+    /// archived WAL.
     #[error("{reason}")]
     UnreachableTarget { reason: String, may_be_idle: bool },
 

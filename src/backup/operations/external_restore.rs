@@ -23,9 +23,10 @@ use tokio::time::sleep;
 use super::copy::{CopyJob, Error, print_progress, unusable};
 use crate::base::Progress;
 
-/// Timeout for one command. The agent terminates a command that writes nothing much sooner.
+/// Timeout for one command of the external backup tool. The agent terminates a command that writes
+/// nothing much sooner.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Interval between measurements of how much the command has written.
+/// Interval between measurements of how much data the external restore command has written.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shell prefix that kills the process group when the shell exits. To abort a copy the agent kills
@@ -41,7 +42,7 @@ struct ExternalRestore<'a> {
     job: &'a CopyJob,
 }
 
-/// Clones the member with the external commands, and reports progress.
+/// Clones a member with the external backup tool's restore commands, and reports progress.
 pub(super) async fn copy(
     commands: &RestoreCommands,
     settings: &MemberConfig,
@@ -69,7 +70,8 @@ impl ExternalRestore<'_> {
             .env("QUORATE_DATA", &self.job.data_dir)
     }
 
-    /// Fetches a file into `pg_wal`. Returns whether the tool has it.
+    /// Fetches a WAL file from the external backup tool into `pg_wal`. Returns whether the tool has
+    /// the file.
     async fn fetch(&self, name: &str) -> Result<bool, Error> {
         let to = self.job.data_dir.join("pg_wal").join(name);
         let line = self.commands.wal.replace("%f", name).replace("%p", "\"$QUORATE_TO\"");
@@ -167,8 +169,8 @@ impl ExternalRestore<'_> {
         Ok(())
     }
 
-    /// Removes what the tool prepared for its own recovery, and creates the WAL directory at its
-    /// configured location.
+    /// Removes what the external backup tool prepared for its own recovery, and creates the WAL
+    /// directory at its configured location.
     fn prepare(&self, wal: &Path) -> io::Result<()> {
         let ignore_missing = |removed: io::Result<()>| match removed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -27,7 +27,7 @@ const FAILED: u8 = b'!';
 /// manual, `restore_command`).
 const EXIT_ABORT_RECOVERY: u8 = 200;
 
-/// Bytes that are compared or sent at a time. A segment can have 1 GiB.
+/// Buffer size for comparing or sending WAL files. A segment can be as large as 1 GiB.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// First argument with which PostgreSQL runs `hanode` or `hactl` as its `restore_command`.
@@ -106,7 +106,8 @@ fn has_own_history(job: &RecoveryJob<'_>, name: &str, fetched: &Path) -> io::Res
     Ok(first == *b"#" && job.user.run_as(|| local.exists())?)
 }
 
-/// Opens a fetched file with our rights. Its directory belongs to PostgreSQL's user, who could replace it with a link.
+/// Opens a fetched WAL file with this process's permissions. Its directory belongs to PostgreSQL's
+/// OS user, who could replace the file with a link.
 fn open_fetched(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }

@@ -1,8 +1,8 @@
 //! The PostgreSQL settings of a member of a standby cluster.
 //!
-//! The server reads a configuration file in the recovery directory instead of the base backup's, so it has the
-//! cluster's current parameters and rules and this node's certificate. Its only Unix socket is in that private
-//! directory: clients connect by TCP.
+//! The server reads a configuration file in the recovery directory instead of the base backup's, so
+//! it has the cluster's current parameters and rules and this node's certificate. Its only Unix
+//! socket is in that private directory: clients connect by TCP.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,14 +20,15 @@ use super::recover::{CONNINFO_FILE, connection_target};
 const CONFIG_FILE: &str = "standby.conf";
 const HBA_FILE: &str = "standby_hba.conf";
 const IDENT_FILE: &str = "standby_ident.conf";
-/// The rule for TCP connections of a cluster that has no rules.
+/// The `pg_hba.conf` rule for TCP connections if the cluster configuration has no rules.
 const DEFAULT_RULE: &str = "host all all all scram-sha-256";
 /// Replaces an unlimited `max_standby_*_delay`, with which one query could stop replay for good.
 const CONFLICT_DELAY: &str = "30s";
 const REPLICATION_SLOTS_MIN: u32 = 32;
 const RETRY_INTERVAL_PARAMETER: &str = "wal_retrieve_retry_interval";
 
-/// Options of a plain recovery that a server with clients has as well.
+/// The PostgreSQL options of a replay-only recovery that also apply to a standby that serves
+/// clients.
 const RECOVERY_OPTIONS: [&str; 15] = [
     "archive_cleanup_command",
     "archive_mode",
@@ -49,7 +50,8 @@ const RECOVERY_OPTIONS: [&str; 15] = [
 /// How much of the cluster's configuration the server runs with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StandbyMode {
-    /// The full configuration, listening at the member's address.
+    /// PostgreSQL runs with the full cluster configuration and serves reads at the member's
+    /// address.
     Reads,
     /// The full configuration, with the server log on standard error so that `hactl` can show why a
     /// start failed.
@@ -60,7 +62,7 @@ pub(crate) enum StandbyMode {
     NoLibraries,
 }
 
-/// Settings for one run of the server.
+/// PostgreSQL settings for one start of a standby cluster member.
 pub(crate) struct HotStandby<'a> {
     pub(crate) member: &'a quorate_config::MemberConfig,
     /// The member's state directory, where its agent keeps the certificate.
@@ -84,8 +86,8 @@ impl HotStandby<'_> {
         }
     }
 
-    /// Turns the command-line options of a plain recovery into this server's. `floor` has the limits that the WAL
-    /// requires.
+    /// Adapts the command-line options of a replay-only recovery for a standby cluster member.
+    /// `floor` has the minimum server limits that the WAL requires.
     pub(crate) fn adjust_options(
         &self,
         spool: &Path,
@@ -130,7 +132,8 @@ impl HotStandby<'_> {
         set("wal_level", spec.parameters.get("wal_level").map_or("replica", String::as_str));
         // The crash of a client's backend must not stop replay.
         set("restart_after_crash", "on");
-        // If a superuser calls pg_promote(), no commit is acknowledged until the server has been stopped.
+        // If a superuser calls pg_promote(), no commit is acknowledged until the server has been
+        // stopped.
         set("default_transaction_read_only", "on");
         set("synchronous_standby_names", "quorate_standby_cluster");
         for name in ["max_standby_archive_delay", "max_standby_streaming_delay"] {
@@ -189,8 +192,8 @@ impl HotStandby<'_> {
     }
 }
 
-/// Raises `floor` to the limits in a control file. A restart replays older, lower values again, so none is lowered.
-/// Returns whether one rose.
+/// Raises the server limits in `floor` to the values in a `pg_control` file. A restart replays
+/// older, lower values again, so none is lowered. Returns whether one rose.
 pub(crate) fn raise_limits(
     floor: &mut BTreeMap<&'static str, u64>,
     required: &BTreeMap<&'static str, u64>,
@@ -203,7 +206,8 @@ pub(crate) fn raise_limits(
     *floor != before
 }
 
-/// Only this node reaches the socket, so the first rule makes the operator's `local` rules irrelevant.
+/// Builds `pg_hba.conf` for a standby cluster member. Only this node reaches the Unix socket, so a
+/// leading `trust` rule overrides the operator's `local` rules.
 fn render_hba(rules: &[String]) -> String {
     let rules = if rules.is_empty() { DEFAULT_RULE.to_owned() } else { rules.join("\n") };
     format!("local all all trust\n{rules}\n")

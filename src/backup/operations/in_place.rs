@@ -69,8 +69,8 @@ impl<'a> InPlaceRestore<'a> {
         bytes.saturating_mul(1000) / ESTIMATED_BYTES_PER_SECOND
     }
 
-    /// Restores the data next to the member's, and marks it complete. The control plane's restore
-    /// operation then puts it in place.
+    /// Restores the backup next to the member's data directory, and marks the result complete. The
+    /// control plane's restore operation then puts it in place.
     pub async fn stage(self, reporter: &impl ProgressReporter) -> Result<(), Error> {
         let Self { context, options, member, user, layout, repository, selection } = self;
         let backup_tablespaces =

@@ -1,7 +1,8 @@
 //! The server limits that a replay needs.
 //!
-//! A base backup has the configuration of its day, and the primary may have raised a limit since. PostgreSQL copies each
-//! such change from the WAL into `pg_control`, so a replay that finds higher values there is restarted with them.
+//! A base backup has the configuration of its day, and the primary may have raised a limit since.
+//! PostgreSQL copies each such change from the WAL into `pg_control`, so a replay that finds higher
+//! values there is restarted with them.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,17 @@ use quorate_postgres::tools::controldata::{self, Error};
 
 use super::recover::RecoveryJob;
 
-/// Only a hot standby needs this limit. Any other replay runs no background workers.
+/// A server limit that only a hot standby has to raise for WAL replay. Any other replay runs no
+/// background workers.
 const MAX_WORKER_PROCESSES: &str = "max_worker_processes";
-/// PostgreSQL's message when the WAL has more replication origins than fit. `pg_control` does not record that limit.
+/// PostgreSQL's message when the WAL has more replication origins than fit. `pg_control` does not
+/// record that limit.
 const TOO_MANY_ORIGINS: &str = "could not find free replication state";
 const ORIGINS_INITIAL: u64 = 128;
 const ORIGINS_MAX: u64 = 32_768;
 
-/// The highest value seen for each limit. A restart replays older and lower values again, so they never decrease.
+/// The highest value that WAL replay has seen for each server limit, such as `max_connections`. A
+/// restart replays older and lower values again, so they never decrease.
 #[derive(Debug, Clone)]
 pub(super) struct ReplayLimits {
     values: BTreeMap<&'static str, u64>,
@@ -32,7 +36,7 @@ impl ReplayLimits {
         Ok(limits)
     }
 
-    /// Raises the limits to at least `required`. Returns whether any rose.
+    /// Raises the server limits for WAL replay to at least `required`. Returns whether any rose.
     pub(super) fn include(&mut self, required: &BTreeMap<&'static str, u64>) -> bool {
         let before = self.values.clone();
         for (name, value) in
@@ -44,7 +48,7 @@ impl ReplayLimits {
         self.values != before
     }
 
-    /// Raises the limits to the higher values that were given with `--set`.
+    /// Raises the server limits for WAL replay to any higher values given with `--set`.
     pub(super) fn include_settings(&mut self, settings: &SetOverrides) {
         let given = |name: &&'static str| Some((*name, settings.get(name)?.parse().ok()?));
         let given = self.values.keys().filter_map(given).collect();
@@ -69,7 +73,7 @@ impl ReplayLimits {
         self.include(&required)
     }
 
-    /// The limits as PostgreSQL parameters.
+    /// Returns the server limits for WAL replay as PostgreSQL parameter names and values.
     pub(super) fn parameters(&self) -> Vec<(&'static str, String)> {
         self.values.iter().map(|(name, value)| (*name, value.to_string())).collect()
     }

@@ -19,7 +19,7 @@ pub struct PausedRestore {
     timeline: Timeline,
     /// The end of the replayed WAL.
     end: Lsn,
-    /// The target as text, only compared for equality.
+    /// The recovery target as text, only compared for equality.
     target: String,
     time_micros: Option<u64>,
 }
@@ -46,14 +46,15 @@ impl PausedRestore {
         })
     }
 
-    /// Reads the record. Returns `None` if there is none or a server is running in the data
-    /// directory.
+    /// Reads the record of where a restore has paused. Returns `None` if there is none or a server
+    /// is running in the data directory.
     pub fn read(data: &Path, user: &OsUser) -> Option<Self> {
         let text = files::as_user(user, data, || files::read_if_exists(&data.join(PAUSED_FILE)));
         serde_json::from_slice(&text.ok()??).ok().filter(|_| server_in(data).is_none())
     }
 
-    /// Whether the data is still the paused standby of this cluster, and `wal_range` has the WAL that follows it.
+    /// Whether the data is still the paused standby of this cluster, and `wal_range` has the WAL
+    /// that follows it.
     pub fn is_continued_by(
         &self,
         control: &ControlData,
@@ -68,7 +69,8 @@ impl PausedRestore {
             && self.end <= wal_range.to
     }
 
-    /// Whether it is certain that the replay has not passed `target`. PostgreSQL would not always notice that it has.
+    /// Whether it is certain that the replay has not passed `target`. PostgreSQL would not always
+    /// notice that it has.
     pub fn precedes(&self, target: &RecoveryTarget, inclusive: bool) -> bool {
         self.target == describe(target, inclusive)
             || match target {

@@ -31,9 +31,11 @@ const PROMOTION_LOCK: &str = "promotion.lock";
 const FOLLOWER_LOCK: &str = "follower.lock";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The follower holds the promotion lock for a moment when it tests it.
+/// Timeout for acquiring the promotion lock. The standby cluster's follower task holds it briefly
+/// when testing it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The follower's server writes a restartpoint when it stops.
+/// Timeout for a standby cluster member's PostgreSQL to stop, which includes writing a
+/// restartpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Replay that finds no more WAL for this long is at the end.
 const END_OF_WAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -70,7 +72,7 @@ pub enum Error {
     },
 }
 
-/// Takes a lock; `None` if another process holds it.
+/// Tries to lock the file at `path`; `None` if another process holds the lock.
 fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().create(true).append(true).mode(0o600).open(path)?;
     match file.try_lock() {
@@ -95,12 +97,13 @@ pub(crate) fn is_requested(state_dir: &Path) -> bool {
     matches!(try_lock(&state_dir.join(PROMOTION_LOCK)), Ok(None))
 }
 
-/// The lock that the follower holds while it works on the data; `None` during a promotion.
+/// Takes the lock that a standby cluster's follower task holds while it uses the data directory;
+/// `None` during a promotion.
 pub(crate) fn lock_for_follower(state_dir: &Path) -> io::Result<Option<File>> {
     if is_requested(state_dir) { Ok(None) } else { try_lock(&state_dir.join(FOLLOWER_LOCK)) }
 }
 
-/// Keeps the follower from using the member's data directory until dropped.
+/// Keeps a standby cluster's follower task from using the member's data directory until dropped.
 #[derive(Debug)]
 pub struct FollowerPause {
     _locks: [File; 2],
@@ -129,7 +132,8 @@ pub struct PromotionRehearsal<'a> {
     pub spec: &'a ClusterSpec,
     /// End of the WAL in the repository. It may lie inside a record.
     pub end: Lsn,
-    /// The LSN that replay must reach: the token's, if there is one.
+    /// The LSN that replay must reach before the promotion: that of the demotion token, if one was
+    /// given.
     pub required: Lsn,
 }
 
@@ -162,7 +166,8 @@ impl PromotionRehearsal<'_> {
             };
             let outcome =
                 recover::run_standby(job, repository, recovery, &floor, &adjust, watch).await;
-            // If the WAL needs higher limits, the server pauses (version 13 exits) and the control file has them.
+            // If the WAL needs higher limits, the server pauses (version 13 exits) and the control
+            // file has them.
             if matches!(outcome, Ok(Ok(None))) || !raise_limits(&mut floor, &required().await?) {
                 return match outcome?? {
                     None => Ok(()),
@@ -172,7 +177,7 @@ impl PromotionRehearsal<'_> {
         }
     }
 
-    /// Waits for the end of the WAL. Returns the LSN if the server pauses before it.
+    /// Waits until the standby has replayed all WAL. Returns the replay LSN if it pauses earlier.
     async fn wait_for_end_of_wal(
         &self,
         mut session: SqlSession,

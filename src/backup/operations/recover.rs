@@ -1,8 +1,9 @@
 //! Replays WAL in a restored data directory.
 //!
-//! PostgreSQL runs as a standalone server: no client can connect, and it does not archive. At the target it is either
-//! promoted and shut down ([`recover`]), or stopped with its WAL ending there ([`recover_and_truncate`], [`recover_and_pause`]). Only the server of a
-//! standby cluster keeps replaying, and may stream.
+//! PostgreSQL runs as a standalone server: no client can connect, and it does not archive. At the
+//! target it is either promoted and shut down ([`recover`]), or stopped with its WAL ending there
+//! ([`recover_and_truncate`], [`recover_and_pause`]). Only the server of a standby cluster keeps
+//! replaying, and may stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -41,9 +42,10 @@ use crate::restore::{
 use crate::scheduler::OpenRepository;
 use crate::wal::{self, DamageStop, WalFetcher};
 
-/// Effectively unlimited, because recovery takes as long as there is WAL to replay.
+/// Timeout for WAL recovery. It is effectively unlimited, because recovery takes as long as there
+/// is WAL to replay.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Interval between checks of the server's state.
+/// Interval between checks of the recovering PostgreSQL server's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the shutdown, including its checkpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -60,7 +62,7 @@ const HBA_FILE: &str = "pg_hba.conf";
 pub(crate) const CONNINFO_FILE: &str = "source.conf";
 /// Port number in the name of the server's socket.
 pub(crate) const PORT: &str = standalone::PORT;
-/// A target that no WAL reaches.
+/// A recovery target LSN so high that replay never reaches it.
 const UNREACHABLE_LSN: Lsn = Lsn(u64::MAX >> 1);
 
 /// Why a recovery failed.
@@ -78,20 +80,20 @@ pub enum Error {
     /// The configuration files cannot be rewritten.
     #[error(transparent)]
     Configuration(#[from] standalone::Error),
-    /// A repository error.
     #[error(transparent)]
     Repository(#[from] crate::Error),
     /// PostgreSQL's OS user cannot run the `restore_command`.
     #[error("user {user} cannot run {}, which fetches the log: {reason}", program.display())]
     Program {
         user: String,
-        /// The copy of this program in the spool directory.
+        /// Path of the copy of this executable in the spool directory, which PostgreSQL runs as its
+        /// `restore_command`.
         program: PathBuf,
         reason: String,
     },
     #[error("PostgreSQL did not reach the target: {reason}\nEnd of the server log:\n{log}")]
     Recovery {
-        /// The cause, as far as it is known.
+        /// Why the recovery failed, as far as it is known.
         reason: String,
         /// The last lines of the server log.
         log: String,
@@ -103,7 +105,7 @@ pub enum Error {
 pub struct RecoveryProgress {
     /// Number of distinct WAL segments that PostgreSQL has received.
     pub segments: AtomicU64,
-    /// Number of the segment after the newest one received.
+    /// Number of the WAL segment after the newest one that PostgreSQL has received.
     next_segment: AtomicU64,
     problem: Mutex<Option<String>>,
     repository_unreachable: AtomicBool,
@@ -115,7 +117,8 @@ pub struct RecoveryProgress {
 }
 
 impl RecoveryProgress {
-    /// For a replay that treats damaged WAL as its end. The caller must check `stop` afterwards.
+    /// Creates the progress tracker for a replay that treats damaged WAL as the end of the WAL. The
+    /// caller must check `stop` afterwards.
     pub fn stopping_at_damage(stop: &DamageStop) -> Self {
         Self { damage: Some(stop.clone()), ..Self::default() }
     }
@@ -126,7 +129,7 @@ impl RecoveryProgress {
         self.finished.load(Ordering::Relaxed)
     }
 
-    /// Counts a segment, unless a restarted replay asks for it again.
+    /// Counts a fetched WAL segment as progress, unless a restarted replay requests it again.
     pub(crate) fn count_segment(&self, number: u64) {
         if self.next_segment.fetch_max(number + 1, Ordering::Relaxed) <= number {
             self.segments.fetch_add(1, Ordering::Relaxed);
@@ -172,7 +175,8 @@ pub struct RecoveryJob<'a> {
     pub binaries: &'a Binaries,
     /// OS user that runs PostgreSQL.
     pub user: &'a OsUser,
-    /// Path of this program, which fetches the WAL. The user need not have access to it.
+    /// Path of this executable, which PostgreSQL runs to fetch WAL. PostgreSQL's OS user need not
+    /// have access to it.
     pub program: &'a Path,
 }
 
@@ -300,7 +304,8 @@ pub async fn recover_and_truncate(
     }
 }
 
-/// Like [`recover_and_truncate`], and leaves a standalone server that starts read-only at the target.
+/// Like [`recover_and_truncate`], and leaves a standalone server that starts read-only at the
+/// target.
 ///
 /// # Errors
 /// As [`recover_and_truncate`].
@@ -396,7 +401,7 @@ pub async fn run_standby<'a, T>(
     .await
 }
 
-/// The kind of server that replays.
+/// How PostgreSQL runs while it replays WAL, and what it does at the recovery target.
 #[derive(Clone, Copy)]
 enum ReplayMode<'a> {
     /// A server that is promoted at the target.
@@ -440,7 +445,8 @@ pub async fn recover_with<'a, T>(
     }
 }
 
-/// Runs the server once. The callback is taken when the server accepts connections.
+/// Starts PostgreSQL for one attempt at WAL replay. The callback is consumed once the server
+/// accepts connections.
 async fn replay_once<'a, T>(
     job: &RecoveryJob<'_>,
     repository: &OpenRepository,
@@ -652,8 +658,8 @@ async fn ensure_runnable(job: &RecoveryJob<'_>, spool: &Path) -> Result<PathBuf,
     }
 }
 
-/// Waits until the server has finished recovery. `stale_lock` is the content of the lock file left by a
-/// killed server.
+/// Waits until the server has finished recovery. `stale_lock` is the content of the lock file left
+/// by a killed server.
 async fn wait_until_ready(
     job: &RecoveryJob<'_>,
     stale_lock: &str,

@@ -20,7 +20,8 @@ const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0
 pub(crate) struct ReplaySample {
     /// False if the server was promoted manually.
     pub(crate) in_recovery: bool,
-    /// PostgreSQL pauses when the WAL requires higher limits than it was started with.
+    /// Whether WAL replay is paused. PostgreSQL pauses when the WAL requires higher limits than it
+    /// was started with.
     pub(crate) paused: bool,
     pub(crate) replayed: Lsn,
     /// End of the primary's WAL, while the server streams.
@@ -50,7 +51,7 @@ impl ReplaySample {
 pub(crate) struct ReplayProgress {
     pub(crate) replayed: Lsn,
     pub(crate) advanced_at: Instant,
-    /// Whether the server was observed waiting for WAL at this LSN.
+    /// Whether the standby was observed waiting for more WAL at its current replay LSN.
     exhausted: bool,
 }
 

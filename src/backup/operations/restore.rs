@@ -26,11 +26,12 @@ use crate::restore::{self, RecoveryTarget};
 use crate::scheduler::{self, Catalog, OpenRepository, RestorePlan};
 use crate::wal::{self, DamageStop, WalRange};
 
-/// Timeout for the control plane, which a restore does not require.
+/// Timeout for requests to the control plane during a restore, which also works without it.
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NO_WAL: &str = "there is no WAL that leads there";
-/// Number of timelines to skip if the repository cannot say which one is free.
+/// Number of timeline IDs that a restored server skips if the repository cannot say which one is
+/// free.
 const TIMELINES_SKIPPED: u32 = 8;
 
 /// What to restore, and how to replay its WAL.
@@ -55,7 +56,7 @@ pub fn parse_settings(arguments: &[String]) -> Result<SetOverrides, Error> {
     SetOverrides::parse(arguments).map_err(|error| Error::InvalidInput(error.to_string()))
 }
 
-/// Shell commands for the restored server.
+/// Shell commands that an operator can use with the restored PostgreSQL server.
 #[derive(Debug, Serialize)]
 pub struct ServerCommands {
     pub start_command: String,
@@ -127,7 +128,8 @@ pub struct StandaloneOutcome {
 }
 
 impl StandaloneDestination {
-    /// Refuses the data directory of a member. With `pause`, the server stays in recovery.
+    /// Creates the destination of a standalone restore, and refuses a member's data directory. With
+    /// `pause`, the server stays in recovery.
     pub fn new(
         context: &BackupContext,
         data: PathBuf,
@@ -170,14 +172,15 @@ pub(super) async fn archived_wal_range(repository: &OpenRepository) -> Result<Wa
     repository.latest_wal_range().await.map_err(failed)?.ok_or_else(|| failed(NO_WAL))
 }
 
-/// The backup and the WAL that lead to a target.
+/// The base backup and the WAL selected to reach a recovery target.
 pub struct RestoreSelection {
     pub plan: RestorePlan,
     pub catalog: Catalog,
 }
 
 impl RestoreSelection {
-    /// Chooses the backup and the WAL. `cluster_id` is the name and the system identifier.
+    /// Chooses the base backup and the WAL for a restore. `cluster_id` is the cluster's name and
+    /// system identifier.
     pub async fn resolve(
         options: &RestoreOptions,
         context: &BackupContext,
@@ -220,7 +223,8 @@ impl RestoreSelection {
         Ok(Self { plan, catalog })
     }
 
-    /// Explains why the files were not restored, and names a backup that does not need the damaged object.
+    /// Explains why the files were not restored, and names a backup that does not need the damaged
+    /// object.
     async fn explain_failure(
         &self,
         repository: &OpenRepository,

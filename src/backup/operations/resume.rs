@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The transfer of a cluster's backups to this control plane.
 pub struct BackupTransfer<'a> {
     pub cluster: String,
-    /// The system identifier.
+    /// PostgreSQL system identifier of the restored cluster.
     pub system: String,
     pub previous_owner: RepositoryOwner,
     new_owner: RepositoryOwner,
@@ -92,7 +92,8 @@ impl<'a> BackupTransfer<'a> {
         wait_until_running(self.node, self.member, timeout).await
     }
 
-    /// Takes over the key and the repositories. Call [`Self::check`] first.
+    /// Transfers the backup repositories and their encryption key to this control plane. Call
+    /// [`Self::check`] first.
     pub async fn execute(self) -> Result<(), Error> {
         let Self { previous_owner, new_owner, context, secrets, history, repository, .. } = self;
         // Rewrap the key first: that step alone takes nothing from the previous owner.

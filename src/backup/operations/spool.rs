@@ -19,7 +19,8 @@ use super::work_dir;
 use crate::restore::server_in;
 
 const LOCK_FILE: &str = "postmaster.pid";
-/// Timeout for acquiring the lock. A process that only tests the lock holds it briefly.
+/// Timeout for locking a recovery's spool directory. A process that only tests the lock holds it
+/// briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the spool directory of a data directory. Its location has space for a few WAL files.
@@ -55,8 +56,8 @@ pub(crate) async fn acquire(user: &OsUser, spool: &Path) -> io::Result<File> {
     }
 }
 
-/// Checks whether a lock file certainly belongs to a server other than a recovery. Its fifth line
-/// is the server's socket directory, once there is one.
+/// Checks whether a `postmaster.pid` certainly belongs to a server other than a recovery. Its fifth
+/// line is the server's socket directory, once there is one.
 fn belongs_to_other_server(lock: &str, data: &Path) -> bool {
     lock.lines()
         .nth(4)
@@ -80,7 +81,8 @@ pub(crate) fn clear_stale_lock_file(user: &OsUser, data: &Path) -> io::Result<St
     })?
 }
 
-/// Reads the lock file without blocking on a FIFO that PostgreSQL's user may have put in its place.
+/// Reads `postmaster.pid` without blocking on a FIFO that PostgreSQL's OS user may have put in its
+/// place.
 fn read_lock_file(file: &Path) -> io::Result<Option<String>> {
     let content = files::read_if_exists(file).map_err(io::Error::other)?;
     Ok(content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))

@@ -39,7 +39,8 @@ use crate::scheduler::OpenRepository;
 use crate::wal::{WalRange, WalSource, WalUploader};
 use crate::{Keys, Repositories, RepositoryOwner};
 
-/// Delay after which two concurrent promotions can see each other.
+/// Delay after taking ownership of the repositories, so that two concurrent promotions can detect
+/// each other.
 const OWNERSHIP_SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for PostgreSQL to stop here, which includes flushing its buffers.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -67,7 +68,8 @@ impl DemotionToken {
         Ok(Self { timeline, end: end.parse().map_err(|_| InvalidToken)? })
     }
 
-    /// Returns what is missing if the archived WAL does not extend to this token.
+    /// Returns a refusal that names the missing WAL if the archived WAL ends before this demotion
+    /// token.
     fn missing_wal(self, archived: &WalRange) -> Option<Refusal> {
         let lineage = &archived.lineage;
         let at = lineage.0.iter().position(|epoch| epoch.epoch.timeline() == self.timeline);
@@ -191,9 +193,9 @@ pub struct PromoteOptions {
     pub accept_data_loss: bool,
     /// PostgreSQL parameters of the promoted cluster, as `NAME=VALUE`.
     pub set: Vec<String>,
-    /// Whether only [`Promotion::prepare`] is called, which then changes nothing.
+    /// Whether to only run the checks in [`Promotion::prepare`] and change nothing.
     pub dry_run: bool,
-    /// Who asks, for the event history.
+    /// Who requested the promotion, for the event history.
     pub requested_by: String,
 }
 
@@ -248,7 +250,7 @@ impl<'a> Promotion<'a> {
         Ok(Self { context, options, local, configuration, archived_until: archived.until })
     }
 
-    /// Returns the time up to which the repositories had all commits during the checks.
+    /// Returns the time up to which all commits were archived when the promotion's checks ran.
     pub fn archived_until(&self) -> WallMillis {
         self.archived_until
     }
@@ -517,7 +519,8 @@ async fn take_ownership(
     Ok(())
 }
 
-/// Has the control plane adopt the data, and waits for the primary.
+/// Has the control plane adopt the promoted member's data directory, and waits until the cluster
+/// has a primary.
 async fn adopt(
     client: &mut Client,
     cluster: &str,
@@ -579,9 +582,9 @@ pub struct Demotion<'a> {
     local: LocalClusterMember<'a>,
     /// Whether another data center already owns the cluster.
     deposed: bool,
-    /// Whether the control plane still has the cluster.
+    /// Whether the cluster to demote still exists in the local control plane.
     exists: bool,
-    /// The removal of the cluster, as a dry run.
+    /// The request that removes the cluster from the control plane, with its dry-run flag set.
     request: v1::RemoveClusterRequest,
 }
 
@@ -596,9 +599,9 @@ impl<'a> Demotion<'a> {
     ) -> Result<Self, Error> {
         let local = LocalClusterMember::load(context, cluster, member).await?;
         let (cluster, control_plane) = (local.cluster.clone(), local.node.control_plane.as_str());
-        // Another data center may have been promoted because this one was presumed lost. The cluster
-        // here has then been removed automatically, or is about to be. An earlier attempt may also have
-        // removed it.
+        // Another data center may have been promoted because this one was presumed lost. The
+        // cluster here has then been removed automatically, or is about to be. An earlier attempt
+        // may also have removed it.
         let deposed = !local.owning_control_plane().is_empty()
             && local.owning_control_plane() != control_plane;
         let exists = cluster_exists(client, &cluster).await?;
@@ -656,7 +659,8 @@ impl<'a> Demotion<'a> {
     }
 }
 
-/// Makes sure that the other data center gets a change of the configuration that was made a moment ago.
+/// Stores the cluster configuration in the repositories before a demotion, so that the other data
+/// center gets even the latest change.
 async fn store_configuration(
     client: &mut Client,
     local: &LocalClusterMember<'_>,

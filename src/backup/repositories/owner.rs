@@ -43,12 +43,12 @@ pub struct RepositoryOwner {
     pub control_plane: String,
 }
 
-/// The content of `id`.
+/// The content of a repository's `id` object: its identity and its owner.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct IdObject {
     #[serde(flatten)]
     owner: RepositoryOwner,
-    /// Random for each repository: two addresses with one number are the same repository.
+    /// Random ID of the repository. Two addresses with the same ID are the same repository.
     site: String,
     /// The number of the last ownership change. It increases, and is the first timeline that the
     /// new owner may use.
@@ -89,7 +89,8 @@ impl IdObject {
         RepositoryIdentity { id: self.site.clone(), accepted: self.accepted, turn: self.turn }
     }
 
-    /// The fields that all repositories of a cluster share.
+    /// Serializes the ownership fields of the `id` object, which all repositories of a cluster
+    /// share.
     fn ownership(&self) -> Vec<u8> {
         let RepositoryOwner { cluster, system, control_plane } = &self.owner;
         serde_json::to_vec(&(cluster, system, control_plane, self.turn))
@@ -101,7 +102,7 @@ impl IdObject {
         [self.ownership(), own].concat()
     }
 
-    /// Serializes the object, signed if there are keys.
+    /// Serializes the repository's `id` object, signed if keys are given.
     fn to_bytes(&self, keys: Option<&Keys>) -> Bytes {
         let signature = keys.map(|keys| keys.sign(ID_OBJECT, &self.signed_content()));
         let signed = Self { signature, ..self.clone() };
@@ -123,16 +124,18 @@ impl IdObject {
     }
 }
 
-/// The expectations of one process about the repositories of one cluster. Views of [`Repositories`] share it.
+/// The owner, identities and keys that one process expects a cluster's repositories to have. Views
+/// of [`Repositories`] share it.
 #[derive(Debug)]
 pub(super) struct OwnershipClaim {
-    /// `None` for a process that does not write as the owner.
+    /// The owner on whose behalf this process writes to the repositories; `None` if it does not
+    /// write as the owner.
     owner: Option<RepositoryOwner>,
     /// The prefix of the cluster, `CLUSTER/SYSTEM`.
     base: String,
     /// The keys that authenticate control objects.
     keys: Option<Keys>,
-    /// The number of the change by which the repositories became the owner's.
+    /// Sequence number of the ownership change that gave the repositories to this owner.
     change_number: AtomicU64,
     admissions: Mutex<Admissions>,
 }
@@ -165,8 +168,8 @@ fn deposed_error(owner: &RepositoryOwner, id: &IdObject) -> Option<Error> {
 }
 
 impl Repositories {
-    /// Returns a view whose control objects `keys` authenticate and whose identities must match
-    /// `known`.
+    /// Returns a view of the repositories that authenticates control objects with `keys` and
+    /// requires the identities in `known`.
     pub(crate) fn authenticated(&self, keys: &Keys, known: RepositoryIdentities) -> Self {
         let claim = OwnershipClaim::new(None, &self.base, Some(keys.clone()), known);
         Self { claim: Some(claim.into()), ..self.clone() }
@@ -333,7 +336,8 @@ impl Repositories {
         }
     }
 
-    /// The `id` with the last change of ownership, of the repositories that answer.
+    /// Returns the `id` object with the latest ownership change among the repositories that
+    /// respond.
     async fn newest_id(&self) -> Result<Option<IdObject>, Error> {
         let mut ids = self.read_ids().await?.into_iter();
         Ok(if without(Mutant::FirstSiteNamesOwner) {
@@ -365,7 +369,7 @@ impl Repositories {
         }
     }
 
-    /// The `id` of one repository; `None` if it has none, and none is expected.
+    /// Reads one repository's `id` object; `None` if it has none and none is expected.
     async fn read_id(&self, repository: &Repository) -> Result<Option<IdObject>, StoreError> {
         let text = repository.get(&self.full_name(ID_OBJECT), None).await?;
         match &self.claim {
@@ -376,9 +380,11 @@ impl Repositories {
         }
     }
 
-    /// Digests of the ownership that the repositories state now, for the record of the first format 2 key.
+    /// Returns digests of the ownership in the repositories' current `id` objects. The first format
+    /// 2 key records them as valid without a signature.
     pub(crate) async fn id_digests(&self) -> Result<Vec<String>, Error> {
-        // Signed ones count too: a repository that is unreachable now may state the same without a signature.
+        // Signed ones count too: a repository that is unreachable now may state the same without a
+        // signature.
         Ok(self
             .read_ids()
             .await?

@@ -43,7 +43,7 @@ const FAILURE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of missing objects that are tracked. A comparison finds the rest.
 const MISSING_MAX: usize = 10_000;
 
-/// The timeout for a transfer of this size.
+/// Returns the timeout for transferring `bytes` to or from a repository.
 fn transfer_timeout(bytes: u64) -> Duration {
     RESPONSE_TIMEOUT + Duration::from_secs(bytes / RATE_MIN)
 }
@@ -51,7 +51,7 @@ fn transfer_timeout(bytes: u64) -> Duration {
 /// The recent failures of a repository.
 #[derive(Debug, Default)]
 struct HealthRecord {
-    /// Number of consecutive failures.
+    /// Number of consecutive failed requests to the repository.
     failures: u32,
     /// The repository is avoided until this time.
     backoff_until: Option<Instant>,
@@ -64,10 +64,11 @@ struct HealthRecord {
 /// The objects that a repository is known to lack.
 #[derive(Debug, Default)]
 struct MissingObjects {
-    /// By name: true if the object exists but is damaged.
+    /// Names of the objects that the repository lacks. The value is true if the object exists but
+    /// is damaged.
     names: BTreeMap<String, bool>,
-    /// More may be missing: there were too many to track, or other processes wrote while the
-    /// repository was unreachable.
+    /// Whether the repository may lack further objects: there were too many to track, or other
+    /// processes wrote while it was unreachable.
     may_be_more: bool,
 }
 
@@ -83,12 +84,13 @@ pub(crate) struct Repository {
     conditional_writes: AtomicBool,
     health: Mutex<HealthRecord>,
     missing: Mutex<MissingObjects>,
-    /// Number of responses received.
+    /// Number of responses received from this repository.
     response_count: AtomicU64,
     requests: Arc<RequestCounters>,
     deletion: Mutex<DeletionState>,
     read_back: Mutex<ReadBack>,
-    /// False once the store has rejected the checksum header and accepted the same write without it.
+    /// False once the store has rejected the checksum header and accepted the same write without
+    /// it.
     checksums: AtomicBool,
 }
 
@@ -110,7 +112,7 @@ impl Repository {
         }
     }
 
-    /// The configured address.
+    /// Returns the repository's configured address.
     pub fn address(&self) -> &str {
         &self.config.address
     }
@@ -139,13 +141,13 @@ impl Repository {
         self.health.lock_unpoisoned().unresponsive = true;
     }
 
-    /// The current failure, if any.
+    /// Returns the repository's current error, if any.
     pub fn failure(&self) -> Option<String> {
         let reason = self.health.lock_unpoisoned().last_error.clone();
         reason.or_else(|| self.read_back_failure())
     }
 
-    /// Records that an object is missing or damaged here.
+    /// Records that an object is missing or damaged in this repository.
     pub fn mark_missing(&self, name: &str, damaged: bool) {
         let mut missing = self.missing.lock_unpoisoned();
         if missing.names.len() < MISSING_MAX || missing.names.contains_key(name) {
@@ -186,7 +188,8 @@ impl Repository {
         (missing.names.len(), missing.may_be_more)
     }
 
-    /// Records the start of a comparison, which finds the missing objects that were not tracked.
+    /// Records the start of a comparison with the other repositories, which finds the missing
+    /// objects that were not tracked.
     pub fn start_comparison(&self) {
         self.missing.lock_unpoisoned().may_be_more = false;
     }
@@ -251,8 +254,8 @@ impl Repository {
         response
     }
 
-    /// Sends a request within a timeout. With `reload`, a refused request is repeated once with credentials and
-    /// certificates read again.
+    /// Sends a request within a timeout. With `reload`, a refused request is repeated once with
+    /// credentials and certificates read again.
     async fn request<T, F>(
         &self,
         time_limit: Duration,
@@ -325,7 +328,8 @@ impl Repository {
         };
         let checksum = self.checksums.load(Ordering::Relaxed);
         let mut response = put(checksum).await;
-        // Object Lock requires the checksum header, and some stores reject it, each with an error of its own.
+        // Object Lock requires the checksum header, and some stores reject it, each with an error
+        // of its own.
         if self.target.kind == RepositoryKind::S3
             && response
                 .as_ref()
@@ -357,11 +361,13 @@ impl Repository {
         self.read_back(name, content).await
     }
 
-    /// Writes an object unless one of this name exists. The same content is no error: a response may have been lost.
+    /// Writes an object unless one of this name exists. The same content is no error: a response
+    /// may have been lost.
     pub async fn create(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
         match self.put_new(name, content).await {
             Ok(()) => self.read_back(name, content).await,
-            // A store that corrupts objects must not look like a second writer when the write is retried.
+            // A store that corrupts objects must not look like a second writer when the write is
+            // retried.
             Err(store_error) if store_error.kind == FailureKind::Exists => {
                 Err(self.read_back_failure_of(name).unwrap_or(store_error))
             }

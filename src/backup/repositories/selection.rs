@@ -10,7 +10,7 @@ use super::repository::Repository;
 use super::{Backoff, Repositories, RepositoryConfig};
 use crate::Error;
 
-/// This process's observations of one repository, beyond its last error.
+/// The outages and damaged objects that this process has observed in one repository.
 #[derive(Debug, Default)]
 pub(super) struct SharedObservations(Mutex<Observations>);
 
@@ -18,7 +18,8 @@ pub(super) struct SharedObservations(Mutex<Observations>);
 struct Observations {
     /// When the current outage began, and the repository's response count at that time.
     outage: Option<(Instant, u64)>,
-    /// The first object that had to be read from another repository.
+    /// The first object that was damaged or missing in this repository and had to be read from
+    /// another.
     first_damaged: Option<String>,
 }
 
@@ -102,7 +103,8 @@ impl Repositories {
         self.read_only
     }
 
-    /// These repositories, with the same prefix, retry time and claim.
+    /// Returns a view of only the repositories in `configs`, keeping the current prefix, retry
+    /// timeout and ownership claim.
     pub(super) fn subset(&self, configs: &[RepositoryConfig]) -> Result<Self, Error> {
         let (base, retry_timeout, read_only) =
             (self.base.clone(), self.retry_timeout, self.read_only);
@@ -165,8 +167,8 @@ impl Repositories {
             && self.repositories.iter().any(works)
     }
 
-    /// Whether even one request is not worth its timeout: the repository is down and has just
-    /// timed out.
+    /// Checks whether to skip a repository without sending a request, because it is down and has
+    /// just timed out.
     pub(super) fn is_skipped(&self, repository: &Repository) -> bool {
         repository.is_unresponsive() && repository.is_backing_off() && self.is_down(repository)
     }

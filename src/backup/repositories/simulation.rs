@@ -18,7 +18,8 @@ const STEPS: usize = 60;
 struct World {
     dir: tempfile::TempDir,
     rng: StdRng,
-    /// The unreachable repository. One is always reachable.
+    /// Index of the repository that is currently unreachable in the simulation. One is always
+    /// reachable.
     unreachable: Option<usize>,
 }
 

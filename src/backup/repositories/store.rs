@@ -1,8 +1,9 @@
 //! Builds the client of a repository from its settings, and writes and deletes objects through it.
 //!
-//! Only the servers that the settings name are contacted. The libraries would otherwise search for credentials, follow
-//! redirects and take proxies from the environment. The one exception is Google with `credentials = "instance"`, which
-//! prefers gcloud's application default credentials if that file exists.
+//! Only the servers that the settings name are contacted. The libraries would otherwise search for
+//! credentials, follow redirects and take proxies from the environment. The one exception is Google
+//! with `credentials = "instance"`, which prefers gcloud's application default credentials if that
+//! file exists.
 
 mod directory;
 pub(super) mod http;
@@ -68,11 +69,11 @@ pub(super) enum OpenError {
 /// The client of one repository's object store or directory.
 #[derive(Debug)]
 pub(super) struct StoreClient {
-    /// Reads and listings go here directly.
+    /// The underlying object store client, used directly for reads and listings.
     pub objects: Arc<dyn ObjectStore>,
     /// A client of the same S3 bucket, for stores that reject the checksum header.
     without_checksum: Option<Arc<dyn ObjectStore>>,
-    /// Set for a directory, with its canonical path.
+    /// The file system client and canonical path, if the repository is a directory.
     directory: Option<(Arc<LocalFileSystem>, PathBuf)>,
     attributes: Attributes,
     requests: Arc<RequestCounters>,
@@ -121,7 +122,7 @@ fn s3_endpoint(config: &RepositoryConfig, bucket: &str) -> String {
     }
 }
 
-/// Adds credentials and the options that only S3 has.
+/// Configures the S3 client builder with a repository's credentials and S3-specific options.
 fn s3_builder(
     config: &RepositoryConfig,
     credentials: StaticCredentials,
@@ -306,7 +307,8 @@ impl StoreClient {
         Ok(deleted)
     }
 
-    /// Removes the leftovers of killed writes and empty folders below `prefix`. Object stores have neither.
+    /// Removes the leftovers of killed writes and empty folders below `prefix`. Object stores have
+    /// neither.
     pub async fn sweep(&self, prefix: &str) -> object_store::Result<usize> {
         let Some((files, root)) = &self.directory else { return Ok(0) };
         let folder = match prefix {

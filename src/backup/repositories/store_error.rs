@@ -27,10 +27,11 @@ pub(crate) enum FailureKind {
     ForeignOwner,
 }
 
-/// Refusals to which the caller has a specific reaction.
+/// The kinds of rejected object store requests that callers handle specially.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StoreRefusal {
-    /// The credentials are valid, but a permission or a retention policy forbids the operation. Holds the error code.
+    /// The credentials are valid, but a permission or a retention policy forbids the operation.
+    /// Holds the error code.
     Denied(String),
     /// The store objects to the form of the request, possibly to a header.
     BadRequest,
@@ -123,7 +124,7 @@ pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
     }
 }
 
-/// Classifies an error without a response by its root cause.
+/// Classifies an object store request that failed without an HTTP response, by its root cause.
 fn classify_transport_error(source: &object_store::Error) -> StoreError {
     let deepest = root_cause(source).to_string();
     if causes(source).any(|error| error.to_string().starts_with("tunnel error")) {

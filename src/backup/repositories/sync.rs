@@ -12,10 +12,12 @@ use crate::Error;
 use crate::mutant::{Mutant, without};
 use crate::wal::{SLICE_BYTES, WalChunk};
 
-/// The folder that is copied last, because its manifests refer to other objects.
+/// The folder of backup manifests. It is copied between repositories last, because manifests refer
+/// to other objects.
 const MANIFEST_FOLDER: &str = "backup";
 
-/// The greatest length of each object, and the repositories that have that length.
+/// For each object name, its greatest size in any repository and the repositories whose copy has
+/// that size.
 type Listing = BTreeMap<String, (u64, Vec<usize>)>;
 
 impl Repositories {
@@ -36,8 +38,8 @@ impl Repositories {
         })
     }
 
-    /// Checks whether a repository may lack more objects than are recorded. [`Repositories::compare`]
-    /// finds them.
+    /// Checks whether a repository may lack more objects than are recorded.
+    /// [`Repositories::compare`] finds them.
     pub fn may_differ(&self) -> bool {
         self.repositories.iter().any(|repository| repository.missing_count().1)
     }
@@ -48,9 +50,10 @@ impl Repositories {
         self.repositories.iter().for_each(Repository::mark_may_differ);
     }
 
-    /// Compares the repositories, and records the objects that each lacks for [`Repositories::catch_up`].
-    /// Only names that `wanted` accepts count, so that a deleted object which one repository has
-    /// kept does not come back. Names without `/` belong to each repository alone.
+    /// Compares the repositories, and records the objects that each lacks for
+    /// [`Repositories::catch_up`]. Only names that `wanted` accepts count, so that a deleted object
+    /// which one repository has kept does not come back. Names without `/` belong to each
+    /// repository alone.
     ///
     /// # Errors
     /// A repository cannot be listed.
@@ -114,8 +117,9 @@ impl Repositories {
         self.catch_up_with(|_, _| true).await
     }
 
-    /// Like [`Repositories::catch_up`], but copies only content that `is_intact` accepts for its name. A
-    /// read proves only the bytes that it asked for, and the source may be damaged elsewhere.
+    /// Like [`Repositories::catch_up`], but copies only content that `is_intact` accepts for its
+    /// name. A read proves only the bytes that it asked for, and the source may be damaged
+    /// elsewhere.
     ///
     /// # Errors
     /// As with [`Repositories::catch_up`].
@@ -153,7 +157,8 @@ impl Repositories {
         failed.map_or(Ok(copied), Err)
     }
 
-    /// Copies one object to a repository. False if no other has it intact: it was removed, or is left to a check.
+    /// Copies one object to a repository that lacks it. Returns false if no other repository has it
+    /// intact: it was removed, or is left to the repository check.
     async fn copy_object(
         &self,
         index: usize,

@@ -13,9 +13,9 @@ use crate::wal::WalRange;
 /// A range of LSNs and times that a restore can reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoveryWindow {
-    /// The first and last LSN.
+    /// The first and last LSN that a restore can reach.
     pub lsns: (Lsn, Lsn),
-    /// The first and last time.
+    /// The earliest and latest time that a restore can reach.
     pub times: (WallMillis, WallMillis),
 }
 
@@ -37,7 +37,7 @@ pub struct BackupChoice<'a> {
 /// The reason why no backup reaches a target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectionError {
-    /// No backup is on the lineage with all the WAL that it needs.
+    /// No base backup is on the target timeline's history with all the WAL that it needs.
     #[error(
         "no base backup has all WAL that leads to timeline {epoch}: take one with `hactl backup now`"
     )]
@@ -163,7 +163,7 @@ fn is_usable_with(backup: &BackupSummary, wal_range: &WalRange) -> bool {
 }
 
 impl RecoveryTarget {
-    /// The target in messages.
+    /// Describes the recovery target for messages.
     pub fn describe(&self) -> String {
         match self {
             Self::Latest => "the end of the WAL".to_owned(),
@@ -182,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// A backup whose LSNs, times and transaction IDs have the same values.
+    /// Creates a test backup that uses the same numbers for its LSNs, times and transaction IDs.
     fn backup(id: &str, epoch: u64, stop: u64) -> BackupSummary {
         BackupSummary {
             id: id.to_owned(),

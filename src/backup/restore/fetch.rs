@@ -1,5 +1,5 @@
-//! Fetches frames from packs with few, concurrent range requests. An incremental backup has blocks
-//! in the packs of many earlier days.
+//! Fetches frames (compressed, encrypted backup data) from pack objects with few, concurrent range
+//! requests. An incremental backup has blocks in the packs of many earlier days.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,20 +13,20 @@ use crate::{Error, Repositories};
 /// Maximum gap between two frames that are read with one request. Reading the gap is cheaper than
 /// another request.
 const GAP_BYTES_MAX: u64 = 64 << 10;
-/// Size at which a batch of frames is full. It equals the size of a pack.
+/// Size at which a batch of backup frames to download is full. It equals the size of a pack object.
 const BATCH_BYTES: u64 = 6 << 20;
-/// Maximum number of concurrent requests.
+/// Maximum number of concurrent range requests when fetching backup data.
 const CONCURRENT_REQUESTS: usize = 16;
 
-/// A batch of frames to fetch.
+/// A batch of frames (compressed, encrypted backup data) to download from pack objects.
 #[derive(Default)]
 pub struct FrameBatch {
     frames: BTreeSet<Frame>,
-    /// Upper bound of the bytes that are read for the frames.
+    /// Upper bound of the bytes downloaded for this batch of backup frames.
     bytes: u64,
 }
 
-/// The fetched byte ranges, by pack and offset.
+/// Byte ranges downloaded from a backup's pack objects, by pack and offset.
 pub struct FetchedFrames(BTreeMap<(u32, u64), Bytes>);
 
 /// Returns the size of the gap between two frames, if one request reads both.
@@ -51,7 +51,8 @@ impl FrameBatch {
         self.bytes >= BATCH_BYTES
     }
 
-    /// Fetches the frames. `packs` has the names of their packs.
+    /// Downloads this batch of backup frames. `packs` has the names of the pack objects that hold
+    /// them.
     pub async fn fetch(
         self,
         repositories: &Repositories,
@@ -77,7 +78,7 @@ impl FrameBatch {
 }
 
 impl FetchedFrames {
-    /// Returns a frame, still encrypted.
+    /// Returns the downloaded bytes of one backup frame, still encrypted.
     pub fn get(&self, frame: Frame) -> Option<&[u8]> {
         let (&(pack, begin), bytes) =
             self.0.range(..=(frame.pack, frame.offset.into())).next_back()?;

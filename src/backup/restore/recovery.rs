@@ -48,19 +48,19 @@ impl PartialOrd<WallMicros> for WallMillis {
 /// The point at which a recovery ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecoveryTarget {
-    /// The end of the WAL.
+    /// Recovery continues to the end of the WAL.
     Latest,
     /// A time. Transactions committed until then are replayed.
     Time(WallMicros),
     Lsn(Lsn),
     /// A restore point, made by `pg_create_restore_point`.
     Name(String),
-    /// A transaction ID.
+    /// Recovery stops at the transaction with this ID.
     Transaction(u64),
 }
 
 impl RecoveryTarget {
-    /// The target for a point in time.
+    /// Creates a recovery target for a point in time.
     pub fn time(at: impl Into<WallMicros>) -> Self {
         Self::Time(at.into())
     }
@@ -77,12 +77,12 @@ impl RecoveryTarget {
 /// The action at the recovery target: `recovery_target_action`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum TargetAction {
-    /// The server becomes a primary.
+    /// At the recovery target, the server is promoted to primary.
     #[default]
     Promote,
     /// The server pauses replay and accepts read-only queries, for inspection.
     Pause,
-    /// The server shuts down.
+    /// At the recovery target, the server shuts down.
     Shutdown,
 }
 

@@ -27,16 +27,16 @@ const WAL_DIR: &str = "pg_wal";
 
 /// A directory that a restore writes to.
 pub struct TargetDir {
-    /// The data directory.
+    /// The data directory being restored.
     pub data: PathBuf,
-    /// Manifest indexes of the files that already had content.
+    /// Indexes in the backup manifest of the files that already had content before the restore.
     pub existing_files: BTreeSet<u32>,
     /// The locked marker file, which excludes other restores until the last thread has exited.
     _lock: File,
 }
 
 impl TargetDir {
-    /// The path to which an entry is written.
+    /// Returns the path to which an entry of the backup manifest is restored.
     pub fn path(&self, entry: &ManifestEntry) -> PathBuf {
         match entry.path.0 == CONTROL_FILE.as_bytes() {
             true => self.data.join(STAGED_CONTROL_FILE),
@@ -228,8 +228,8 @@ fn external_links(job: &RestoreJob, manifest: &Manifest) -> BTreeMap<PathBuf, Pa
     tablespaces.chain(wal).collect()
 }
 
-/// Creates and locks the marker file. The threads of a canceled restore exit soon, and must not
-/// write after this restore has begun.
+/// Locks the restore's target directory through its marker file. The threads of a canceled restore
+/// exit soon, and must not write after this restore has begun.
 fn lock_directory(job: &RestoreJob) -> Result<File, Error> {
     let (path, started) = (job.data.join(MARKER_FILE), Instant::now());
     loop {
@@ -258,8 +258,8 @@ pub fn is_unfinished(data: &Path) -> bool {
     data.join(MARKER_FILE).exists() && !data.join(CONTROL_FILE).exists()
 }
 
-/// Creates the top directories for the job's owner, who may lack the permission to. Everything else
-/// is done as that user.
+/// Creates the top-level directories of a restore for the files' owner, who may lack the permission
+/// to do so. Everything else is done as that user.
 pub fn create_top_directories(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
     validate_target(job, manifest)?;
     let Some(owner) = job.owner else { return Ok(()) };
@@ -270,8 +270,9 @@ pub fn create_top_directories(job: &RestoreJob, manifest: &Manifest) -> Result<(
         .try_for_each(|dir| chown_empty_dir(dir, owner).map_err(Error::at(dir)))
 }
 
-/// Gives a missing or empty directory to `owner`. It follows only symbolic links that belong to this process's user, and
-/// holds each directory open, so that `owner` cannot redirect it. Behind any other link it does nothing.
+/// Gives a missing or empty directory to `owner`. It follows only symbolic links that belong to
+/// this process's user, and holds each directory open, so that `owner` cannot redirect it. Behind
+/// any other link it does nothing.
 fn chown_empty_dir(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     // SAFETY: a system call without arguments.
     let euid = unsafe { libc::geteuid() };
@@ -303,8 +304,8 @@ fn chown_empty_dir(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     Ok(())
 }
 
-/// Validates and prepares the directory. Afterwards all files exist with their final length, and no
-/// server can start there.
+/// Validates and prepares the target directory of a restore. Afterwards all files exist with their
+/// final length, and no server can start there.
 pub fn prepare(
     job: &RestoreJob,
     manifest: &Manifest,

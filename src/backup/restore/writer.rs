@@ -21,7 +21,8 @@ use crate::base::part::{self, BLOCK_BYTES, Block, FilePart, Frame, PART_BYTES};
 use crate::base::throttle::{Progress, RateLimiter};
 use crate::{Cipher, Repositories};
 
-/// Amount of file data per batch. One pack can describe this much.
+/// Amount of file data that a restore thread handles per batch. One pack object can describe this
+/// much.
 const BATCH_BYTES: u64 = 64 << 20;
 
 /// A file part to restore: the index of its manifest entry, its index in the file, and the index of
@@ -33,13 +34,13 @@ struct PartRef {
     list: u32,
 }
 
-/// Parts whose block lists are in one pack.
+/// A unit of restore work: the file parts whose block lists are stored in one pack object.
 struct PartBatch {
     pack: u32,
     parts: Vec<PartRef>,
 }
 
-/// A part, and which of its blocks must be fetched.
+/// A part of a file being restored, and which of its blocks must be fetched from the backup.
 struct MissingBlocks {
     part_ref: PartRef,
     part: FilePart,
@@ -142,7 +143,8 @@ pub async fn write_files(
     Ok(())
 }
 
-/// Splits the work into batches, by the pack that holds each part's block list.
+/// Splits the files to restore into batches, by the pack object that holds each file part's block
+/// list.
 fn batches(manifest: &Manifest) -> Vec<PartBatch> {
     let mut packs: BTreeMap<u32, Vec<PartRef>> = BTreeMap::new();
     for (entry, file) in (0..).zip(&manifest.list.entries) {
@@ -241,7 +243,7 @@ impl RestoreWriter {
         Ok(MissingBlocks { part_ref, part, blocks })
     }
 
-    /// Writes the missing blocks of a part.
+    /// Writes the fetched blocks of one file part to the restored file.
     fn write(
         &self,
         missing: &MissingBlocks,
@@ -270,7 +272,8 @@ impl RestoreWriter {
         Ok(())
     }
 
-    /// Returns a buffer for the part with the missing blocks at their offsets.
+    /// Assembles a buffer for one part of a restored file, with the fetched blocks at their
+    /// offsets.
     fn content(
         &self,
         missing: &MissingBlocks,
@@ -309,7 +312,7 @@ impl RestoreWriter {
         Ok(content)
     }
 
-    /// Syncs files until none is left.
+    /// Syncs restored files to disk until none is left.
     fn sync(&self) -> Result<(), Error> {
         run_as_user(self.user.as_ref(), &self.target_dir.data, || self.sync_files())
     }

@@ -11,13 +11,13 @@ const DAY_MS: u64 = 86_400_000;
 /// How many backups to keep, however old they are. Periods are in UTC, and weeks start on Monday.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RetentionCounts {
-    /// The newest backups, with all WAL since the oldest of them. One is always kept.
+    /// Number of newest backups to keep, with all WAL since the oldest of them. One is always kept.
     pub backups: usize,
-    /// The last backup of each of this many weeks.
+    /// Number of weeks for which the last backup of the week is kept.
     pub weekly: usize,
-    /// The last backup of each of this many months.
+    /// Number of months for which the last backup of the month is kept.
     pub monthly: usize,
-    /// The last backup of each of this many years.
+    /// Number of years for which the last backup of the year is kept.
     pub yearly: usize,
 }
 
@@ -48,7 +48,8 @@ impl RetentionCounts {
         kept
     }
 
-    /// The time from which `backups` keeps all WAL, if it asks for more than the newest backup.
+    /// Returns the time from which count-based retention keeps all WAL, if it keeps more than the
+    /// newest backup.
     pub(super) fn wal_from(self, newest: &[&RetentionBackup]) -> Option<WallMillis> {
         let oldest = newest.iter().take(self.backups).next_back();
         oldest.filter(|_| self.backups > 1).map(|backup| backup.ended)

@@ -12,9 +12,10 @@ use super::{
 use crate::base::{self, BackupList, BackupSummary};
 use crate::{Cipher, Error, Repositories, test_restore, wal};
 
-/// The folder of expiry marks. Each object holds all marks, and the newest counts.
+/// The repository folder that records which objects are marked for expiry. Each object in it holds
+/// all marks, and only the newest is used.
 const MARKS_FOLDER: &str = "mark";
-/// Maximum size of an object with marks.
+/// Maximum size of the stored list of objects that are marked for expiry.
 const MARKS_BYTES_MAX: usize = 256 << 20;
 
 /// The result of one expiry run.
@@ -188,8 +189,8 @@ fn end_marker(
     (is_last && is_after_backup).then_some(last)
 }
 
-/// Finds the packs that no backup needs. Those after the newest backup belong to one that is
-/// running or will be resumed.
+/// Finds the pack objects that no base backup needs. Packs newer than the newest backup belong to
+/// one that is running or will be resumed.
 async fn unneeded_packs(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -221,7 +222,7 @@ pub async fn marked_for_expiry(
     Ok(marks(repositories, cipher).await?.1)
 }
 
-/// Returns the names of all objects with marks, and the marks in the newest.
+/// Returns the names of all stored lists of expiry marks, and the marks in the newest list.
 async fn marks(
     repositories: &Repositories,
     cipher: &Cipher,

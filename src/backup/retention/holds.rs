@@ -12,22 +12,23 @@ use crate::{Cipher, Error, Repositories};
 const PREFIX: &str = "hold";
 const BYTES_MAX: usize = 64;
 
-/// An operator's decision about one backup.
+/// An operator's decision to keep, release or expire one backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
     /// Retention never removes the backup.
     Keep,
-    /// Retention decides again.
+    /// The backup is subject to the normal retention rules again.
     Release,
     /// The backup is removed, even if a repository brings it back.
     Expire,
 }
 
-/// The decisions in a repository.
+/// The operators' decisions to keep, release or expire backups, as stored in the repositories.
 #[derive(Debug, Default)]
 pub struct Holds {
-    /// By backup: the decision in force, and the names of all its objects in order.
+    /// For each backup: the operator's current decision, and the names of all its decision objects
+    /// in order.
     all: BTreeMap<String, (Hold, Vec<String>)>,
 }
 
@@ -53,7 +54,7 @@ impl Holds {
         Ok(Self { all })
     }
 
-    /// The backups with this decision.
+    /// Returns the backups for which an operator's current decision is `wanted`.
     pub fn backups_with(&self, wanted: Hold) -> BTreeSet<String> {
         let all = self.all.iter().filter(|(_, (hold, _))| *hold == wanted);
         all.map(|(backup, _)| backup.clone()).collect()
@@ -78,7 +79,7 @@ impl Holds {
         repositories.create(&name, cipher.encrypt(&name, &text).into()).await
     }
 
-    /// The objects of decisions about backups that no longer exist.
+    /// Returns the names of the stored operator decisions about backups that no longer exist.
     pub(super) fn obsolete(&self, exists: impl Fn(&str) -> bool) -> Vec<String> {
         let gone = self.all.iter().filter(|(backup, _)| !exists(backup));
         gone.flat_map(|(_, (_, names))| names.iter().cloned()).collect()

@@ -7,24 +7,24 @@ use crate::scheduler::OpenRepository;
 use crate::test_restore::Verification;
 use crate::{Cipher, Error, Repositories};
 
-/// The reason why an operator's request was not carried out.
+/// Why a request to keep, release or expire a backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HoldError {
     #[error(transparent)]
     Repository(#[from] Error),
     #[error("there is no backup {0:?}: `hactl backup list` shows their names")]
     UnknownBackup(String),
-    /// Keeping the backup would promise a restore that fails.
+    /// The backup cannot be kept because it lacks an object, so restoring it would fail.
     #[error("backup {backup} can no longer be restored: {missing} is missing")]
     Incomplete {
         backup: String,
-        /// An object that the backup needs.
+        /// Name of a missing object that the backup needs.
         missing: String,
     },
     /// An operator has pinned the backup.
     #[error("backup {0} is kept by hand: run `hactl backup keep --release {0}` first")]
     Pinned(String),
-    /// No other backup restores the current data.
+    /// The backup cannot be expired because no other backup restores the current data.
     #[error(
         "backup {0} is the last good one that leads to the current data: run `hactl backup now` first"
     )]
@@ -136,7 +136,7 @@ mod tests {
     use crate::retention::{GRACE_MS, RetentionRules, expire_backups};
     use crate::wal::WalChunk;
 
-    /// Three daily backups, and readable WAL at the end.
+    /// Creates a test repository with three daily backups and readable WAL at the end.
     async fn three_days(dir: &std::path::Path) -> (OpenRepository, Vec<String>) {
         let repositories = Repositories::directory(dir).unwrap();
         let keys = crate::Keys::open(&repositories, &[b"secret"]).await.unwrap();

@@ -1,4 +1,5 @@
-//! Decides when the primary uploads WAL: every interval while clients write, and rarely while the cluster is idle.
+//! Decides when the primary uploads WAL: every interval while clients write, and rarely while the
+//! cluster is idle.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use super::Intervals;
 use crate::Error;
 use crate::wal::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, durable_end};
 
-/// After the server stops answering, `pg_wal` is checked for this long: a shutdown checkpoint can take minutes.
+/// Time for which `pg_wal` is still checked for WAL to archive after PostgreSQL stops responding. A
+/// shutdown checkpoint can take minutes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The primary's flush LSN at one tick.
@@ -19,7 +21,7 @@ pub(super) struct FlushPoint {
     pub(super) lsn: Lsn,
     /// The next transaction ID, read after `lsn`.
     pub(super) next_xid: u32,
-    /// When the tick began.
+    /// Start time of the scheduler tick that read the flush LSN.
     pub(super) at: Instant,
 }
 
@@ -30,7 +32,7 @@ pub(super) struct Archiver {
     timeline: Timeline,
     intervals: Intervals,
     latest: FlushPoint,
-    /// `None` before the first upload.
+    /// Scans new WAL for client activity; `None` before the first upload.
     scanner: Option<IdleScanner>,
     /// When the last upload completed, and whether it contained client activity.
     last_upload: Option<(Instant, bool)>,
@@ -69,13 +71,13 @@ impl Archiver {
         self.uploader.gaps().len()
     }
 
-    /// Makes the next tick with pending WAL upload it, even if it is idle.
+    /// Makes the next scheduler tick upload any pending WAL, even if the cluster is idle.
     pub(super) fn request_upload(&mut self) {
         self.requested = true;
     }
 
-    /// Uploads the pending WAL if that is due. Returns whether every client commit up to `flush` is archived, and the
-    /// error of a failed upload, which the next tick retries.
+    /// Uploads the pending WAL if that is due. Returns whether every client commit up to `flush` is
+    /// archived, and the error of a failed upload, which the next tick retries.
     pub(super) async fn tick(
         &mut self,
         flush: FlushPoint,
@@ -102,7 +104,8 @@ impl Archiver {
         let Some((uploaded_at, was_active)) = self.last_upload else { return true };
         let wait = match (is_idle && may_defer, was_active) {
             (false, _) => self.intervals.archive,
-            // This upload dates the repository after the last commit, for restores to a time without the cluster.
+            // This upload dates the repository after the last commit, for restores to a time
+            // without the cluster.
             (true, true) => self.intervals.settle.max(self.intervals.archive),
             (true, false) => self.intervals.idle,
         };
@@ -132,8 +135,8 @@ impl Archiver {
         Ok(())
     }
 
-    /// Uploads all valid WAL in `pg_wal` without asking the server, which has stopped or is stopping. Returns whether
-    /// another call may find more.
+    /// Uploads all valid WAL in `pg_wal` without asking the server, which has stopped or is
+    /// stopping. Returns whether another call may find more.
     pub(super) async fn drain(&mut self) -> Result<bool, Error> {
         let is_first = self.draining_since.is_none();
         let since = *self.draining_since.get_or_insert_with(Instant::now);

@@ -19,7 +19,8 @@ use crate::{Error, Repositories, test_restore};
 /// Timeout and poll interval of the wait for a new backup's WAL.
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which a running job renews its work marker.
+/// Interval at which a running backup or test restore renews the repository marker that announces
+/// it to other members.
 const MARKER_RENEW_INTERVAL: Duration = Duration::from_secs(300);
 /// Age at which a work marker is considered left behind by a killed process. It allows for 15
 /// minutes of clock skew.
@@ -79,7 +80,8 @@ impl WorkKind {
         repositories.create(&name, bytes::Bytes::from_static(b"\n")).await.map(|()| name)
     }
 
-    /// Removes this member's markers except `retained`, and all stale markers.
+    /// Removes this member's work-in-progress markers from the repositories except `retained`, and
+    /// all stale markers.
     async fn remove_markers(
         self,
         member: &str,
@@ -98,7 +100,8 @@ impl WorkKind {
         }
     }
 
-    /// Returns the time of the newest valid marker of another member.
+    /// Returns the time of the newest valid repository marker by which another member announces a
+    /// running job.
     pub(super) async fn other_member_marker(
         self,
         member: &str,
@@ -126,7 +129,8 @@ pub async fn take_base_backup(
     progress: &Arc<Progress>,
 ) -> Result<base::BackupSummary, base::Error> {
     let server_error = |error: connection::Error| base::Error::Server(error.to_string());
-    // A backup only reads to find what it can reuse, so it need not wait for a repository that is down.
+    // A backup only reads to find what it can reuse, so it need not wait for a repository that is
+    // down.
     let repository = &repository.skip_unreachable();
     // After a failed test restore, nothing is reused from earlier backups.
     let test_restores = test_restore::read(&repository.repositories, &repository.cipher).await?;

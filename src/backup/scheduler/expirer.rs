@@ -28,7 +28,8 @@ pub(super) struct Expirer {
 }
 
 impl Expirer {
-    /// Starts the task. It keeps what `rules` require, and the last verified backup.
+    /// Starts the task that expires old backups. It keeps what `rules` require, and the last
+    /// verified backup.
     pub(super) fn start(repository: OpenRepository, rules: RetentionRules) -> Self {
         let (report, problem) = watch::channel(None);
         let has_removed = Arc::<AtomicBool>::default();
@@ -36,7 +37,8 @@ impl Expirer {
         Self { task, problem, has_removed }
     }
 
-    /// Whether objects have expired since the last call, which moves the start of the recovery window.
+    /// Whether objects have expired since the last call, which moves the start of the recovery
+    /// window.
     pub(super) fn take_removed(&self) -> bool {
         self.has_removed.swap(false, Ordering::Relaxed)
     }

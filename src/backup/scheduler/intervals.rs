@@ -10,11 +10,11 @@ pub(super) const TICK: Duration = Duration::from_secs(1);
 /// How often a member uses the repositories. Only `archive` is an option; tests shorten the others.
 #[derive(Debug, Clone, Copy)]
 pub struct Intervals {
-    /// Between WAL uploads while clients write.
+    /// Interval between WAL uploads while clients write.
     pub archive: Duration,
-    /// From the last client write to the one upload that follows it.
+    /// Delay from the last client write to the one WAL upload that follows it.
     pub settle: Duration,
-    /// Between WAL uploads while the cluster is idle.
+    /// Interval between WAL uploads while the cluster is idle.
     pub idle: Duration,
     /// Least time between two checks that the repositories still belong to this control plane.
     pub ownership: Duration,
@@ -22,7 +22,8 @@ pub struct Intervals {
     pub release: Duration,
     /// Between the primary's checks for backups and test restores that no member has announced.
     pub listing: Duration,
-    /// Between surveys while members cannot announce changes, or while another member's work is awaited.
+    /// Interval between surveys of the backup repositories while members cannot announce changes,
+    /// or while another member's work is awaited.
     pub survey: Duration,
 }
 
@@ -40,7 +41,8 @@ impl Intervals {
         }
     }
 
-    /// The longest whole fraction of `archive` that is at most [`TICK`].
+    /// Returns the scheduler's tick length: the archive interval divided by the smallest integer
+    /// that makes it at most [`TICK`].
     pub(super) fn tick(&self) -> Duration {
         let ticks = self.archive.as_millis().div_ceil(TICK.as_millis()).max(1);
         self.archive / u32::try_from(ticks).unwrap_or(u32::MAX)

@@ -19,26 +19,30 @@ use super::{BackupScheduler, OpenRepository, QUERY_TIMEOUT, RepositoryWatch, Sch
 use crate::Error;
 use crate::wal::WalSource;
 
-/// The state of the loop until its next error. Dropping it aborts its background tasks.
+/// State of the backup scheduler's loop until its next error. Dropping it aborts its background
+/// tasks.
 struct LoopState {
     maintenance: Maintenance,
     /// The primary's running listing of backups and test restores.
     listing: JoinSet<Result<Vec<String>, Error>>,
     last_listing: Instant,
-    /// The running survey.
+    /// The background task that is surveying the backup repositories.
     surveying: JoinSet<Result<RepositorySurvey, Error>>,
     ownership: OwnershipCheck,
     releases: ReleaseSchedule,
     source: WalSource,
-    /// Waits for every repository. For work that runs concurrently with the loop.
+    /// Repository client that waits for every repository, for work that runs concurrently with the
+    /// scheduler loop.
     background_repository: OpenRepository,
-    /// Waits only for a quorum, because any wait in the loop delays WAL archiving.
+    /// Repository client that waits only for a quorum, because any wait in the scheduler loop
+    /// delays WAL archiving.
     repository: OpenRepository,
     watch: Arc<RepositoryWatch>,
 }
 
 impl BackupScheduler {
-    /// Connects to the server, opens the repositories, and ticks until either fails.
+    /// Connects to PostgreSQL, opens the backup repositories, and runs the scheduler loop until
+    /// either fails.
     pub(super) async fn serve(&mut self) -> Result<Infallible, SchedulerError> {
         let mut session = SqlSession::new(self.member.server.clone(), QUERY_TIMEOUT);
         let mut state = self.open(&mut session).await?;
@@ -90,7 +94,7 @@ impl BackupScheduler {
         })
     }
 
-    /// Runs each step once, and waits until the next tick is due.
+    /// Runs each step of the backup scheduler once, and waits until the next tick is due.
     async fn tick(
         &mut self,
         state: &mut LoopState,
@@ -121,7 +125,8 @@ impl BackupScheduler {
         Ok(())
     }
 
-    /// Acts on refresh requests and new keys. Returns whether all members announce their changes.
+    /// Handles requests to reread the repositories, and new encryption keys. Returns whether all
+    /// members announce their repository changes.
     async fn receive_changes(&mut self, watch: &RepositoryWatch) -> Result<bool, Error> {
         let token = self.cluster_token;
         let is_announced = self.receive_refresh().await;
@@ -169,7 +174,8 @@ impl BackupScheduler {
         Ok(())
     }
 
-    /// Announces backups and test restores that a completed listing found and the last survey did not.
+    /// Announces backups and test restores that a completed listing found and the last survey did
+    /// not.
     fn collect_listing(&mut self, state: &mut LoopState) {
         if let Some(Ok(Ok(records))) = state.listing.try_join_next()
             && self.records.as_ref().is_some_and(|known| *known != records)

@@ -8,9 +8,11 @@ use super::repository_sync::RepositorySync;
 use super::{BackupPolicy, BackupScheduler, OpenRepository};
 use crate::retention::RetentionRules;
 
-/// The maintenance tasks of one member. Dropping it stops them.
+/// One member's background tasks for retention and repository synchronization. Dropping it stops
+/// them.
 pub(super) struct Maintenance {
-    /// Present on the primary, with the timeline that it was started for.
+    /// The task that expires old backups, with the timeline that it was started for. Present only
+    /// on the primary.
     expirer: Option<(Timeline, Expirer)>,
     repository_sync: RepositorySync,
     repository: OpenRepository,

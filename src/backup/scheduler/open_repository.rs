@@ -19,19 +19,19 @@ mod tests;
 pub struct OpenRepository {
     /// The repositories, below the prefix of the cluster.
     pub repositories: Repositories,
-    /// Encrypts and decrypts. It follows key rotations.
+    /// Encrypts and decrypts repository objects. It follows key rotations.
     pub cipher: Cipher,
-    /// The keys themselves.
+    /// The repositories' encryption keys.
     pub keys: Keys,
 }
 
 /// The secrets of the control plane, as one node has them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
-    /// The secret from the node's file first, and the one in force last. They differ only during a
-    /// change.
+    /// The control plane secrets that the node accepts: the one from its file first, and the one in
+    /// force last. They differ only while the secret is being changed.
     pub accepted: Vec<String>,
-    /// The previous secret.
+    /// The control plane secret that was in force before the current one.
     pub former: Option<String>,
 }
 
@@ -62,7 +62,8 @@ impl BackupMember {
         }
     }
 
-    /// The system identifier of the cluster whose repositories this member knows. Reads two small files.
+    /// The system identifier of the cluster whose repositories this member knows. Reads two small
+    /// files.
     pub fn known_system(&self) -> Option<String> {
         let state = MemberState::load(self, None);
         (!state.repositories.is_empty()).then_some(state.system)
@@ -91,14 +92,14 @@ pub struct RepositoryWatch {
     state: Mutex<WatchState>,
 }
 
-/// The changes that are allowed while the repositories are opened.
+/// What opening the backup repositories may create or replace.
 #[derive(Clone, Copy)]
 enum OpenMode {
-    /// Use the existing keys.
+    /// Open the repositories with their existing encryption keys.
     Use,
-    /// Create the first key if there is none.
+    /// Create the first encryption key if the repositories have none.
     Initialize,
-    /// Accept the location with this index, whatever it holds.
+    /// Accept the location with this index as a repository of the cluster, whatever it holds.
     Accept(usize),
 }
 
@@ -200,8 +201,9 @@ impl RepositoryWatch {
         self.state.lock_unpoisoned()
     }
 
-    /// Notices a change of the secret, a directory that was swapped, and a repository that is back. Costs no request to a
-    /// bucket otherwise, so it can be called every second. Returns whether there is a new key.
+    /// Notices a change of the secret, a directory that was swapped, and a repository that is back.
+    /// Costs no request to a bucket otherwise, so it can be called every second. Returns whether
+    /// there is a new key.
     ///
     /// # Errors
     /// The repositories must be opened again: the error says why.
@@ -210,8 +212,8 @@ impl RepositoryWatch {
         Ok(self.take_new_key())
     }
 
-    /// Like [`RepositoryWatch::poll`], and also checks buckets for their identity, their owner and new keys. That costs one
-    /// GET and one LIST each.
+    /// Like [`RepositoryWatch::poll`], and also checks buckets for their identity, their owner and
+    /// new keys. That costs one GET and one LIST each.
     ///
     /// # Errors
     /// As for [`RepositoryWatch::poll`].
@@ -237,7 +239,8 @@ impl RepositoryWatch {
     async fn check(&self, all: bool) -> Result<(), Error> {
         let checked = async {
             let has_changed = self.refresh_secrets().await?;
-            // An unreachable repository is reported by its health, and checked before the next write.
+            // An unreachable repository is reported by its health, and checked before the next
+            // write.
             self.repository.repositories.recheck(all || has_changed).await?;
             self.repository.keys.require_newest()?;
             self.rotate_if_exposed().await
@@ -247,9 +250,10 @@ impl RepositoryWatch {
         checked
     }
 
-    /// Returns whether the secrets have changed.
+    /// Rereads the node's control plane secrets, and returns whether they have changed.
     async fn refresh_secrets(&self) -> Result<bool, Error> {
-        // A file that is being replaced may be unreadable for a moment. The node raises the alarm if that lasts.
+        // A file that is being replaced may be unreadable for a moment. The node raises the alarm
+        // if that lasts.
         let Some(secrets) = self.member.blocking(BackupMember::read_secrets).await? else {
             return Ok(false);
         };
@@ -293,7 +297,8 @@ impl RepositoryWatch {
         repositories.recheck(true).await
     }
 
-    /// Begins a new encryption key. Other processes use it after [`Repositories::check_interval`] at the latest.
+    /// Begins a new encryption key. Other processes use it after [`Repositories::check_interval`]
+    /// at the latest.
     ///
     /// # Errors
     /// Too few repositories have it. Those that do pass it on to the members.
@@ -336,8 +341,8 @@ fn empty_location_error(repositories: &Repositories, member: &BackupMember) -> E
 }
 
 impl OpenRepository {
-    /// Opens the repositories for a member, like [`RepositoryWatch::open`], but never creates the first key. A read-only
-    /// selection of them is opened as by [`OpenRepository::read_for`].
+    /// Opens the repositories for a member, like [`RepositoryWatch::open`], but never creates the
+    /// first key. A read-only selection of them is opened as by [`OpenRepository::read_for`].
     ///
     /// # Errors
     /// As there, or there is no key yet.
@@ -366,7 +371,8 @@ impl OpenRepository {
         Ok(Self::read_on_node(member, system, &repositories, None, &secrets).await?.0)
     }
 
-    /// Opens the repositories under a cluster's prefix with printed keys, with secrets, or with both. Never writes.
+    /// Opens the repositories under a cluster's prefix with printed keys, with secrets, or with
+    /// both. Never writes.
     ///
     /// # Errors
     /// No repository answers, the printed key is wrong, or nothing yields a key.
@@ -384,8 +390,9 @@ impl OpenRepository {
         .await
     }
 
-    /// Like [`OpenRepository::read`], on the node of `member`: locations that do not hold the repository which the member knows are left
-    /// out, and returned as errors. With secrets the member's own keys are used too.
+    /// Like [`OpenRepository::read`], on the node of `member`: locations that do not hold the
+    /// repository which the member knows are left out, and returned as errors. With secrets the
+    /// member's own keys are used too.
     ///
     /// # Errors
     /// As there, or no location holds its repository.
@@ -470,7 +477,8 @@ pub async fn rotate_key(
     Ok(watch.repository)
 }
 
-/// Accepts what the location with this index holds now as the repository there, for all members of the cluster.
+/// Accepts what the location with this index holds now as the repository there, for all members of
+/// the cluster.
 ///
 /// # Errors
 /// The server or the location does not answer, or the location belongs to another control plane.

@@ -10,18 +10,20 @@ use super::{Intervals, RepositoryWatch};
 use crate::Error;
 use crate::wal::TimelineLsn;
 
-/// Runs the checks in the background, one at a time. Dropping it aborts a running check.
+/// Checks in the background, one check at a time, that this control plane still owns the
+/// repositories. Dropping it aborts a running check.
 pub(super) struct OwnershipCheck {
     running: JoinSet<Result<(), Error>>,
     watch: Arc<RepositoryWatch>,
     intervals: Intervals,
     last_started: Instant,
-    /// End of the archived WAL when the last check started.
+    /// End of the archived WAL when the last repository ownership check started.
     last_archived: Option<TimelineLsn>,
 }
 
 impl OwnershipCheck {
-    /// Opening `watch` counts as the first check. `archived` is the end of the archived WAL.
+    /// Schedules the repository ownership checks. Opening `watch` counts as the first one.
+    /// `archived` is the end of the archived WAL.
     pub(super) fn new(
         watch: Arc<RepositoryWatch>,
         intervals: Intervals,
@@ -36,7 +38,7 @@ impl OwnershipCheck {
         }
     }
 
-    /// Returns the error of a check that has completed since the last call.
+    /// Returns the error of a repository ownership check that has completed since the last call.
     pub(super) fn collect(&mut self) -> Result<(), Error> {
         match self.running.try_join_next() {
             Some(Ok(result)) => result,
@@ -44,7 +46,8 @@ impl OwnershipCheck {
         }
     }
 
-    /// Starts a check if one is due at the tick that began at `tick`.
+    /// Starts a repository ownership check if one is due at the scheduler tick that began at
+    /// `tick`.
     pub(super) fn start_if_due(
         &mut self,
         tick: Instant,

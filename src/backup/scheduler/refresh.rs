@@ -1,8 +1,8 @@
 //! Refresh requests: how members learn of changes in the repositories without polling them.
 //!
-//! A command creates a file next to the member's status file. The member's backup process removes it and changes its
-//! refresh token, which the control plane relays to the other members. The primary then uploads its pending WAL, and every
-//! member surveys the repositories.
+//! A command creates a file next to the member's status file. The member's backup process removes
+//! it and changes its refresh token, which the control plane relays to the other members. The
+//! primary then uploads its pending WAL, and every member surveys the repositories.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,15 +17,16 @@ use crate::wal::now;
 
 /// Longest wait for WAL up to a restore target.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A request that is still pending after this time has no backup process to handle it.
+/// Time after which a still pending refresh request shows that no backup process is running to
+/// handle it.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Inputs from the process that runs [`run_scheduler`](super::run_scheduler).
 #[derive(Debug, Clone)]
 pub struct SchedulerSignals {
-    /// The cluster's combined refresh token. `None` while the control plane is unreachable or a member's version has no
-    /// token: then all WAL is uploaded and the repositories are polled.
+    /// The cluster's combined refresh token. `None` while the control plane is unreachable or a
+    /// member's version has no token: then all WAL is uploaded and the repositories are polled.
     pub refresh_token: watch::Receiver<Option<u64>>,
     /// Becomes true when the process is about to exit.
     pub stopping: watch::Receiver<bool>,
@@ -35,8 +36,9 @@ fn request_file(status_file: &Path) -> PathBuf {
     status_file.with_extension("refresh")
 }
 
-/// Asks the primary to archive its pending WAL, and all members to read the repositories again. `status_file` is the status file
-/// of a member on this node. A request that is lost only delays both.
+/// Asks the primary to archive its pending WAL, and all members to read the repositories again.
+/// `status_file` is the status file of a member on this node. A request that is lost only delays
+/// both.
 pub async fn request_refresh(status_file: &Path) {
     let file = request_file(status_file);
     if let Err(error) = tokio::fs::write(&file, "").await {
@@ -44,7 +46,8 @@ pub async fn request_refresh(status_file: &Path) {
     }
 }
 
-/// Removes a pending request, and returns whether there was one.
+/// Removes the file that asks this member to reread the repositories, and returns whether it
+/// existed.
 async fn take_request(status_file: &Path) -> bool {
     let file = request_file(status_file);
     match tokio::fs::remove_file(&file).await {
@@ -92,7 +95,8 @@ pub async fn archive_target(
 }
 
 impl BackupScheduler {
-    /// Acts on refresh requests from this node and from other members. Returns whether all members announce their changes.
+    /// Acts on refresh requests from this node and from other members. Returns whether all members
+    /// announce their changes.
     pub(super) async fn receive_refresh(&mut self) -> bool {
         if take_request(&self.member.status_file).await {
             self.announce_change();
@@ -105,7 +109,7 @@ impl BackupScheduler {
         token.is_some()
     }
 
-    /// Makes all members refresh, this one included.
+    /// Makes all members, including this one, read the backup repositories again.
     pub(super) fn announce_change(&mut self) {
         let token = self.status.coverage.refresh_token.get_or_insert(0);
         *token = now().0.max(token.wrapping_add(1));

@@ -17,7 +17,7 @@ use crate::check::{RetainedObjects, validate};
 
 /// Delay before a new primary compares repositories that are not suspected to differ.
 const FIRST_COMPARE_DELAY: Duration = Duration::from_secs(3600);
-/// Interval between later comparisons.
+/// Interval between the primary's comparisons of the backup repositories, after the first.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Minimum time between two comparisons: a repository may flap, and cloud stores charge for
 /// listings.

@@ -20,7 +20,7 @@ pub struct BackupMember {
     pub server: LocalTarget,
     /// The secrets of the control plane, the newest first.
     pub secrets: Vec<String>,
-    /// Yields the secrets as they change; `None` if they never do.
+    /// Supplies the control plane secrets as they change; `None` if they never do.
     pub secret_source: Option<super::SecretSource>,
     /// Path of the status file that the agent reads.
     pub status_file: PathBuf,
@@ -29,7 +29,7 @@ pub struct BackupMember {
 /// The backup schedule, retention settings and resource limits.
 #[derive(Debug, Clone)]
 pub struct BackupPolicy {
-    /// How often the repositories are used.
+    /// Intervals of WAL uploads and other periodic requests to the repositories.
     pub intervals: super::Intervals,
     /// Interval between base backups; `None` for manual backups only.
     pub backup_interval: Option<Duration>,

@@ -27,7 +27,8 @@ const TEST_RESTORE_BACKOFF: Duration = Duration::from_secs(3600);
 const BACKUP_BACKOFF_MIN: Duration = Duration::from_secs(5);
 /// How long after its end a backup's WAL may still be on its way to the repositories.
 const WAL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Long waits end up to this much later, at random, so that two members do not start the same work together.
+/// Maximum random delay added to long scheduler waits, so that two members do not start the same
+/// backup or test restore together.
 const JITTER_MAX: Duration = Duration::from_secs(120);
 
 /// This member's last base backup failed.
@@ -37,13 +38,14 @@ pub(super) struct BackupFailure {
     backoff: Duration,
 }
 
-/// The inputs of a survey.
+/// The inputs of a survey, which reads the current state of the backup repositories.
 pub(super) struct SurveyRequest {
     member: String,
     is_primary: bool,
     /// Tablespaces that the newest backup should contain.
     tablespaces: BTreeSet<u32>,
-    /// The records of the previous survey, which are not downloaded again.
+    /// Test restore and check results from the previous repository survey, which are not downloaded
+    /// again.
     verification: Verification,
 }
 
@@ -114,13 +116,15 @@ impl BackupScheduler {
     pub(super) fn survey_request(&self, wal_status: WalStatus) -> SurveyRequest {
         let is_primary = wal_status.primary_lsn.is_some();
         let all = self.tablespaces.iter().flatten().filter(|_| is_primary);
-        // One backup per tablespace is enough: manifests do not list those inside the data directory.
+        // One backup per tablespace is enough: manifests do not list those inside the data
+        // directory.
         let tablespaces = all.filter(|oid| !self.backed_up_tablespaces.contains(oid));
         let (member, tablespaces) = (self.member.name.clone(), tablespaces.copied().collect());
         SurveyRequest { member, is_primary, tablespaces, verification: self.verification.clone() }
     }
 
-    /// Collects a finished backup or test restore. Returns whether a survey may start: not during a backup.
+    /// Collects a finished backup or test restore. Returns whether a survey may start: not during a
+    /// backup.
     pub(super) async fn collect_finished_work(&mut self) -> bool {
         if let Some(ended) = self.test_restore.take_if(|test_restore| test_restore.is_finished()) {
             if let Ok(Err(reason)) = ended.await {
@@ -146,8 +150,8 @@ impl BackupScheduler {
         self.backup.is_none()
     }
 
-    /// Updates the status from a survey, starts a base backup or test restore if it is this member's turn, and plans the
-    /// next survey.
+    /// Updates the status from a survey, starts a base backup or test restore if it is this
+    /// member's turn, and plans the next survey.
     pub(super) fn apply_survey(
         &mut self,
         repository: &OpenRepository,
@@ -160,7 +164,8 @@ impl BackupScheduler {
         self.survey.plan(is_urgent, next.map(with_jitter));
     }
 
-    /// Returns whether work is overdue, and the time until this member may have to act.
+    /// Evaluates a survey of the repositories. Returns whether a backup or test restore is overdue,
+    /// and the time until this member may have to act.
     fn evaluate(
         &mut self,
         repository: &OpenRepository,
@@ -246,8 +251,8 @@ impl BackupScheduler {
             },
             busy: other_backup,
         };
-        // Replay creates a tablespace at its original path, so a backup has to start after that record. Only on the primary
-        // does a backup start at a new checkpoint.
+        // Replay creates a tablespace at its original path, so a backup has to start after that
+        // record. Only on the primary does a backup start at a new checkpoint.
         let for_tablespace =
             role == WorkerRole::Primary && (self.has_new_tablespace || survey.lacks_tablespace);
         let mut next = self.plan_backup(repository, &input, role, for_tablespace);
@@ -263,7 +268,8 @@ impl BackupScheduler {
         Some((is_urgent, Some(next)))
     }
 
-    /// Starts a base backup if it is this member's turn. Returns the time until that could next be the case.
+    /// Starts a base backup if it is this member's turn. Returns the time until that could next be
+    /// the case.
     fn plan_backup(
         &mut self,
         repository: &OpenRepository,

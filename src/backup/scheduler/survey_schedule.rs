@@ -1,28 +1,31 @@
-//! Decides when a member surveys the repositories. A survey costs about ten requests plus one per backup.
+//! Decides when a member surveys the repositories. A survey costs about ten requests plus one per
+//! backup.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Bounds of the retry interval while something is urgent. It grows because a first backup can take hours.
+/// Minimum and maximum interval between repository surveys while work is urgent. The interval grows
+/// because a first backup can take hours.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Longest time without a survey.
+/// Maximum time between two surveys of the backup repositories.
 pub(super) const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The schedule of one member's surveys.
+/// Decides when one member next surveys the backup repositories.
 #[derive(Debug, Default)]
 pub(super) struct SurveySchedule {
-    /// Start of the last survey; `None` if one is requested.
+    /// Start of the last repository survey; `None` if a new one is requested.
     started: Option<Instant>,
-    /// Since when frequent polling is needed, because it could be this member's turn at any moment.
+    /// Since when the repositories must be polled frequently, because it could be this member's
+    /// turn to start a backup or test restore at any moment.
     urgent_since: Option<Instant>,
-    /// The next survey if members announce their changes; `None` to retry soon.
+    /// Time of the next repository survey if members announce their changes; `None` to retry soon.
     planned: Option<Instant>,
 }
 
 impl SurveySchedule {
-    /// Makes a survey due now.
+    /// Makes a survey of the backup repositories due now.
     pub(super) fn request(&mut self) {
         self.started = None;
     }
@@ -31,13 +34,14 @@ impl SurveySchedule {
         self.started = Some(Instant::now());
     }
 
-    /// Plans the next survey from the result of the last one.
+    /// Plans the next survey of the backup repositories from the result of the last one.
     pub(super) fn plan(&mut self, is_urgent: bool, next: Option<Duration>) {
         self.urgent_since = is_urgent.then(|| self.urgent_since.unwrap_or_else(Instant::now));
         self.planned = next.map(|next| Instant::now() + next.min(SURVEY_INTERVAL_MAX));
     }
 
-    /// `poll_interval` is `None` while members announce their changes.
+    /// Checks whether a survey of the backup repositories is due. `poll_interval` is `None` while
+    /// members announce their changes.
     pub(super) fn is_due(&self, poll_interval: Option<Duration>) -> bool {
         let Some(started) = self.started else { return true };
         let urgent_for = self.urgent_since.map(|since| since.elapsed());

@@ -6,14 +6,16 @@ use quorate_types::WallMillis;
 
 /// Age at which a work marker is considered left behind by a killed process.
 const BUSY_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Time that the primary leaves standbys to start. A standby that polls does so every ten minutes.
+/// Time that the primary waits for a standby to start a due backup or test restore. A standby that
+/// polls does so every ten minutes.
 const PRIMARY_DELAY: Duration = Duration::from_secs(15 * 60);
 const PRIMARY_FIRST_BACKUP_DELAY: Duration = Duration::from_secs(30);
-/// Stagger between standbys, so that the second sees the work marker of the first.
+/// Delay between the start times of two standbys, so that the second sees the first one's marker
+/// for a running backup or test restore.
 const STAGGER_DELAY: Duration = Duration::from_secs(5);
 const STAGGER_SLOTS: u64 = 4;
 
-/// The cluster-wide facts that decide whether work is due.
+/// The cluster-wide facts that decide whether a base backup or test restore is due.
 #[derive(Debug, Clone, Copy)]
 pub struct ScheduleInput {
     pub now: WallMillis,
@@ -21,7 +23,8 @@ pub struct ScheduleInput {
     pub newest: Option<WallMillis>,
     /// Since when no usable backup is known to exist.
     pub needed_since: WallMillis,
-    /// Time of another member's work marker, if there is one.
+    /// Time of the marker by which another member announces that it is running the backup or test
+    /// restore, if there is one.
     pub busy: Option<WallMillis>,
 }
 
@@ -83,12 +86,13 @@ fn start_delay(role: WorkerRole, member: &str, primary_delay: Duration) -> Durat
     }
 }
 
-/// Whether another member is doing the work.
+/// Checks whether another member is already running the backup or test restore.
 pub(super) fn is_busy(input: &ScheduleInput) -> bool {
     input.busy.is_some_and(|at| until(input.now, at) < BUSY_TTL)
 }
 
-/// Builds the name of a work marker.
+/// Builds the name of the repository marker that announces a member's running backup or test
+/// restore.
 pub(super) fn marker_name(member: &str, now: WallMillis) -> String {
     format!("{:013}-{member}", now.0)
 }

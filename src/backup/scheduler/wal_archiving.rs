@@ -27,7 +27,8 @@ impl BackupScheduler {
         Ok(self.tick_archiver(flush, at, may_defer).await)
     }
 
-    /// Starts archiving a timeline, after what the repositories lack of earlier ones.
+    /// Starts archiving a timeline's WAL, after uploading any WAL of earlier timelines that the
+    /// repositories lack.
     async fn start_archiver(
         &mut self,
         repository: &OpenRepository,
@@ -93,7 +94,8 @@ impl BackupScheduler {
         }
     }
 
-    /// On a standby: releases the WAL that the repositories have, after uploading what they lack before its end.
+    /// On a standby: fills gaps in the WAL archive from local WAL, then lets PostgreSQL remove the
+    /// WAL that is archived.
     pub(super) async fn release_wal(
         &mut self,
         repository: &OpenRepository,

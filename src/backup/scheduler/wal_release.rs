@@ -1,8 +1,9 @@
 //! Decides when a standby asks the repositories which WAL it may release.
 //!
-//! A standby releases WAL only after it has seen it in a repository itself, which is also how it finds and fills gaps.
-//! PostgreSQL removes whole segments, so there is nothing to learn until the standby has completed a segment that is not
-//! known to be archived. On an idle cluster that takes days.
+//! A standby releases WAL only after it has seen it in a repository itself, which is also how it
+//! finds and fills gaps. PostgreSQL removes whole segments, so there is nothing to learn until the
+//! standby has completed a segment that is not known to be archived. On an idle cluster that takes
+//! days.
 
 use std::time::Duration;
 
@@ -11,11 +12,12 @@ use tokio::time::Instant;
 use super::Intervals;
 use crate::wal::TimelineLsn;
 
-/// With less retained WAL than this, checks are [`SLOW_CHECK_FACTOR`] times further apart.
+/// A standby that retains less WAL than this checks [`SLOW_CHECK_FACTOR`] times less often which
+/// WAL it may release.
 const URGENT_BYTES: u64 = 256 << 20;
 const SLOW_CHECK_FACTOR: u32 = 6;
 
-/// The schedule of one standby's checks.
+/// Schedules a standby's checks of which WAL is archived and may be released.
 #[derive(Debug)]
 pub(super) struct ReleaseSchedule {
     intervals: Intervals,
@@ -26,9 +28,9 @@ pub(super) struct ReleaseSchedule {
 #[derive(Debug, Clone, Copy)]
 struct ReleaseCheck {
     at: Instant,
-    /// The standby's segment at that time.
+    /// The standby's current WAL segment at its last check for releasable WAL.
     own: Option<(u32, u64)>,
-    /// Time until the next check if the standby stays in that segment.
+    /// Time until the next check for releasable WAL if the standby stays in the same segment.
     backoff: Duration,
 }
 
@@ -37,8 +39,9 @@ impl ReleaseSchedule {
         Self { intervals, segment_bytes, last: None }
     }
 
-    /// Whether to check now, which is then taken as done. `own` is the end of the standby's WAL if it streams, `archived`
-    /// the result of the last successful check.
+    /// Returns whether the standby should now check which WAL it may release, and if so records the
+    /// check as done. `own` is the end of the standby's WAL if it streams, `archived` the result of
+    /// the last successful check.
     pub(super) fn start_check(
         &mut self,
         own: Option<TimelineLsn>,
@@ -53,7 +56,8 @@ impl ReleaseSchedule {
                 let is_urgent = own.1.0.saturating_sub(archived.1.0) >= URGENT_BYTES;
                 self.intervals.release * if is_urgent { 1 } else { SLOW_CHECK_FACTOR }
             }
-            // After a failover this standby may be the only member with WAL that the repositories lack.
+            // After a failover this standby may be the only member with WAL that the repositories
+            // lack.
             _ => self.intervals.release,
         };
         let own = own.map(segment);
@@ -78,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts the checks in one hour, given the standby's LSN at each second.
+    /// Counts a standby's checks for releasable WAL in one hour, given its LSN at each second.
     async fn checks(own: impl Fn(u64) -> Option<(u32, u64)>, archive_follows: bool) -> usize {
         let mut schedule = ReleaseSchedule::new(Intervals::new(Duration::from_secs(1)), 16 << 20);
         let (mut archived, mut count) = (Some((Timeline(1), Lsn(0))), 0);

@@ -9,10 +9,10 @@ use quorate_types::{Timeline, WallMillis};
 use super::{BackupScheduler, SchedulerError};
 use crate::wal::{TimelineLsn, now};
 
-/// The local server's role and WAL position at one tick.
+/// The local PostgreSQL server's role and WAL position at one tick of the backup scheduler.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WalStatus {
-    /// Time of the query.
+    /// Time at which PostgreSQL was queried for its WAL position.
     pub(super) at: WallMillis,
     /// A primary's timeline and flush LSN; `None` for a standby.
     pub(super) primary_lsn: Option<TimelineLsn>,
@@ -27,8 +27,9 @@ impl BackupScheduler {
         &mut self,
         session: &mut SqlSession,
     ) -> Result<WalStatus, SchedulerError> {
-        // The first segment of a timeline is received from its beginning, long after that was replayed.
-        // age() counts from the next transaction ID without assigning it; 3 is the first normal one.
+        // The first segment of a timeline is received from its beginning, long after that was
+        // replayed. age() counts from the next transaction ID without assigning it; 3 is the first
+        // normal one.
         let query = "SELECT r AS standby, \
                    CASE WHEN NOT r THEN substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END AS timeline, \
                    CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, age('3'::xid) AS xid_age, \

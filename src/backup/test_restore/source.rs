@@ -12,23 +12,25 @@ use crate::wal::WalRange;
 /// Selects the repositories that a test restore reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepositorySelection {
-    /// The one that was read longest ago, and all that are not verified.
+    /// Read the backup repository that was read longest ago, and all that no test restore has
+    /// verified.
     InTurn,
-    /// The repository with this index.
+    /// Read only the backup repository with this index.
     One(usize),
     All,
 }
 
-/// The outcome of the check that precedes a test restore.
+/// The outcome of the repository check that precedes a test restore.
 #[derive(Debug)]
 pub struct TestRestoreSource {
-    /// The repository to restore from; all that respond if no checked one is complete.
+    /// The repository that the test restore reads from; all that respond, if no checked repository
+    /// is complete.
     pub repository: OpenRepository,
-    /// The repositories that are verified if the restore succeeds.
+    /// The backup repositories that count as verified if the test restore succeeds.
     pub complete: Vec<String>,
     /// Why the backup cannot be restored to the end of the WAL from any repository.
     pub damage: Option<String>,
-    /// The full report of the check.
+    /// The full report of the repository check that precedes the test restore.
     pub report: CheckReport,
 }
 
@@ -86,7 +88,8 @@ impl TestRestoreSource {
 mod tests {
     use super::*;
 
-    /// Members run test restores in tasks of their own.
+    /// Compile-time check that the future of `TestRestoreSource::check` is `Send`, because members
+    /// run test restores in spawned tasks.
     #[expect(dead_code, reason = "it only has to compile")]
     fn can_be_spawned(
         repository: &OpenRepository,

@@ -12,7 +12,8 @@ use crate::check::{CheckReport, RepositoryReport};
 use crate::wal::{TimelineLsn, WalChunk, WalRange};
 use crate::{Cipher, Error, Repositories};
 
-/// Damage that was repaired stays an alarm for this long, or until a check finds none.
+/// How long repaired damage in a backup repository remains an alarm, unless a later check finds no
+/// damage.
 const REPAIRED_ALARM_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The recent test restores and the last repository check.
@@ -20,11 +21,12 @@ const REPAIRED_ALARM_TTL: Duration = Duration::from_secs(24 * 3600);
 pub struct Verification {
     /// The test restores, newest last.
     pub test_restores: Vec<TestRestoreRecord>,
-    /// The last check.
+    /// The report of the last integrity check of the backup repositories.
     pub check: Option<CheckReport>,
     /// The names of the configured repositories.
     repositories: Vec<String>,
-    /// Records never change, so each is downloaded once.
+    /// Cache of test restore records by object name. Records never change, so each is downloaded
+    /// once.
     cached_test_restores: BTreeMap<String, TestRestoreRecord>,
     cached_check: String,
 }
@@ -109,7 +111,8 @@ impl Verification {
         self.test_restores.iter().map(|record| record.until).max().max(checked)
     }
 
-    /// Whether a backup, or the WAL from it to the end of `wal_range`, needs a lost object.
+    /// Whether a backup, or the WAL from it to the end of `wal_range`, needs an object that is
+    /// damaged or missing in every repository.
     pub fn is_broken(&self, backup: &BackupSummary, wal_range: &WalRange) -> bool {
         let Some(check) = &self.check else { return false };
         let segment = check.segment_bytes.unwrap_or(1);

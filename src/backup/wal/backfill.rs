@@ -16,7 +16,7 @@ use super::{WalSource, WalUploader};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
-/// An LSN in the WAL that leads to a timeline.
+/// A WAL position: a timeline, and an LSN on that timeline or one of its ancestors.
 pub type TimelineLsn = (Timeline, Lsn);
 
 /// Uploads the WAL that the repositories lack between `seen`, their end at the last check, and

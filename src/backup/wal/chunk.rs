@@ -6,11 +6,11 @@ use quorate_types::{Lsn, Timeline};
 
 /// The folder of all WAL chunks.
 pub(super) const WAL_PREFIX: &str = "wal";
-/// Amount of WAL per folder, which keeps listings short however long a timeline is. No segment is
-/// larger.
+/// Amount of WAL per folder of the WAL archive, which keeps listings short however long a timeline
+/// is. No segment is larger.
 pub const FOLDER_BYTES: u64 = 1 << 30;
-/// The WAL is cut at every multiple of this size. No chunk is larger, and one that holds a whole
-/// slice replaces the smaller ones.
+/// Size of a WAL slice: archived WAL is cut into chunks at every multiple of this size. No chunk is
+/// larger, and one that holds a whole slice replaces the smaller ones.
 pub const SLICE_BYTES: u64 = 16 << 20;
 
 /// An archived range of the WAL of one timeline.
@@ -21,11 +21,12 @@ pub struct WalChunk {
     pub from: Lsn,
     /// End LSN, exclusive.
     pub to: Lsn,
-    /// Random for each run of a process, so that two writers never use the same name.
+    /// ID of the process that uploaded the WAL chunk. It is random for each run, so that two
+    /// writers never use the same object name.
     pub writer: String,
 }
 
-/// The folder that holds an LSN.
+/// Returns the repository folder that holds the WAL chunks for an LSN of a timeline.
 pub(super) fn folder(timeline: Timeline, lsn: Lsn) -> String {
     format!("{WAL_PREFIX}/{:08X}/{:09X}", timeline.0, lsn.0 / FOLDER_BYTES)
 }
@@ -41,13 +42,13 @@ pub(super) fn next_boundary(lsn: Lsn, bytes: u64) -> Lsn {
 }
 
 impl WalChunk {
-    /// The chunk's object name.
+    /// Returns the name under which this WAL chunk is stored in a backup repository.
     pub fn name(&self) -> String {
         let Self { timeline, from, to, writer } = self;
         format!("{}/{:016X}-{:016X}-{writer}", folder(*timeline, *from), from.0, to.0)
     }
 
-    /// Parses an object name; `None` if it is not that of a chunk.
+    /// Parses the name of a repository object as a WAL chunk; `None` for any other name.
     pub fn parse(name: &str) -> Option<Self> {
         let mut parts = name.rsplit('/');
         let (last, _, timeline) = (parts.next()?, parts.next()?, parts.next()?);

@@ -19,22 +19,23 @@ use crate::{Cipher, Error, Repositories};
 
 /// The folder of all WAL objects.
 pub(crate) const WAL_FOLDER: &str = WAL_PREFIX;
-/// Maximum number of unreadable objects that are skipped. Without it a missing encryption key
-/// would have all WAL downloaded.
+/// Maximum number of unreadable WAL chunks that are skipped when searching for restorable WAL.
+/// Without a limit, a missing encryption key would cause all WAL to be downloaded.
 const UNREADABLE_MAX: usize = 256;
 
 /// A contiguous range of archived WAL along a timeline and its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalRange {
-    /// The epochs, up to the one in which the range ends.
+    /// The timeline lineage of this WAL range, up to the timeline on which the range ends.
     pub lineage: Lineage,
     /// Start LSN, inclusive.
     pub from: Lsn,
     /// End LSN, exclusive.
     pub to: Lsn,
-    /// Upper bound of the time at which the last of this WAL was written.
+    /// Upper bound of the time at which the last WAL of this range was written.
     pub until: WallMillis,
-    /// Whether it ends at a gap: the cluster has written more, but the next object is missing or damaged.
+    /// Whether this WAL range ends at a gap: the cluster has written more, but the next WAL chunk
+    /// is missing or damaged.
     pub ends_at_gap: bool,
 }
 
@@ -42,7 +43,7 @@ pub struct WalRange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ChunkRun {
     to: Lsn,
-    /// The chunk in which the run ends.
+    /// The last WAL chunk of this contiguous run.
     last: WalChunk,
 }
 
@@ -52,12 +53,12 @@ struct ChunkRun {
 pub(crate) struct ChunkRuns(BTreeMap<Lsn, ChunkRun>);
 
 impl ChunkRuns {
-    /// Adds an object of the same timeline.
+    /// Adds a WAL chunk to the contiguous runs. All chunks must be of one timeline.
     pub(crate) fn insert(&mut self, chunk: &WalChunk) {
         self.add(chunk.from, ChunkRun { to: chunk.to, last: chunk.clone() });
     }
 
-    /// Whether the objects added so far contain all WAL of this one.
+    /// Whether the chunks added so far contain all WAL of `chunk`.
     pub(crate) fn covers(&self, chunk: &WalChunk) -> bool {
         self.0.range(..=chunk.from).next_back().is_some_and(|(_, run)| run.to >= chunk.to)
     }
@@ -125,12 +126,12 @@ impl WalRange {
     }
 }
 
-/// The WAL of one timeline before some LSN, according to the listing.
+/// The archived WAL of one timeline before some LSN, according to a listing of the repositories.
 #[derive(Debug, Clone, Default)]
 struct WalListing {
-    /// The ranges without the objects known to be unreadable.
+    /// The contiguous runs of WAL chunks, without the chunks known to be unreadable.
     runs: ChunkRuns,
-    /// The end of the last object, readable or not.
+    /// End LSN of the last listed WAL chunk, readable or not.
     end: Lsn,
 }
 
@@ -141,7 +142,7 @@ struct WalListing {
 pub(crate) struct WalIndex<'a> {
     repositories: &'a Repositories,
     cipher: &'a Cipher,
-    /// Objects that no repository can supply, each with the reason.
+    /// WAL chunks that no repository can supply, each with the reason.
     pub(crate) unreadable: BTreeMap<String, String>,
     listed: BTreeMap<(Timeline, Lsn), WalListing>,
     times: BTreeMap<WalChunk, WallMillis>,
@@ -153,7 +154,8 @@ impl<'a> WalIndex<'a> {
         Self { repositories, cipher, unreadable, listed, times }
     }
 
-    /// The upload time of an object; `None` if it is unreadable, which is remembered.
+    /// Reads a WAL chunk and returns its upload time; `None` if it is unreadable, which is
+    /// remembered.
     pub(crate) async fn probe(&mut self, chunk: &WalChunk) -> Result<Option<WallMillis>, Error> {
         if let Some(time) = self.times.get(chunk) {
             return Ok(Some(*time));
@@ -206,7 +208,8 @@ impl<'a> WalIndex<'a> {
         Ok(all)
     }
 
-    /// The WAL along a lineage, as far back as the newest `limit` ranges need.
+    /// Lists the archived WAL along a timeline lineage, as far back as the newest `limit`
+    /// contiguous ranges need.
     async fn compose(&mut self, lineage: &Lineage, limit: usize) -> Result<WalListing, Error> {
         let (mut all, mut end) = (WalListing::default(), Lsn(u64::MAX));
         for entry in lineage.0.iter().rev() {
@@ -226,8 +229,8 @@ impl<'a> WalIndex<'a> {
         Ok(all)
     }
 
-    /// Reads backward from an unreadable object to a readable one, so that a run of damaged objects
-    /// costs one more listing of the timeline rather than one each.
+    /// Reads backward from an unreadable WAL chunk to a readable one, so that a run of damaged
+    /// chunks costs one more listing of the timeline rather than one each.
     async fn probe_before(&mut self, damaged: &WalChunk) -> Result<(), Error> {
         let mut chunks =
             super::list_chunks(self.repositories, &folder(damaged.timeline, damaged.from)).await?;
@@ -241,7 +244,8 @@ impl<'a> WalIndex<'a> {
         Ok(())
     }
 
-    /// The newest `limit` ranges on the way to a timeline, newest first.
+    /// Returns the newest `limit` contiguous ranges of archived WAL that lead to a timeline, newest
+    /// first.
     pub(crate) async fn ranges(
         &mut self,
         history: &TimelineHistory,

@@ -22,13 +22,13 @@ use crate::{Cipher, Error, Repositories};
 
 /// Number of segments that are fetched concurrently, including the requested one.
 const PREFETCH_SEGMENTS: u64 = 4;
-/// Maximum number of repeated listings: a listed chunk may have been replaced by a larger one
-/// since.
+/// Maximum number of times a WAL fetch lists the archive again, because a listed chunk may since
+/// have been replaced by a larger one.
 const RELIST_MAX: usize = 3;
 /// Limit for the decompressed WAL that is in memory while segments are prefetched.
 const MEMORY_MB: u64 = 32;
 
-/// Supplies a recovery with the WAL of one lineage only.
+/// Fetches archived WAL for a recovery, following one timeline and its ancestors only.
 #[derive(Debug)]
 pub struct WalFetcher {
     reader: SegmentReader,
@@ -36,7 +36,7 @@ pub struct WalFetcher {
     spool: PathBuf,
     prefetches: BTreeMap<String, JoinHandle<Result<FetchedSegment, Error>>>,
     partial: Option<PartialSegment>,
-    /// The upload time of the newest object that the recovery has received.
+    /// Upload time of the newest WAL chunk that the recovery has received.
     delivered: Option<WallMillis>,
 }
 
@@ -45,15 +45,16 @@ pub struct WalFetcher {
 pub struct WalDamage {
     /// The first LSN that the recovery did not receive.
     pub at: Lsn,
-    /// The upload time of the last object before it.
+    /// Upload time of the last WAL chunk before the damage.
     pub until: Option<WallMillis>,
-    /// The damaged objects; empty for a gap.
+    /// The damaged WAL chunks that ended the recovery; empty if it ended at a gap.
     pub objects: Vec<WalChunk>,
     pub reason: String,
 }
 
 impl WalDamage {
-    /// The warning for a restore without a target that has ended here.
+    /// Returns the warning for a restore without a recovery target that stopped at damaged or
+    /// missing WAL.
     pub fn warning(&self) -> String {
         let after =
             self.until.map_or_else(|| self.at.to_string(), |at| calendar::format_timestamp(at.0));
@@ -70,7 +71,7 @@ impl WalDamage {
 pub struct DamageStop(Arc<Mutex<Option<WalDamage>>>);
 
 impl DamageStop {
-    /// The damage at which the WAL that the recovery received ends.
+    /// Returns the archive damage that cut the recovery's WAL short, if any.
     pub fn get(&self) -> Option<WalDamage> {
         self.0.lock_unpoisoned().clone()
     }
@@ -85,7 +86,7 @@ impl DamageStop {
 struct FetchedSegment {
     /// The end of the WAL in the file; `None` if there is none.
     until: Option<Lsn>,
-    /// The upload time of its last object.
+    /// Upload time of the last WAL chunk written to the segment file.
     time: Option<WallMillis>,
     damage: Option<WalDamage>,
 }
@@ -106,7 +107,8 @@ struct SegmentReader {
     segment_bytes: u64,
     /// No WAL after this LSN is read.
     cut: Lsn,
-    /// Set if damage ends the WAL instead of failing the recovery.
+    /// If set, a damaged WAL chunk is recorded here and treated as the end of the WAL, instead of
+    /// failing the recovery.
     stop: Option<DamageStop>,
     /// Megabytes of WAL that the fetches may hold in memory together.
     memory: Arc<Semaphore>,
@@ -259,8 +261,8 @@ impl WalFetcher {
 }
 
 impl SegmentReader {
-    /// The history file of a timeline. Those of the lineage follow from its own history, so their
-    /// objects are not needed.
+    /// Returns the history file of a timeline. Those of the recovery target's ancestors are derived
+    /// from the target timeline's history, so their stored copies are not needed.
     async fn history_file(&self, timeline: Timeline) -> Result<Option<Vec<u8>>, Error> {
         // PostgreSQL needs a file for the target timeline, and accepts one without entries.
         const UNKNOWN: &[u8] = b"# the ancestors of this timeline are unknown\n";
@@ -285,7 +287,8 @@ impl SegmentReader {
         self.history.timeline_of_segment(number, self.segment_bytes)
     }
 
-    /// The LSN at which the lineage leaves a timeline; `None` if the timeline is not part of it.
+    /// Returns the LSN at which the recovery switches from `timeline` to the next one; `None` if
+    /// the timeline is not in the recovery's lineage.
     fn end(&self, timeline: Timeline) -> Option<Lsn> {
         let entry = self.history.entries.iter().find(|entry| entry.timeline == timeline);
         let own = (timeline == self.history.timeline).then_some(Lsn(u64::MAX));
@@ -400,8 +403,8 @@ impl SegmentReader {
         Ok(fetched)
     }
 
-    /// The first segment of a timeline repeats its parent's WAL up to the switch, so the parent's
-    /// objects can replace a damaged one there.
+    /// Finds WAL chunks of the parent timeline that can replace a damaged chunk in a timeline's
+    /// first segment, which repeats the parent's WAL up to the switch.
     async fn links_of_parent(
         &self,
         segment: Segment,
@@ -437,8 +440,8 @@ impl SegmentReader {
     }
 }
 
-/// Opens or creates a file in the spool. The directory may belong to PostgreSQL's user while this
-/// process is root, so a link that was planted there must not lead to another file.
+/// Opens or creates a file in the WAL prefetch directory. The directory may belong to PostgreSQL's
+/// user while this process is root, so a link that was planted there must not lead to another file.
 fn open_spooled(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false);
@@ -475,7 +478,8 @@ fn spool_error(path: &Path, error: &io::Error) -> Error {
     Error::Refused(format!("{} cannot be written: {error}", path.display()))
 }
 
-/// When a piece was read, and its log; `None` if it is gone.
+/// Downloads and decrypts a WAL chunk. Returns its upload time and its WAL, or `None` if the chunk
+/// no longer exists.
 pub(super) async fn read_chunk(
     repositories: &Repositories,
     cipher: &Cipher,

@@ -1,6 +1,7 @@
 //! Recognizes WAL that no restore needs yet: the agent's probes and PostgreSQL's periodic records.
 //!
-//! The list of such records is closed. Any other record, and any WAL that cannot be parsed, counts as client activity.
+//! The list of such records is closed. Any other record, and any WAL that cannot be parsed, counts
+//! as client activity.
 
 use std::time::Duration;
 
@@ -12,10 +13,12 @@ use super::chunk::align_down;
 use super::layout::{RM_XACT, RM_XLOG, field};
 use super::record::{RecordReader, WalRecord};
 
-/// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old with nothing missing.
+/// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old
+/// with nothing missing.
 pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Maximum amount of idle WAL whose upload is deferred. Probes write about 30 kB in ten minutes.
+/// Maximum amount of WAL without client activity whose upload is deferred. The agent's write probes
+/// produce about 30 kB in ten minutes.
 const IDLE_BYTES_MAX: u64 = 1 << 20;
 
 const RM_STANDBY: u8 = 8;
@@ -30,25 +33,28 @@ const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
 /// Size of `xl_logical_message` without its text.
 const MESSAGE_HEADER_BYTES: usize = 24;
 
-/// Follows the WAL written since the last upload, for as long as all of it is idle.
+/// Scans the WAL written since the last upload, for as long as it shows no client activity.
 #[derive(Debug, Clone)]
 pub(crate) struct IdleScanner {
     uploaded: Lsn,
-    /// End of the idle records; `None` once anything else was found.
+    /// End LSN of the WAL scanned without finding client activity; `None` once any was found.
     scanned: Option<Lsn>,
-    /// Earlier transactions may have records before `uploaded`, so their commits can matter.
+    /// The first transaction ID that cannot have records in the WAL already uploaded. Commits of
+    /// earlier transactions can matter to a restore.
     first_xid: u32,
-    /// The probe whose commit has not been seen yet.
+    /// Transaction ID of the agent's write probe whose commit record has not been seen yet.
     open_probe: Option<u32>,
 }
 
 impl IdleScanner {
-    /// Starts at `uploaded`. `next_xid` is the server's next transaction ID at a time when that LSN was already flushed.
+    /// Creates a scanner for idle WAL that starts at the LSN `uploaded`. `next_xid` is PostgreSQL's
+    /// next transaction ID at a time when that LSN was already flushed.
     pub(crate) fn new(uploaded: Lsn, next_xid: u32) -> Self {
         Self { uploaded, scanned: Some(uploaded), first_xid: next_xid, open_probe: None }
     }
 
-    /// Whether all WAL up to `flushed` is idle. It blocks on file I/O.
+    /// Whether the WAL from the last upload to `flushed` is free of client activity. Blocks on file
+    /// I/O.
     pub(crate) fn is_idle(&mut self, source: &WalSource, timeline: Timeline, flushed: Lsn) -> bool {
         // Standbys poll the repository while it lacks a completed segment.
         let is_small = flushed.0.saturating_sub(self.uploaded.0) <= IDLE_BYTES_MAX

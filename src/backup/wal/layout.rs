@@ -12,7 +12,7 @@ pub(super) const XLP_FIRST_IS_CONTRECORD: u16 = 0x0001;
 pub(super) const XLP_LONG_HEADER: u16 = 0x0002;
 
 pub(super) const RECORD_HEADER_BYTES: usize = 24;
-/// Records begin at multiples of this.
+/// Alignment of WAL records, in bytes.
 pub(super) const RECORD_ALIGNMENT: usize = 8;
 /// Offset of `xl_crc`. The CRC covers the body, then the header up to here.
 pub(super) const CRC_OFFSET: usize = 20;
@@ -30,7 +30,7 @@ pub(super) fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; 
 pub(super) struct PageHeader<'a>(pub(super) &'a [u8]);
 
 impl PageHeader<'_> {
-    /// `xlp_info`.
+    /// Returns the flag bits of a WAL page header, `xlp_info`.
     pub(super) fn flags(self) -> Option<u16> {
         field(self.0, 2).map(u16::from_ne_bytes)
     }
@@ -45,7 +45,7 @@ impl PageHeader<'_> {
         field(self.0, 16).map(u32::from_ne_bytes)
     }
 
-    /// `xlp_seg_size`. Only a long header has it.
+    /// Returns the WAL segment size, `xlp_seg_size`. Only a long page header has it.
     pub(super) fn segment_bytes(self) -> Option<u32> {
         field(self.0, 32).map(u32::from_ne_bytes)
     }
@@ -56,12 +56,12 @@ impl PageHeader<'_> {
 pub(super) struct RecordHeader<'a>(pub(super) &'a [u8]);
 
 impl RecordHeader<'_> {
-    /// `xl_tot_len`, which includes the header.
+    /// Returns the length of a WAL record including its header, `xl_tot_len`.
     pub(super) fn total_bytes(self) -> Option<u32> {
         field(self.0, 0).map(u32::from_ne_bytes)
     }
 
-    /// `xl_xid`.
+    /// Returns the transaction ID of a WAL record, `xl_xid`.
     pub(super) fn xid(self) -> Option<u32> {
         field(self.0, 4).map(u32::from_ne_bytes)
     }
@@ -76,12 +76,12 @@ impl RecordHeader<'_> {
         self.0.get(16).map(|info| info & 0xF0)
     }
 
-    /// `xl_rmid`.
+    /// Returns the resource manager ID of a WAL record, `xl_rmid`.
     pub(super) fn resource_manager(self) -> Option<u8> {
         self.0.get(17).copied()
     }
 
-    /// `xl_crc`.
+    /// Returns the checksum of a WAL record, `xl_crc`.
     pub(super) fn crc(self) -> Option<u32> {
         field(self.0, CRC_OFFSET).map(u32::from_ne_bytes)
     }

@@ -18,7 +18,8 @@ use super::layout::{
 // Positions in the WAL are 64-bit.
 const PAGE_BYTES: u64 = layout::PAGE_BYTES as u64;
 const ALIGNMENT: u64 = layout::RECORD_ALIGNMENT as u64;
-/// Bytes of a record's body that are kept: enough to recognize a probe.
+/// Number of leading bytes kept of a WAL record's body: enough to recognize the agent's write
+/// probe.
 const BODY_PREFIX_BYTES: usize = 64;
 /// Maximum amount of WAL that [`durable_end`] reads in one call.
 const TAIL_BYTES_MAX: u64 = 256 << 20;
@@ -32,7 +33,7 @@ pub(super) struct WalRecord {
     pub(super) resource_manager: u8,
     /// The resource manager's bits of `xl_info`.
     pub(super) info: u8,
-    /// The first bytes after the header.
+    /// The first bytes of the WAL record's body.
     pub(super) body_prefix: Vec<u8>,
 }
 
@@ -47,7 +48,7 @@ pub(super) struct RecordReader<'a> {
     source: &'a WalSource,
     timeline: Timeline,
     file: Option<(Segment, File)>,
-    /// The page that contains `position`, unless that is at a page boundary.
+    /// The WAL page that contains the read position, unless that position is at a page boundary.
     page: Vec<u8>,
     position: u64,
     /// Start of the last record read, which the next one must point to.
@@ -70,13 +71,13 @@ impl<'a> RecordReader<'a> {
         Some(reader)
     }
 
-    /// End of the last record read.
+    /// Returns the end LSN of the last WAL record read.
     pub(super) fn position(&self) -> Lsn {
         Lsn(self.position)
     }
 
-    /// Loads the page that begins at `position` and skips its header. Returns the remaining length of the record that
-    /// continues on it, or 0.
+    /// Loads the page that begins at `position` and skips its header. Returns the remaining length
+    /// of the record that continues on it, or 0.
     fn load_page(&mut self) -> Option<usize> {
         let segment_bytes = self.source.segment_bytes;
         let segment = Segment::containing(self.timeline, Lsn(self.position), segment_bytes);
@@ -99,8 +100,8 @@ impl<'a> RecordReader<'a> {
         }
     }
 
-    /// Passes the next `length` bytes of a record to `sink`. `following` is the length of the record after those bytes,
-    /// if known; page headers must agree with it.
+    /// Passes the next `length` bytes of a record to `sink`. `following` is the length of the
+    /// record after those bytes, if known; page headers must agree with it.
     fn consume(
         &mut self,
         mut length: usize,
@@ -157,10 +158,11 @@ impl<'a> RecordReader<'a> {
     }
 }
 
-/// End of the valid WAL after `flushed`, for a server that can no longer be asked. It blocks on file I/O.
+/// End of the valid WAL after `flushed`, for a server that can no longer be asked. It blocks on
+/// file I/O.
 ///
-/// The result is final: the last segment is synced here, and PostgreSQL synced the earlier ones when it completed them, so
-/// crash recovery would replay the same records.
+/// The result is final: the last segment is synced here, and PostgreSQL synced the earlier ones
+/// when it completed them, so crash recovery would replay the same records.
 pub(crate) fn durable_end(source: &WalSource, timeline: Timeline, flushed: Lsn) -> Option<Lsn> {
     let mut reader = RecordReader::at_page_of(source, timeline, flushed)?;
     let mut end = flushed;

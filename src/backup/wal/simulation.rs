@@ -27,7 +27,7 @@ const SEGMENT: u64 = 2 * PAGE;
 const BEGIN: u64 = FOLDER_BYTES - 8 * SEGMENT;
 const STEPS: usize = 120;
 
-/// The content of a segment of this history, written up to `end`.
+/// Generates the content of a simulated WAL segment of a timeline history, written up to `end`.
 fn segment(history: &TimelineHistory, number: u64, end: u64) -> Vec<u8> {
     let start = number * SEGMENT;
     let offset = |lsn: u64| lsn.saturating_sub(start).min(SEGMENT) as usize;
@@ -49,22 +49,24 @@ fn history_until(history: &TimelineHistory, end: u64) -> TimelineHistory {
     TimelineHistory { timeline, entries }
 }
 
-/// Looked up once: every step needs it.
+/// The current OS user, cached because every simulation step needs it.
 static USER: LazyLock<OsUser> = LazyLock::new(|| OsUser::current().unwrap());
 
 struct SimMember {
     wal: PathBuf,
     history: TimelineHistory,
     end: u64,
-    /// Whether the member believes that it is the primary. A deposed one does until it follows.
+    /// Whether the simulated member believes that it is the primary. A deposed primary does until
+    /// it follows the new one.
     is_primary: bool,
-    /// The LSN of its replication slot for the archive.
+    /// LSN of the replication slot that retains the simulated member's WAL for archiving.
     slot_lsn: u64,
-    /// The archived LSN that its backup process has reported to the agent.
+    /// The archived LSN that the simulated member's backup process has reported to the agent.
     archived: Option<(Timeline, Lsn)>,
     repositories: Repositories,
     uploader: Option<WalUploader>,
-    /// Whether it backfills gaps. If no member is re-cloned, primaries must leave none.
+    /// Whether the simulated member backfills gaps in the WAL archive. If no member is re-cloned,
+    /// primaries must leave no gaps.
     backfills: bool,
 }
 
@@ -83,7 +85,7 @@ impl SimMember {
         self.end = end;
     }
 
-    /// Switches to another history, and rewinds any diverged WAL.
+    /// Switches the simulated member to another timeline history, and rewinds any diverged WAL.
     fn switch_history(&mut self, to: TimelineHistory) {
         let same = |lsn: &u64| self.history.timeline_of(Lsn(*lsn)) == to.timeline_of(Lsn(*lsn));
         let forks = self.history.entries.iter().chain(&to.entries).map(|e| e.end.0);
@@ -236,7 +238,7 @@ impl World {
         tokio::time::advance(Duration::from_secs(100)).await;
     }
 
-    /// Draws a record boundary in this range.
+    /// Picks a random LSN in `from..=to` at which a WAL record could begin.
     fn random_lsn(&mut self, from: u64, to: u64) -> u64 {
         let lsn = self.rng.random_range(from..=to);
         let unit = if self.rng.random_ratio(1, 8) { SEGMENT } else { 64 };
@@ -380,7 +382,7 @@ impl World {
     }
 }
 
-/// Runs one seed and returns the number of failovers.
+/// Runs the WAL archive simulation with one random seed, and returns the number of failovers.
 async fn run(seed: u64, respects_forks: bool) -> Result<usize, String> {
     let mut world = World::new(seed);
     for _ in 0..STEPS {

@@ -24,11 +24,11 @@ use super::layout::{PAGE_BYTES, PageHeader};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
-/// Number of chunks in a slice at which the small ones are merged. A quiet cluster uploads one per
-/// second, for days.
+/// Number of archived chunks in one WAL slice at which the small ones are merged. A quiet cluster
+/// uploads one chunk per second, for days.
 const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
-/// Time for which replaced chunks are kept. A listing is not atomic: one that saw neither them nor
-/// their replacement would show a gap.
+/// How long WAL chunks are kept after a merged chunk has replaced them. A repository listing is not
+/// atomic: one that saw neither them nor their replacement would show a gap.
 pub(super) const REPLACED_CHUNK_GRACE: Duration = Duration::from_secs(60);
 /// Size of a chunk's header, which holds the time at which its WAL was read.
 pub(super) const TIME_BYTES: usize = 8;
@@ -92,7 +92,7 @@ pub struct WalUploader {
     writer: String,
     /// All WAL before this LSN is archived.
     archived_lsn: Lsn,
-    /// The chunks of the incomplete slice.
+    /// The chunks uploaded so far for the current, incomplete WAL slice.
     parts: Vec<WalChunk>,
     replaced: VecDeque<ReplacedChunks>,
     gaps: Vec<WalGap>,
@@ -180,8 +180,8 @@ impl WalUploader {
         align_down(lsn, self.source.segment_bytes)
     }
 
-    /// Switches to the range `range` of a timeline, and resumes after `archived`. `has_earlier_wal` is set if the
-    /// repositories have earlier WAL.
+    /// Switches to the range `range` of a timeline, and resumes after `archived`. `has_earlier_wal`
+    /// is set if the repositories have earlier WAL.
     async fn switch_timeline(
         &mut self,
         timeline: Timeline,
@@ -255,9 +255,9 @@ impl WalUploader {
         Ok(())
     }
 
-    /// If there are too many chunks, returns the one from which they are merged: the first that is
-    /// no larger than all WAL after it. So few remain, and a byte is uploaded again only into a
-    /// much larger chunk.
+    /// If the current WAL slice has too many chunks, returns the one from which they are merged:
+    /// the first that is no larger than all WAL after it. Few chunks then remain, and a byte is
+    /// uploaded again only into a much larger chunk.
     fn merge_start(&self, flushed: Lsn) -> Option<&WalChunk> {
         let is_small = |part: &&WalChunk| part.bytes() <= flushed.0.saturating_sub(part.to.0);
         self.parts.iter().find(is_small).filter(|_| self.parts.len() >= PARTS_MAX)
@@ -275,9 +275,9 @@ impl WalUploader {
         Ok(())
     }
 
-    /// Uploads the missing WAL of the ancestors, back to the first of which the repositories have
-    /// something: its primary took care of the earlier ones. Returns whether they had any WAL of
-    /// this lineage.
+    /// Uploads the missing WAL of ancestor timelines, back to the first of which the repositories
+    /// have any WAL: that timeline's primary took care of the earlier ones. Returns whether the
+    /// repositories had any WAL of this lineage.
     async fn upload_ancestors(&mut self, history: &TimelineHistory) -> Result<bool, Error> {
         let (mut missing, mut has_earlier_wal) = (Vec::new(), false);
         for pair in history.lineage().0.windows(2).rev() {
@@ -332,7 +332,8 @@ impl WalUploader {
         self.upload_range_from(self.timeline, from, to).await
     }
 
-    /// Like `send`, but reads the segment files of the timeline `files`.
+    /// Uploads a range of local WAL as one chunk, reading the segment files of the timeline
+    /// `files`. `None` if that WAL was already removed.
     async fn upload_range_from(
         &self,
         files: Timeline,

@@ -11,7 +11,8 @@ use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::render::output::{self, Format};
 
-/// Time for the members' backup processes to poll once.
+/// Extra wait after a key rotation, beyond the repository check interval, so that every member's
+/// backup process has seen the new encryption key.
 const POLL_MARGIN: Duration = Duration::from_secs(2);
 
 /// Arguments of `hactl backup rotate-key`.

@@ -17,10 +17,12 @@ use crate::render::table::{CellText, Column, Screen, Tone, render};
 struct ClusterBackups {
     cluster: String,
     system: String,
-    /// The unbroken range that extends to the end of the WAL.
+    /// Start of the restorable time range that extends without a gap to the end of the archived
+    /// WAL.
     from_unix_ms: Option<u64>,
     to_unix_ms: Option<u64>,
-    /// The other ranges of the current timeline, newest first. Each ends at a gap or at a fork.
+    /// The earlier restorable time ranges of the current timeline, newest first. Each ends at a WAL
+    /// gap or at a timeline fork.
     before_gaps: Vec<TimeRange>,
     timelines: Vec<TimelineRow>,
     backups: Vec<BackupSummary>,
@@ -29,7 +31,7 @@ struct ClusterBackups {
     /// Errors for manifests and WAL objects that cannot be read.
     unreadable: Vec<String>,
     repositories: Vec<RepositoryRow>,
-    /// The last repository check.
+    /// The report of the last integrity check of the backup repositories.
     check: Option<CheckReport>,
     warnings: Vec<String>,
 }
@@ -112,7 +114,7 @@ fn span(from: u64, to: u64) -> String {
     format!("from {} to {}", output::time(from), output::time(to))
 }
 
-/// Restorable ranges in one line.
+/// Formats the time ranges available for point-in-time recovery as one line.
 pub(super) fn ranges_text(ranges: &[TimeRange]) -> String {
     let text = |range: &TimeRange| {
         let end = match range.end {

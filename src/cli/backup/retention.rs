@@ -135,7 +135,8 @@ pub(super) async fn expire(
     report(format, backup, "expired", "is removed; its space is freed within two days")
 }
 
-/// Fails if a repository has kept what the command deleted, so that the output never claims otherwise.
+/// Fails if a repository still holds backup objects that the command tried to delete, so that the
+/// output never claims that they are gone.
 fn check_deleted(repository: &OpenRepository) -> Result<(), Failure> {
     let keeping = repository.repositories.undeletable();
     if keeping.is_empty() {
@@ -178,7 +179,7 @@ async fn apply(
     )
 }
 
-/// The rules in the configuration file.
+/// Builds the backup retention rules from the configuration file.
 async fn rules(
     repository: &OpenRepository,
     backup_context: &BackupContext,
@@ -196,13 +197,13 @@ async fn rules(
 struct RetentionRow {
     backup: String,
     ended_unix_ms: u64,
-    /// Empty for a backup that will expire.
+    /// The retention rules that keep this backup. Empty for a backup that will expire.
     kept_by: Vec<KeepReason>,
 }
 
 const COLUMNS: [Column; 3] = [Column::new("BACKUP"), Column::new("ENDED"), Column::new("KEPT BY")];
 
-/// Shows what the settings in the configuration file keep.
+/// Shows which backups the retention settings in the configuration file keep.
 pub(super) async fn show(
     system: &SystemIdArg,
     backup_context: &BackupContext,

@@ -40,7 +40,8 @@ pub(super) enum TimelineState {
     Abandoned,
 }
 
-/// The timelines of a catalog, oldest first.
+/// Returns one row of `hactl backup timelines` for each timeline in the backup catalog, oldest
+/// first.
 pub(super) fn rows(catalog: &Catalog) -> Vec<TimelineRow> {
     let row = |(&timeline, info): (&Timeline, &TimelineInfo)| TimelineRow {
         timeline,

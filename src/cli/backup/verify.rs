@@ -52,7 +52,7 @@ pub(super) async fn verify(
     failure.map_or(Ok(()), Err)
 }
 
-/// Describes what was verified, if the restore succeeded.
+/// Describes what a test restore verified, if it succeeded.
 fn result_text(record: &TestRestoreRecord, is_pass: bool) -> Option<String> {
     let checked: String = record.checked.iter().map(|what| format!(", {what}")).collect();
     let mut verified = format!("all its files, the WAL to {}{checked}", record.until.1);

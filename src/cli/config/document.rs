@@ -14,7 +14,7 @@ use crate::failure::Failure;
 /// Maximum edit distance at which a misspelled key gets a suggestion.
 const EDIT_DISTANCE_MAX: usize = 2;
 
-/// Converts the configuration in a response to a TOML table.
+/// Converts the cluster configuration in an API response to a TOML table.
 pub(crate) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Failure> {
     let unusable = || Failure::refused("the answer holds no specification", "upgrade hactl");
     let spec = response.spec.clone().ok_or_else(unusable)?;
@@ -23,12 +23,13 @@ pub(crate) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Fai
     Ok(quorate_config::spec_to_document(&spec))
 }
 
-/// Converts the configuration in a response to TOML text.
+/// Converts the cluster configuration in an API response to TOML text.
 pub(crate) fn text(response: &v1::GetSpecResponse) -> Result<String, Failure> {
     toml::to_string_pretty(&from_response(response)?).map_err(|e| io::Error::other(e).into())
 }
 
-/// Parses a document. Every problem is reported with its key, its value and a hint.
+/// Parses a cluster configuration from its TOML document. Every problem is reported with its key,
+/// its value and a hint.
 pub(crate) fn read(
     table: Table,
     cluster: &str,
@@ -72,7 +73,7 @@ fn similar_names<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String
     near.collect::<Vec<_>>().join(" or ")
 }
 
-/// Returns the table that holds `key`, and the last part of the key.
+/// Returns the TOML table that holds the dotted `key`, and the last part of the key.
 fn parent_table<'a, 'k>(
     table: &'a mut Table,
     key: &'k str,

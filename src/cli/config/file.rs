@@ -1,7 +1,7 @@
 //! Reads configuration documents, and refuses those that are empty or truncated.
 //!
-//! Every option has a default, so any prefix of a document is a valid document that removes the rest. `hactl config
-//! show` therefore announces an end marker in its first lines.
+//! Every option has a default, so any prefix of a document is a valid document that removes the
+//! rest. `hactl config show` therefore announces an end marker in its first lines.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -14,7 +14,8 @@ const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 const ANNOUNCEMENT: &str = "# A complete copy has the line \"end of configuration\".";
 const END_MARKER: &str = "# end of configuration";
 
-/// Encloses a document in the comments by which [`parse`] detects truncation.
+/// Adds the header and end marker comments to a cluster configuration document, by which [`parse`]
+/// detects truncation.
 pub(crate) fn with_end_marker(document: &str) -> String {
     format!("{ANNOUNCEMENT}\n{}\n{END_MARKER}\n", document.trim_end())
 }
@@ -38,7 +39,7 @@ fn read_text(input: impl Read) -> io::Result<String> {
     text.ok_or_else(|| io::Error::other("the document is not UTF-8 text; save it as UTF-8"))
 }
 
-/// Parses a complete document.
+/// Parses a cluster configuration document as TOML, refusing an empty or truncated one.
 pub(crate) fn parse(text: &str) -> Result<Table, Failure> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let has = |wanted: &str| text.lines().any(|line| line.trim() == wanted);

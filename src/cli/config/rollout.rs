@@ -14,25 +14,27 @@ use crate::failure::Failure;
 use crate::render::output;
 use crate::render::progress::Progress;
 
-/// Interval between status requests.
+/// Interval between status requests while waiting for members to apply a configuration revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to keep polling after a rejection, to learn whether the revision is rolled back.
+/// How long to keep polling after a member rejects a configuration revision, to learn whether it is
+/// rolled back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// State of the rollout of a revision.
+/// How far the members have applied a revision of the cluster configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum RolloutState {
-    /// These members have not reported the revision yet.
+    /// The listed members have not reported the new configuration revision yet.
     Pending(Vec<String>),
-    /// All running members have applied it. The listed members are not running or not reporting.
+    /// All running members have applied the configuration revision. The listed members are not
+    /// running or not reporting.
     Applied(Vec<String>),
-    /// A member rejected it. Holds the member's name and the reason.
+    /// A member rejected the configuration revision. Holds the member's name and the reason.
     Rejected(String, String),
-    /// A later revision is current.
+    /// A later configuration revision has replaced the awaited one.
     Replaced,
 }
 
-/// Waits until all running members have applied the revision.
+/// Waits until all running members have applied a revision of the cluster configuration.
 pub(crate) async fn wait_until_applied(
     context: &mut CommandContext,
     cluster: &str,
@@ -108,7 +110,8 @@ fn rollout_state(cluster: &v1::Cluster, revision: u64) -> RolloutState {
     }
 }
 
-/// Reports whether the revision was rolled back or superseded by another change.
+/// Reports whether the submitted configuration revision was rolled back or superseded by another
+/// change.
 async fn report_replacement(
     context: &mut CommandContext,
     cluster: &str,

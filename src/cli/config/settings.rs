@@ -20,7 +20,7 @@ pub(crate) struct HactlSettings {
     /// Nodes to connect to, as `host:port`.
     #[serde(default)]
     pub(crate) endpoints: Vec<String>,
-    /// The default cluster.
+    /// The cluster that `hactl` commands apply to when none is specified.
     #[serde(default)]
     pub(crate) cluster: Option<String>,
     /// An API token from `hactl access add`.

@@ -69,7 +69,8 @@ fn parse_unix_time(text: &str) -> Option<Timestamp> {
     Timestamp::new(seconds.parse().ok().filter(|_| digits(seconds))?, nanos).ok()
 }
 
-/// The words of a time, sorted by kind: the formats differ mostly in their order.
+/// The words of a date and time string, sorted by kind, because the accepted formats differ mostly
+/// in word order.
 #[derive(Default)]
 struct DateTimeFields<'a> {
     date_words: Vec<&'a str>,

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::render::output;
 use crate::render::table::{CellText, Column, Screen, render};
 
-/// Maximum number of sessions listed in the confirmation of a switchover.
+/// Maximum number of client sessions listed in the confirmation prompt of a switchover.
 const LISTED_SESSIONS_MAX: usize = 5;
 
 /// Minimum time, in milliseconds, that a session's work must have been open to be shown.

@@ -52,7 +52,7 @@ fn count(response: &v1::DiagnoseResponse, severity: v1::Severity) -> usize {
     response.findings.iter().filter(|d| d.severity() == severity).count()
 }
 
-/// Formats each finding with its fix, followed by a summary.
+/// Formats each `hactl doctor` finding with its fix, followed by a summary.
 pub(crate) fn report(response: &v1::DiagnoseResponse) -> String {
     let mut out = String::new();
     for finding in &response.findings {

@@ -30,7 +30,8 @@ pub(crate) struct EventsArgs {
     /// Only events after this number. Each cluster has its own numbers
     #[arg(long, value_name = "ID", conflicts_with = "after")]
     since: Option<u64>,
-    /// Only events after this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
+    /// Only events after this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a
+    /// zone)
     #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     after: Option<UnixMillis>,
     /// Only events of this kind, such as activated or alarm-raised. May be given more than once
@@ -39,7 +40,7 @@ pub(crate) struct EventsArgs {
 }
 
 impl EventsArgs {
-    /// Checks whether an event passes the filters.
+    /// Checks whether an event passes the command-line filters of `hactl events`.
     fn matches_filters(&self, event: &v1::Event) -> bool {
         let kind = event_kinds::kind_of(event);
         self.after.is_none_or(|after| event.at_unix_ms > after.0)
@@ -55,7 +56,7 @@ struct ClusterEvent {
     event: v1::Event,
 }
 
-/// Output without `--follow`.
+/// Output of `hactl events` without `--follow`.
 #[derive(Debug, Serialize)]
 struct EventsOutput {
     events: Vec<ClusterEvent>,
@@ -115,8 +116,8 @@ async fn cluster_names(context: &mut CommandContext) -> Result<Vec<String>, Fail
     Ok(status.clusters.into_iter().map(|c| c.name).collect())
 }
 
-/// Fetches the retained events after the ID `after`: from the leader, or from any node if there is
-/// none.
+/// Fetches a cluster's retained events after the ID `after`: from the Raft leader, or from any node
+/// if there is no leader.
 async fn past_events(
     context: &mut CommandContext,
     cluster: &str,

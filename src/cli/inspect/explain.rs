@@ -27,7 +27,7 @@ pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     output::value(context.format, &response, || text(&response))
 }
 
-/// Formats an explanation as text.
+/// Formats the output of `hactl explain` as text.
 pub(crate) fn text(response: &v1::ExplainResponse) -> String {
     let mut out = format!(
         "cluster {}: {} (says {}, the leader)\n",

@@ -16,9 +16,10 @@ use crate::CommandContext;
 use crate::failure::{Failure, UNREACHABLE};
 use crate::render::output;
 
-/// Time to wait for the leader's response before the controllers are probed.
+/// Time to wait for the Raft leader's response before probing the controllers to learn whether
+/// there is a leader.
 const LEADER_GRACE: Duration = Duration::from_millis(700);
-/// Timeout for probing one controller. The client gives half of it to each attempt.
+/// Timeout for probing one controller's status. The API client gives half of it to each attempt.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1100);
 /// Time to wait for an election if enough controllers respond.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,9 +36,10 @@ pub(crate) enum LeaderResult<T> {
 /// The results of probing each controller individually.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ControllerStates {
-    /// Status from each node that responded, keyed by the address that was used.
+    /// Status from each node that responded to the probe, keyed by the address at which it was
+    /// reached.
     statuses: BTreeMap<String, v1::Status>,
-    /// Every controller that any of those nodes knows.
+    /// Probe results for every controller that any responding node knows.
     controllers: Vec<ControllerProbe>,
 }
 
@@ -155,7 +157,8 @@ impl ControllerStates {
         })
     }
 
-    /// Checks whether a majority responds or is merely slow, so that a leader may be elected soon.
+    /// Checks whether a majority of the controllers responds or is merely slow, so that a Raft
+    /// leader may be elected soon.
     fn may_elect(&self) -> bool {
         let may_be_up =
             |a: &&ControllerProbe| a.silent.as_ref().is_none_or(|reason| reason == NO_ANSWER);
@@ -198,7 +201,8 @@ impl ControllerStates {
         }
     }
 
-    /// Returns the note shown with a status that did not come from a leader.
+    /// Returns the note that `hactl` shows with a cluster status that did not come from a Raft
+    /// leader.
     pub(crate) fn note(&self) -> String {
         format!(
             "there is no leader: {}. This is what was agreed on, as far as one controller knows; what \

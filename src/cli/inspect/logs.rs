@@ -19,9 +19,9 @@ use read::{LogMessage, LogReader};
 
 /// Number of lines shown if neither `--lines` nor `--since` is given.
 const DEFAULT_LINES: u32 = 100;
-/// Maximum number of lines per node.
+/// Maximum number of log lines that are requested from one node.
 pub(crate) const LINES_MAX: u32 = 20_000;
-/// Maximum number of messages queued for printing.
+/// Maximum number of messages from the nodes' log readers that are queued for printing.
 const QUEUE_CAPACITY: usize = 100;
 
 /// Arguments of `hactl logs`.
@@ -33,7 +33,8 @@ pub(crate) struct LogsArgs {
     /// Keep running, and show new lines
     #[arg(short, long)]
     follow: bool,
-    /// Only lines from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
+    /// Only lines from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a
+    /// zone)
     #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     since: Option<UnixMillis>,
     /// Show at most this many of the last lines. Default: 100, with --since 20000 of each node
@@ -66,7 +67,7 @@ pub(crate) struct NodeLogLine {
     pub(crate) line: v1::LogLine,
 }
 
-/// Output without `--follow`.
+/// Output of `hactl logs` without `--follow`.
 #[derive(Debug, Serialize)]
 struct LogsOutput<'a> {
     lines: &'a [NodeLogLine],
@@ -76,7 +77,7 @@ struct LogsOutput<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LogTarget {
     node: String,
-    /// Cluster name and member name.
+    /// Cluster name and member name, if only one member's logs are read.
     member: Option<(String, String)>,
 }
 
@@ -181,8 +182,8 @@ pub(crate) fn nodes(status: &v1::Status) -> BTreeSet<String> {
     controllers.chain(members).cloned().collect()
 }
 
-/// Resolves the argument to the logs to read. A member takes precedence over a node of the same
-/// name.
+/// Resolves the member or node name given to `hactl logs` to the logs to read. A member takes
+/// precedence over a node of the same name.
 fn targets(
     status: &v1::Status,
     target_name: Option<&str>,

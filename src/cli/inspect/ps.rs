@@ -17,7 +17,8 @@ use crate::render::table::{CellText, Column, Screen, render};
 
 /// Path of hanode's configuration file as installed by the packages.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/quorate/hanode.toml";
-/// Extension of a guard's run directory; see `Config::guard_dir`.
+/// File name extension of the run directory of a guard, the process that supervises PostgreSQL; see
+/// `Config::guard_dir`.
 const GUARD_DIR_EXTENSION: &str = "guard";
 
 /// Arguments of `hactl ps`.
@@ -31,7 +32,8 @@ pub(crate) struct PsArgs {
     run_dirs: Vec<PathBuf>,
 }
 
-/// The required fields of `guard.json`, which the guard writes.
+/// The fields that `hactl ps` needs from `guard.json`, the record of the guard process that
+/// supervises PostgreSQL.
 #[derive(Debug, Deserialize)]
 struct GuardRecord {
     guard_pid: i32,
@@ -45,7 +47,7 @@ struct ProcessInfo {
     run_dir: PathBuf,
     /// PID on the host.
     pid: i32,
-    /// PID in the namespace; `None` for a process outside it.
+    /// PID inside PostgreSQL's PID namespace; `None` for a process outside it.
     inner_pid: Option<i32>,
     /// Parent PID on the host.
     parent: i32,

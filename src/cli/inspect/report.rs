@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::render::output::{self, bytes, time};
 use tarball::Tarball;
 
-/// Default period of logs to include.
+/// Period of logs that `hactl report` includes by default, in milliseconds.
 const DEFAULT_LOG_PERIOD_MS: u64 = 3_600_000;
 
 /// Arguments of `hactl report`.
@@ -38,7 +38,7 @@ pub(crate) struct ReportArgs {
     statements: bool,
 }
 
-/// The output of the command.
+/// The output of `hactl report`.
 #[derive(Debug, Serialize)]
 struct ReportSummary<'a> {
     file: String,

@@ -193,7 +193,8 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
     out
 }
 
-/// Describes the failsafe state. Returns `None` when it is off, the usual case.
+/// Describes the state of a cluster's failsafe mode for `hactl status`. Returns `None` when it is
+/// off, the usual case.
 fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
     match v1::Failsafe::try_from(cluster.failsafe).ok()? {
         v1::Failsafe::Armed => Some("failsafe armed".to_owned()),

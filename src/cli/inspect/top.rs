@@ -24,7 +24,7 @@ use frame::{Frame, LatestStatus};
 use keyboard::{Key, Keyboard};
 use terminal::AlternateScreen;
 
-/// Interval at which the screen is redrawn to update the ages.
+/// Interval at which `hactl top` redraws the screen to update the elapsed times that it shows.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(context: CommandContext) -> Result<(), Failure> {

@@ -132,8 +132,8 @@ pub(crate) async fn run(mut context: CommandContext, args: &AccessArgs) -> Resul
     }
 }
 
-/// Lists the tokens and nodes that keep access. While the API was open, any caller could add a
-/// token or a node.
+/// Lists the API tokens and nodes that keep access once the control API requires authentication.
+/// While it did not, any caller could add a token or a node.
 async fn describe_remaining_access(context: &mut CommandContext) -> Result<String, Failure> {
     let access = get_access(context).await?;
     let nodes = context.client.list_nodes().await?.nodes;

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT_S: u32 = 3;
 const KEEPALIVES: &str =
     "&keepalives_idle=5&keepalives_interval=2&keepalives_count=3&tcp_user_timeout=10000";
 
-/// The user in a member's password file.
+/// The PostgreSQL superuser named in a member's password file.
 const SUPERUSER: &str = "postgres";
 
 /// Options of a connection string.
@@ -31,7 +31,8 @@ pub(crate) struct DsnArgs {
     /// Prefer a standby; use the primary if none responds
     #[arg(long)]
     read_only: bool,
-    /// Database user. Default: libpq's; with `psql` on a node, without a password of your own, postgres
+    /// Database user. Default: libpq's; with `psql` on a node, without a password of your own,
+    /// postgres
     #[arg(short = 'U', long)]
     user: Option<String>,
     /// Database
@@ -106,12 +107,13 @@ fn has_password() -> bool {
 /// Password file and socket with which the superuser logs in on a node.
 struct LocalLogin {
     passfile: PathBuf,
-    /// The socket directory, where the operator's hba rules cannot lock the superuser out.
+    /// PostgreSQL's Unix socket directory, where the operator's hba rules cannot lock the superuser
+    /// out.
     socket: v1::Host,
 }
 
-/// Returns the login for this node's member if the caller can read its superuser password file. So
-/// hanode's OS user needs no other password.
+/// Returns the superuser login for this node's member if the caller can read its password file, so
+/// that hanode's OS user needs no other password for `hactl psql`.
 fn local_login(config: &Path, cluster: &str) -> Option<LocalLogin> {
     let config = Config::load(config).ok()?;
     let local = config.members.iter().filter(|member| member.cluster.as_str() == cluster);

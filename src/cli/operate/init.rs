@@ -17,7 +17,8 @@ use crate::confirm;
 use crate::failure::Failure;
 use crate::render::output;
 
-/// Number of random bytes in the secret, which gives 64 hexadecimal digits.
+/// Number of random bytes in the shared secret of a new control plane, which gives 64 hexadecimal
+/// digits.
 const SECRET_BYTES: usize = 32;
 
 /// Arguments of `hactl init`.
@@ -53,7 +54,7 @@ pub(crate) struct InitArgs {
     out: PathBuf,
 }
 
-/// A node given on the command line or at the prompt.
+/// A node of the new control plane, given to `hactl init` on the command line or at the prompt.
 struct InitNode {
     name: String,
     host: String,
@@ -86,7 +87,7 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     output::line(next_steps(args, &nodes).trim_end())
 }
 
-/// Returns the nodes from the command line, or else prompts for them.
+/// Returns the nodes of the new control plane from the command line, or else prompts for them.
 fn nodes(args: &InitArgs) -> Result<Vec<InitNode>, Failure> {
     let mut nodes = Vec::new();
     for (given, has_postgres) in [(&args.nodes, true), (&args.witnesses, false)] {

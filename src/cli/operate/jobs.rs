@@ -161,7 +161,7 @@ fn restart_question(args: &RestartArgs, cluster: &str, members: &[String]) -> St
     }
 }
 
-/// Formats the completion message: the duration, and the primary if it changed.
+/// Formats the message for a completed operation: its duration, and the primary if it changed.
 fn completion_text(what: &str, finished: &v1::Operation) -> String {
     let took = finished.ended_unix_ms.saturating_sub(finished.started_unix_ms);
     match finished.primary.as_str() {

@@ -65,7 +65,8 @@ pub(crate) async fn run(context: CommandContext, command: &MemberCommand) -> Res
     }
 }
 
-/// Resolves `CLUSTER MEMBER`, or `MEMBER` alone in the default cluster.
+/// Resolves the arguments `CLUSTER MEMBER`, or `MEMBER` alone in the default cluster, to a cluster
+/// name and a member name.
 async fn names(
     context: &mut CommandContext,
     names: &[String],

@@ -18,9 +18,10 @@ use crate::operate::switchover::requested_by;
 use crate::render::output::{self, Format, age, time};
 use crate::render::table::{CellText, Column, Screen, Tone, render};
 
-/// Default path of the secret, as in the example configuration.
+/// Default path of the file with the control plane's shared secret, as in the example
+/// configuration.
 const SECRET_FILE: &str = "/etc/quorate/secret";
-/// Interval between checks whether a removal has completed.
+/// Interval between checks whether the removal of a node has completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `hactl node`.
@@ -266,7 +267,7 @@ fn write_secret(path: &Path, text: &str) -> Result<(), Failure> {
     Ok(file.sync_all()?)
 }
 
-/// Cancels a pending removal.
+/// Cancels the pending removal of a node from the control plane.
 async fn cancel_removal(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {
     let request = v1::RemoveNodeRequest {
         name: args.name.clone(),

@@ -69,7 +69,8 @@ pub(crate) async fn await_operation(
     }
 }
 
-/// Returns the operation once it has completed, or as it is at the deadline.
+/// Shows the progress of a cluster operation, and returns its state once it has completed or at the
+/// deadline.
 async fn follow_with_progress(
     context: &mut CommandContext,
     started: v1::Operation,

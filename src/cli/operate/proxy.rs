@@ -13,9 +13,11 @@ use crate::operate::proxy_tables::{self, counted};
 use crate::render::output;
 use crate::render::table::Screen;
 
-/// Time that the leader may need in addition to the command's own wait.
+/// Time allowed for the Raft leader to answer a `hactl proxy` command, in addition to the time that
+/// the command may wait for its effect.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The API's limit on the wait of a command.
+/// Maximum time, in milliseconds, that the control API lets a proxy command, such as a pause, wait
+/// for its effect.
 const WAIT_MS_MAX: u32 = 600_000;
 
 /// Arguments of `hactl proxy`.
@@ -48,7 +50,8 @@ enum ProxyCommand {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Hold new transactions of a database's pooled clients, and wait until its pooled connections are closed
+    /// Hold new transactions of a database's pooled clients, and wait until its pooled connections
+    /// are closed
     Pause {
         /// The database
         #[arg(value_parser = non_empty)]
@@ -92,13 +95,15 @@ struct BackendListArgs {
     pid: Option<u32>,
 }
 
-/// The API reads an empty filter as "all", which an unset shell variable must not select.
+/// Rejects an empty filter argument. The API reads an empty filter as "all", which an unset shell
+/// variable must not select.
 fn non_empty(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("it must not be empty") } else { Ok(text.to_owned()) }
 }
 
 impl ProxyArgs {
-    /// Whether the command waits for transactions, and so gets the timeout of an operation.
+    /// Whether this proxy command waits for transactions to finish, and so gets the longer timeout
+    /// of an operation.
     pub(crate) fn is_operation(&self) -> bool {
         matches!(self.command, ProxyCommand::Pause { .. })
     }
@@ -144,7 +149,7 @@ impl ProxyCommand {
         }
     }
 
-    /// The question to ask before a command that interrupts clients.
+    /// Returns the confirmation prompt for a proxy command that interrupts clients.
     fn confirmation(&self) -> Option<(Consent, String)> {
         match self {
             Self::Kill { id, login, consent } => {
@@ -177,7 +182,8 @@ pub(crate) async fn run(mut context: CommandContext, args: &ProxyArgs) -> Result
     if let Some((consent, question)) = &confirmation {
         consent.ask(question)?;
     }
-    // Finds the leader with the usual timeout, so that an unresponsive node cannot use up the long one.
+    // Finds the leader with the usual timeout, so that an unresponsive node cannot use up the long
+    // one.
     context.client.status(&cluster).await?;
     let command = v1::ProxyCommand { cluster, ..args.command.message(context.timeout) };
     let limit = LEADER_TIMEOUT + Duration::from_millis(command.wait_ms.into());
@@ -202,7 +208,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &ProxyArgs) -> Result
     }
 }
 
-/// Returns an exit code and a message for each incomplete result.
+/// Returns an exit code and a message for each proxy that did not complete the command.
 fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8, String)> {
     let (action, database) = (command.action(), &command.database);
     let mut problems = Vec::new();

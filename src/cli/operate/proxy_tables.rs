@@ -48,7 +48,8 @@ const SERVERS: [Column; 10] = [
     Column::new("REASON").prose().optional(4),
 ];
 
-/// Renders a table of the returned rows and one summary line per proxy that executed the command.
+/// Renders the results of a `hactl proxy` command: a table of the returned rows, and one summary
+/// line per proxy that executed it.
 pub(crate) fn render_results(
     command: &v1::ProxyCommand,
     results: &[v1::ProxyResult],

@@ -14,8 +14,8 @@ use crate::render::output::{self, Format};
 use crate::render::progress::Progress;
 use crate::{CommandContext, datetime};
 
-/// Maximum wait for the target to have the replication slots that clients use. PostgreSQL
-/// synchronizes a logical slot within half a minute.
+/// Maximum wait for the switchover target to have the replication slots that clients use.
+/// PostgreSQL synchronizes a logical slot within half a minute.
 const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -111,8 +111,8 @@ pub(crate) async fn switchover(
     await_operation(context, operation, &args.wait, promotion_result).await
 }
 
-/// Repeats the dry run while missing slots on the target are the only problem, up to a timeout.
-/// Returns the last response.
+/// Repeats a switchover's dry run while replication slots missing on the target are the only
+/// problem, up to a timeout. Returns the last response.
 async fn await_slots(
     context: &mut CommandContext,
     request: &v1::SwitchoverRequest,
@@ -133,7 +133,8 @@ async fn await_slots(
     }
 }
 
-/// A line to append that names the unlogged tables; empty if there are none.
+/// Returns a warning line that names the unlogged tables, to append to a message; empty if there
+/// are none.
 pub(crate) fn unlogged_warning(tables: &[String]) -> String {
     match tables {
         [] => String::new(),
@@ -141,7 +142,8 @@ pub(crate) fn unlogged_warning(tables: &[String]) -> String {
     }
 }
 
-/// Returns a sentence suffix that lists the slots missing on the target; empty if there are none.
+/// Returns a sentence suffix that lists the replication slots missing on the switchover target;
+/// empty if there are none.
 fn missing_slots_clause(checked: &v1::SwitchoverResponse) -> String {
     match checked.lacked_slots.as_slice() {
         [] => String::new(),
@@ -247,8 +249,8 @@ pub(crate) fn refuse_on_problems(problems: &[v1::Check]) -> Result<(), Failure> 
     if problems.is_empty() { Ok(()) } else { Err(Failure::from_checks(problems)) }
 }
 
-/// Returns `user@host` for the event history, reduced to the characters and length that a request
-/// allows.
+/// Returns the operator's `user@host`, which the event history records as the requester, reduced to
+/// the characters and length that a request allows.
 pub(crate) fn requested_by() -> String {
     let uid = nix::unistd::getuid();
     let user = nix::unistd::User::from_uid(uid).ok().flatten();

@@ -1,4 +1,5 @@
-//! `hactl aside`: data directories that were replaced and kept.
+//! `hactl aside`: lists old PostgreSQL data directories that were set aside when a member's data
+//! was replaced.
 
 use quorate_pb::v1;
 

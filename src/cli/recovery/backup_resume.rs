@@ -23,7 +23,7 @@ pub(crate) struct ResumeArgs {
     consent: Consent,
 }
 
-/// The output of the command or its dry run.
+/// The output of `hactl backup resume` or its dry run.
 #[derive(Debug, Serialize)]
 struct ResumeSummary {
     cluster: String,

@@ -35,7 +35,7 @@ pub(crate) struct InPlaceArgs {
     wait: WaitArgs,
 }
 
-/// Output of a dry run.
+/// Output of a dry run of `hactl restore --in-place`.
 #[derive(Debug, Serialize)]
 struct InPlacePlan {
     cluster: String,
@@ -46,9 +46,9 @@ struct InPlacePlan {
     to_unix_ms: u64,
     /// Estimated time until the cluster switches to the restored data.
     about_ms: u64,
-    /// Always true: see [`UNLOGGED_WARNING`].
+    /// Whether the restore empties unlogged tables. Always true: see [`UNLOGGED_WARNING`].
     empties_unlogged_tables: bool,
-    /// Checks that would refuse the restore.
+    /// Failed preconditions for which the in-place restore would be refused.
     problems: Vec<v1::Check>,
 }
 

@@ -69,7 +69,8 @@ pub(crate) struct RetireArgs {
 }
 
 impl OtherControllersArgs {
-    /// Reads the receipts and builds the operator's statement.
+    /// Reads the receipts from `hactl retire`, and builds the operator's statement of which other
+    /// controllers are retired or lost.
     pub(crate) fn statement(&self) -> Result<OperatorStatement, Failure> {
         let mut receipts = Vec::new();
         for path in &self.receipts {
@@ -87,7 +88,8 @@ impl OtherControllersArgs {
         Ok(OperatorStatement { receipts, lost, members_complete, by: requested_by(), at })
     }
 
-    /// Shows the plan and asks for confirmation if needed. Returns `false` for a dry run.
+    /// Shows the plan for recovering the control plane, and asks for confirmation if needed.
+    /// Returns `false` for a dry run.
     pub(crate) fn confirm_plan(
         &self,
         format: Format,
@@ -207,7 +209,7 @@ pub(crate) fn snapshot_from_store(
     }
 }
 
-/// Describes a recovery plan for the operator.
+/// Describes the plan for recovering the control plane to the operator.
 fn describe(plan: &RecoveryPlan) -> String {
     let RecoveryPlan { recovery, new_generation: beginning } = plan;
     let names = |names: &[String]| match names {
@@ -288,18 +290,19 @@ fn confirm_by_typing(what: &str, word: &str) -> Result<(), Failure> {
     }
 }
 
-/// Converts a refusal to a failure that names its rule.
+/// Converts a refused control plane recovery to a `hactl` error that names the violated rule.
 pub(crate) fn refused(refusal: &RecoveryRefusal) -> Failure {
     let rule = refusal.rule();
     Failure::refused(format!("{refusal} (rule {})", rule.name), rule.hint)
 }
 
-/// Converts an error to a failure without a hint.
+/// Converts any error to a `hactl` error without a hint.
 pub(crate) fn failed(error: &dyn std::error::Error) -> Failure {
     Failure::refused(error.to_string(), "")
 }
 
-/// Converts an error from opening a data directory to a failure with a hint.
+/// Converts an error from opening the Raft store in a node's data directory to a `hactl` error with
+/// a hint.
 pub(crate) fn store_failed(error: &OfflineStoreError) -> Failure {
     if let OfflineStoreError::WrongUser { owner, .. } = error {
         let arguments: Vec<String> = std::env::args().collect();

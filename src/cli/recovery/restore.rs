@@ -85,7 +85,8 @@ impl RestoreArgs {
 /// PostgreSQL parameters for a replay.
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
-    /// Set a PostgreSQL parameter for the WAL replay and the restored server, but not for a cluster. Can be repeated
+    /// Set a PostgreSQL parameter for the WAL replay and the restored server, but not for a
+    /// cluster. Can be repeated
     #[arg(long = "set", value_name = "NAME=VALUE")]
     parameters: Vec<String>,
 }
@@ -134,11 +135,11 @@ struct RestoreSummary {
     into: PathBuf,
     from_unix_ms: u64,
     to_unix_ms: u64,
-    /// Whether a restore without a target is known to lack later commits.
+    /// Whether a restore without a recovery target is known to lack later commits.
     incomplete: bool,
-    /// Whether the server stays in recovery.
+    /// Whether the restored PostgreSQL server stays in recovery instead of being promoted.
     in_recovery: bool,
-    /// Absent in a dry run.
+    /// Commands for operating the restored PostgreSQL server. Absent in a dry run.
     #[serde(flatten)]
     commands: Option<ServerCommands>,
 }

@@ -86,7 +86,7 @@ pub(crate) struct RestoreArgs {
     others: OtherControllersArgs,
 }
 
-/// The printed summary of a snapshot file.
+/// The printed summary of a snapshot file of the control plane's state.
 #[derive(Serialize)]
 struct SnapshotSummary<'a> {
     control_plane: &'a str,

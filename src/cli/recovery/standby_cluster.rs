@@ -27,7 +27,8 @@ pub(crate) struct PromoteArgs {
     /// The member of this node that becomes the primary, if there are several
     #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
-    /// Set a PostgreSQL parameter of the promoted cluster, such as shared_buffers=2GB. May be repeated
+    /// Set a PostgreSQL parameter of the promoted cluster, such as shared_buffers=2GB. May be
+    /// repeated
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
     /// Only check the token and the configuration, without a test start of PostgreSQL
@@ -56,12 +57,12 @@ pub(crate) struct DemoteArgs {
     file: BackupConfigArgs,
 }
 
-/// Output of a promotion or its dry run.
+/// Output of `hactl cluster promote` or its dry run.
 #[derive(Debug, Serialize)]
 struct PromoteOutput {
     cluster: String,
     member: String,
-    /// All transactions committed up to this time are included.
+    /// The promoted standby cluster has all transactions committed up to this time.
     until_unix_ms: u64,
 }
 
@@ -124,7 +125,7 @@ pub(crate) async fn promote(
     })
 }
 
-/// Output of a demotion.
+/// Output of `hactl cluster demote`.
 #[derive(Debug, Serialize)]
 struct DemoteOutput {
     cluster: String,

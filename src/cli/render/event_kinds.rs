@@ -22,7 +22,8 @@ pub(crate) fn parse_kind(text: &str) -> Result<String, String> {
     }
 }
 
-/// Returns all kinds, from the compiled-in protobuf descriptors of the API.
+/// Returns the names of all cluster event kinds, from the compiled-in protobuf descriptors of the
+/// API.
 fn all_kinds() -> Vec<String> {
     let Ok(set) = FileDescriptorSet::decode(DESCRIPTORS) else { return Vec::new() };
     let ours = set.file.iter().filter(|f| f.package() == "quorate.v1");

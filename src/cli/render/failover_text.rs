@@ -6,11 +6,11 @@ use quorate_pb::v1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FailoverPhase {
     pub(crate) name: &'static str,
-    /// Duration in milliseconds.
+    /// Duration of the failover phase, in milliseconds.
     pub(crate) ms: u64,
 }
 
-/// Returns the phases completed so far, in order.
+/// Returns the phases of a failover or switchover that have completed so far, in order.
 pub(crate) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
     let before = match failover.reason() {
         v1::CloseReason::LeaseLost => "nothing was heard of it",
@@ -31,7 +31,8 @@ pub(crate) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
     phases
 }
 
-/// Returns one sentence that names the old primary, the new primary and the reason.
+/// Returns a one-sentence title for a failover or switchover that names the old primary, the new
+/// primary and the reason.
 pub(crate) fn failover_title(failover: &v1::Takeover) -> String {
     let from = &failover.from;
     let reason = match failover.reason() {

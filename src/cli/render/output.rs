@@ -41,7 +41,8 @@ pub(crate) fn note(text: &str) -> Result<(), Failure> {
     Ok(write_note(text)?)
 }
 
-/// Like [`note`], for callers outside this crate.
+/// Writes a message for the operator to standard error like [`note`], but returns a plain I/O
+/// error, for callers outside this crate.
 pub(crate) fn write_note(text: &str) -> io::Result<()> {
     writeln!(io::stderr(), "{text}")
 }

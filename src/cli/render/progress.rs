@@ -4,9 +4,9 @@
 //! printed on its own line, so that a log of it stays readable. Progress goes to standard error and
 //! is omitted for machine-readable formats.
 //!
-//! A command that starts an operation calls [`crate::operate::operation_wait::await_operation`], which handles progress. A
-//! command that waits for anything else creates a [`Progress`], calls [`Progress::show`] on each
-//! update, and drops it before printing its result.
+//! A command that starts an operation calls [`crate::operate::operation_wait::await_operation`],
+//! which handles progress. A command that waits for anything else creates a [`Progress`], calls
+//! [`Progress::show`] on each update, and drops it before printing its result.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
@@ -16,16 +16,16 @@ use tokio::time::Instant;
 
 use crate::render::output::{self, Format};
 
-/// Minimum time before the same line is printed again.
+/// Minimum time before an identical progress line is printed again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProgressStyle {
-    /// No output.
+    /// Progress is not shown.
     Quiet,
-    /// One line per change.
+    /// Each change of progress is printed on its own line.
     Lines,
-    /// One line of at most this many characters, redrawn in place.
+    /// Progress is shown as one line of at most this many characters, redrawn in place.
     InPlace(usize),
 }
 
@@ -35,7 +35,8 @@ pub(crate) struct Progress<W: Write = io::Stderr> {
     writer: W,
     style: ProgressStyle,
     text: String,
-    /// Recently printed lines and their times, so that a flapping state is not printed each time.
+    /// Recently printed progress lines and their times, so that a flapping state is not printed
+    /// each time.
     printed: BTreeMap<String, Instant>,
     started: Instant,
     /// Whether the terminal line holds text that must be cleared.
@@ -43,7 +44,7 @@ pub(crate) struct Progress<W: Write = io::Stderr> {
 }
 
 impl Progress {
-    /// Creates an indicator on standard error, in the style that suits the output format.
+    /// Creates a progress indicator on standard error, in the style that suits the output format.
     pub(crate) fn new(format: Format) -> Self {
         let terminal = io::stderr().is_terminal() && output::supports_escapes();
         let style = match format {
@@ -63,8 +64,9 @@ impl<W: Write> Progress<W> {
         Self { writer, style, text, printed, started: Instant::now(), drawn: false }
     }
 
-    /// Shows the current state. Repeating the same text updates the elapsed time on a terminal and
-    /// does nothing elsewhere. Write errors are ignored, because they must not abort the command.
+    /// Shows `text` as the current progress. Repeating the same text updates the elapsed time on a
+    /// terminal and does nothing elsewhere. Write errors are ignored, because they must not abort
+    /// the command.
     pub(crate) fn show(&mut self, text: &str) {
         let changed = self.text != text;
         if changed {
@@ -79,21 +81,21 @@ impl<W: Write> Progress<W> {
         };
     }
 
-    /// Records `text` as printed. Returns true unless it was printed recently.
+    /// Records a progress line as printed. Returns true unless it was printed recently.
     fn mark_printed(&mut self, text: &str) -> bool {
         let now = Instant::now();
         self.printed.retain(|_, at| now.duration_since(*at) < REPEAT_INTERVAL);
         self.printed.insert(text.to_owned(), now).is_none()
     }
 
-    /// Updates the elapsed time.
+    /// Updates the elapsed time in the progress line.
     pub(crate) fn tick(&mut self) {
         if let (ProgressStyle::InPlace(width), false) = (self.style, self.text.is_empty()) {
             let _ = self.draw(width);
         }
     }
 
-    /// Erases the line so that something else can be printed.
+    /// Erases the progress line so that something else can be printed.
     pub(crate) fn clear(&mut self) {
         if std::mem::take(&mut self.drawn) {
             let _ = write!(self.writer, "\r\x1b[K").and_then(|()| self.writer.flush());

@@ -6,14 +6,15 @@ use crate::render::output;
 
 /// Number of spaces between columns.
 const GAP: usize = 2;
-/// Minimum width of a prose column.
+/// Minimum width, in characters, of a table column whose text wraps at word boundaries.
 const PROSE_MIN: usize = 24;
 
 /// Title and layout of a column.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Column {
     title: &'static str,
-    /// On a narrow terminal the column with the highest value is dropped first. 0 is never dropped.
+    /// Drop order of a table column: on a narrow terminal the column with the highest value is
+    /// dropped first. 0 is never dropped.
     optional: u8,
     right: bool,
     prose: bool,
@@ -36,7 +37,7 @@ impl Column {
         Self { right: true, ..self }
     }
 
-    /// Wraps the column if even the required columns do not fit.
+    /// Allows a table column's text to wrap if even the required columns do not fit the terminal.
     pub(crate) const fn shrinkable(self) -> Self {
         Self { shrinkable: true, ..self }
     }
@@ -47,7 +48,7 @@ impl Column {
     }
 }
 
-/// The text and tone of a table cell.
+/// The text of a table cell, and the tone that selects its color.
 #[derive(Debug, Clone)]
 pub(crate) struct CellText {
     text: String,
@@ -79,16 +80,16 @@ impl<T: Into<String>> From<T> for CellText {
     }
 }
 
-/// Properties of the output that a table is rendered for.
+/// Width and color support of the output for which a table is rendered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Screen {
-    /// Width in characters. `None`, without a terminal, is unlimited.
+    /// Output width in characters; `None`, meaning unlimited, if the output is not a terminal.
     pub(crate) width: Option<usize>,
     pub(crate) colors: bool,
 }
 
 impl Screen {
-    /// Returns the properties of standard output.
+    /// Returns the width and color support of standard output.
     pub(crate) fn stdout() -> Self {
         Self { width: output::terminal_width(&std::io::stdout()), colors: output::use_colors() }
     }

@@ -73,7 +73,7 @@ fn inline_commands(text: &str) -> Vec<String> {
     spans.filter(|s| s.starts_with("hactl ")).map(str::to_owned).collect()
 }
 
-/// Fails with all problems at once, so that one run shows them.
+/// Fails the test with all documentation problems at once, so that one run shows them.
 fn assert_no_problems(problems: &[String]) {
     assert!(problems.is_empty(), "{} are wrong:\n{}", problems.len(), problems.join("\n"));
 }
@@ -166,7 +166,7 @@ fn every_doctor_check_is_documented() {
     );
 }
 
-/// Sections of a node's configuration.
+/// Section headers of a node's configuration file, for testing that every option is documented.
 const SECTIONS: [&str; 16] = [
     "",
     "[tls]",

@@ -39,7 +39,8 @@ impl<'a> Url<'a> {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
 
-    /// Whether this is the address of a service that the cloud provides to this machine alone.
+    /// Whether this URL has the address of a cloud instance metadata service, which serves only
+    /// this machine.
     fn is_metadata(&self) -> bool {
         match self.ip() {
             Some(IpAddr::V4(ip)) => ip.is_link_local(),
@@ -49,12 +50,13 @@ impl<'a> Url<'a> {
     }
 }
 
-/// Whether credentials may be fetched from this URL: it is encrypted, or does not leave the machine.
+/// Whether object store credentials may be fetched from this URL: it uses TLS, or is a loopback or
+/// instance metadata address.
 pub fn is_container_endpoint(url: &str) -> bool {
     Url::parse(url).is_some_and(|url| url.is_tls || url.is_loopback() || url.is_metadata())
 }
 
-/// Whether the text is not empty and has only ASCII letters, digits and these other characters.
+/// Whether `text` is not empty and has only ASCII letters, digits and the characters in `others`.
 fn is_word(text: &str, others: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
 }
@@ -232,7 +234,7 @@ impl<'a> Validator<'a> {
         );
     }
 
-    /// Checks the options that are sent in request headers.
+    /// Checks the repository options that are sent to the object store in HTTP request headers.
     fn check_headers(&mut self) {
         let p = self.repository;
         for (option, value, others) in [

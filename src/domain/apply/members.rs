@@ -31,7 +31,7 @@ pub(super) fn change(
     }
 }
 
-/// Rejects the registration of a name that was removed.
+/// Rejects the registration of a member whose name was removed from the cluster.
 pub(super) fn expect_not_removed(
     state: &ClusterState,
     member: &MemberName,
@@ -157,8 +157,8 @@ fn permit_rejoin(
     Ok(APPLIED)
 }
 
-/// Checks that the epoch is active, that the member is neither the primary nor the last member, and
-/// that enough standbys remain to acknowledge commits.
+/// Checks that a member can be removed: the epoch is active, the member is neither the primary nor
+/// the last member, and enough standbys remain to acknowledge commits.
 fn expect_removable(
     state: &ClusterState,
     epoch: Epoch,

@@ -112,7 +112,7 @@ fn start(
 
 // ---- preconditions ----
 
-/// Checks that the member exists and has no running job.
+/// Checks that the member exists and has no running job (restart, reload or reinitialization).
 pub(super) fn expect_no_job(state: &ClusterState, member: &MemberName) -> Result<(), Rejection> {
     expect_member(state, member)?;
     match state.jobs.get(member) {

@@ -8,7 +8,8 @@ use crate::state::event::EventKind;
 use crate::state::recovery::{Recovery, Verification};
 use crate::state::{CloseReason, ClusterState, ControlState, OperationOutcome};
 
-/// Turns `state` into the initial state of the new generation.
+/// Turns the replicated `state` into the initial state of a manually recovered control plane's new
+/// generation.
 pub fn recover(state: &mut ControlState, recovery: &Recovery) {
     for cluster in state.clusters.values_mut() {
         if !recovery.proven {
@@ -45,7 +46,7 @@ fn begin_verification(cluster: &mut ClusterState, recovery: &Recovery) {
         Some(Verification { raised: false, lost, complete: recovery.members_complete });
 }
 
-/// Fails the running operation.
+/// Fails the cluster's running operation, because the control plane is being recovered.
 fn abandon_operation(state: &mut ClusterState, at: WallMillis, reason: &str) {
     operation::finish(state, at, OperationOutcome::Failed { why: reason.to_owned() });
 }

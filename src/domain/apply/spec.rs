@@ -12,7 +12,8 @@ use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
 use crate::state::{ClusterPhase, ClusterSpec, ClusterState};
 
-/// A setting that PostgreSQL rejected, for which the leader proposes a rollback.
+/// A setting that PostgreSQL rejected, for which the Raft leader proposes to roll the cluster
+/// configuration back.
 pub(super) struct RejectedSetting<'a> {
     pub(super) member: &'a MemberName,
     pub(super) setting: &'a str,
@@ -133,7 +134,8 @@ fn expect_current_revision(state: &ClusterState, expected: u64) -> Result<(), Re
     Err(Rejection::StaleRevision { expected, actual: state.spec_revision })
 }
 
-/// Returns the changes to list in the history, and the number of changes omitted.
+/// Returns the changes between two cluster configurations to list in the event history, and the
+/// number of changes omitted.
 fn summarize_changes(old: &ClusterSpec, new: &ClusterSpec) -> (Vec<SpecChange>, u64) {
     let all = diff_specs(old, new);
     let more = all.len().saturating_sub(CHANGES_MAX) as u64;

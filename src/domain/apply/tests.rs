@@ -33,7 +33,7 @@ fn edit_grant(change: Change, with: impl FnOnce(&mut Grant)) -> Change {
     Change::Grant(grant)
 }
 
-/// Changes the grant to name the second-best candidate.
+/// Changes a test's epoch grant to name `c`, the second-best failover candidate.
 fn grant_to_c(grant: &mut Grant) {
     grant.member = m("c");
     grant.guard = guard(b'c');

@@ -11,7 +11,8 @@ use crate::state::event::EventKind;
 use crate::state::recovery::RECOVERY_EPOCH_GAP;
 use crate::state::{CloseReason, ClusterPhase, ClusterState, EpochClosure, Tenure, TenureStage};
 
-/// Rejects commands that need the latest state while the state is unverified.
+/// Rejects commands that need the latest cluster state while the state is unverified after a
+/// control plane recovery.
 pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {
     match &state.verify {
         Some(_) => {
@@ -21,7 +22,8 @@ pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects a grant until the epoch has been raised above every epoch known to a member.
+/// After a control plane recovery, rejects granting an epoch until the cluster's epoch has been
+/// raised above every epoch known to a member.
 pub(super) fn expect_raised(state: &ClusterState) -> Result<(), Rejection> {
     match &state.verify {
         Some(verify) if !verify.raised => expect_verified(state),
@@ -29,8 +31,8 @@ pub(super) fn expect_raised(state: &ClusterState) -> Result<(), Rejection> {
     }
 }
 
-/// Raises the epoch above every epoch known to a member. If the cluster has no data yet, ends the
-/// verification instead.
+/// After a control plane recovery, raises the cluster's epoch above every epoch known to a member.
+/// If the cluster has no data yet, ends the verification of the recovered state instead.
 pub(super) fn raise_epoch(
     state: &mut ClusterState,
     at: WallMillis,

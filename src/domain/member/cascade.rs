@@ -11,17 +11,19 @@ use quorate_types::{BootTime, Epoch};
 
 use crate::member::desired::Upstream;
 
-/// Time without streaming after which the upstream is left.
+/// Time without streaming after which a cascading standby leaves its upstream for the primary.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for which the current upstream may be unfit (disconnected itself, or lagging too far).
+/// Time for which a cascading standby tolerates an unfit upstream (itself disconnected, or lagging
+/// too far).
 pub const UNFIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Initial and maximum time for which an upstream must be healthy before the standby returns to it.
 pub const MIN_RETURN_BACKOFF: Duration = Duration::from_secs(8);
 pub const MAX_RETURN_BACKOFF: Duration = Duration::from_secs(300);
-/// Time with the same upstream after which the backoff is reset.
+/// Time that a cascading standby must stay with one upstream before its backoff for returning to
+/// the upstream is reset.
 pub const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(600);
-/// Time for which the upstream may be lost before an alarm is raised. A change of primary should
-/// not raise one.
+/// Time for which a cascading standby's upstream may be unusable before an alarm is raised. A
+/// change of primary should not raise one.
 pub const ALARM_DELAY: Duration = Duration::from_secs(15);
 
 /// Health of one member's cascading upstream.
@@ -63,12 +65,12 @@ impl UpstreamHealth {
         };
     }
 
-    /// Clears the upstream: the member streams from the primary.
+    /// Clears the cascading upstream, so that the standby streams from the primary.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Whether the upstream is currently considered unusable.
+    /// Whether the standby's cascading upstream is currently considered unusable.
     pub fn is_lost(&self) -> bool {
         self.lost_since.is_some()
     }
@@ -78,7 +80,7 @@ impl UpstreamHealth {
         self.lost_since.is_some_and(|since| now.since(since) >= ALARM_DELAY)
     }
 
-    /// Returns the desired upstream.
+    /// Returns the upstream that the cascading standby should stream from, if any.
     pub fn upstream(&self) -> Option<&Upstream> {
         self.desired.as_ref().map(|(_, upstream)| upstream)
     }
@@ -95,7 +97,8 @@ impl UpstreamHealth {
         }
     }
 
-    /// Records the result of a probe of the upstream that was made in `epoch`.
+    /// Records whether a health probe, made in `epoch`, found the cascading upstream fit to stream
+    /// from.
     pub fn record_probe(&mut self, epoch: Epoch, fit: bool, now: BootTime) {
         if self.desired.as_ref().is_none_or(|(e, _)| *e != epoch) {
             return;
@@ -117,7 +120,8 @@ impl UpstreamHealth {
         }
     }
 
-    /// Marks the upstream as unusable and, if it was usable, doubles the backoff.
+    /// Marks the cascading upstream as unusable and, if it was usable, doubles the backoff before
+    /// the standby returns to it.
     pub fn mark_lost(&mut self, now: BootTime) {
         if self.lost_since.is_none() {
             self.lost_since = Some(now);
@@ -141,7 +145,8 @@ mod tests {
         Upstream { member: MemberName::new(name).unwrap(), address: format!("{name}:1") }
     }
 
-    /// Returns a tracker whose upstream has been in use from the start.
+    /// Returns a health tracker for a standby that has streamed from its cascading upstream from
+    /// the start.
     fn followed() -> UpstreamHealth {
         let mut health = UpstreamHealth::default();
         health.set_upstream(Epoch(5), &upstream("b"), false, at(0));

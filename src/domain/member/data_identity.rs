@@ -30,7 +30,8 @@ pub struct VolumeIdentity {
 }
 
 impl VolumeIdentity {
-    /// Checks whether both are the same location, using the strongest identifier that both have.
+    /// Checks whether two volume identities refer to the same directory location, using the
+    /// strongest identifier that both have.
     pub fn is_same_location(&self, other: &VolumeIdentity) -> bool {
         let same = if !self.uuid.is_empty() && !other.uuid.is_empty() {
             self.uuid == other.uuid
@@ -46,20 +47,20 @@ impl VolumeIdentity {
 /// A WAL or tablespace directory outside the data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalVolume {
-    /// Absolute path.
+    /// Absolute path of the WAL or tablespace directory.
     pub dir: String,
-    /// Volume that the directory is on.
+    /// Volume that holds the WAL or tablespace directory.
     pub place: VolumeIdentity,
     /// Whether this is the WAL directory, without which the server cannot start.
     #[serde(skip)]
     pub wal: bool,
-    /// Whether it contains any server files.
+    /// Whether the WAL or tablespace directory contains any PostgreSQL files.
     #[serde(skip)]
     pub holds: bool,
 }
 
 impl ExternalVolume {
-    /// Returns a copy with only the persisted fields set.
+    /// Returns a copy of this external directory's description with only the persisted fields set.
     pub fn to_persisted(&self) -> ExternalVolume {
         ExternalVolume { wal: false, holds: false, ..self.clone() }
     }
@@ -82,14 +83,15 @@ pub fn find_unmounted<'a>(
 /// Interpretation of a missing or empty data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataAbsence {
-    /// The data never existed or was deleted.
+    /// The data directory is missing or empty because the data never existed or was deleted.
     Gone,
-    /// Data existed, and nothing shows that this is the volume that held it.
+    /// The data directory's volume may be unmounted: data existed, and nothing shows that the
+    /// current volume is the one that held it.
     MaybeUnmounted,
 }
 
-/// Classifies a missing or empty data directory on the volume `current`. Only the volume that held the
-/// data can prove that it is gone.
+/// Classifies a missing or empty data directory on the volume `current`. Only the volume that held
+/// the data can prove that it is gone.
 pub fn classify_absence(record: &MemberRecord, current: &VolumeIdentity) -> DataAbsence {
     let never = record.system_id.is_none();
     if never || record.place.as_ref().is_some_and(|recorded| recorded.is_same_location(current)) {
@@ -112,20 +114,21 @@ pub fn may_discard_data(desired: &DesiredState, record: &MemberRecord, absent: b
 /// End of a WAL record that a member is known to have on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurableLsn {
-    /// Epoch of the record.
+    /// Epoch in which the WAL record was written.
     pub epoch: Epoch,
-    /// End LSN of the record.
+    /// End LSN of the WAL record known to be on disk.
     pub lsn: Lsn,
 }
 
 impl DurableLsn {
-    /// Creates the value for `lsn` in an epoch that starts at `begin`. Returns `None` if `lsn` may
-    /// still belong to the previous epoch's WAL.
+    /// Creates the durable WAL position for `lsn` in an epoch that starts at `begin`. Returns
+    /// `None` if `lsn` may still belong to the previous epoch's WAL.
     pub fn new(epoch: Epoch, begin: Lsn, lsn: Lsn) -> Option<Self> {
         (lsn > begin).then_some(Self { epoch, lsn })
     }
 
-    /// Checks whether WAL with this lineage that ends at `end` still contains the record.
+    /// Checks whether WAL with history `lineage` that ends at `end` still contains this previously
+    /// flushed WAL record.
     pub fn is_contained_in(&self, lineage: &Lineage, end: Lsn) -> bool {
         end >= self.lsn && lineage.relation(self.epoch, self.lsn) == WalRelation::Prefix
     }

@@ -9,22 +9,22 @@ use crate::state::{ClusterPhase, ClusterState, TenureStage};
 /// Desired state of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DesiredState {
-    /// Register: the member is not known yet.
+    /// The member must register with the control plane, which does not know it yet.
     Register,
     /// Prepare an existing data directory for adoption.
     Adopt {
         system_id: SystemId,
-        /// The data's timeline, an epoch without a holder.
+        /// Timeline of the data to adopt. It counts as an epoch that has no primary.
         epoch: Epoch,
     },
     /// Stop PostgreSQL and keep the data: the member was removed, or its name is bound to another
     /// node.
     Removed,
-    /// Do nothing for now.
+    /// The member must do nothing for now, for the given reason.
     Wait { reason: &'static str },
-    /// Create the data directory.
+    /// The member must run `initdb` to create the new cluster's data directory.
     Bootstrap,
-    /// Accept no WAL of an epoch below `promise`.
+    /// The member must be sealed for a failover: it accepts no WAL of an epoch below `promise`.
     Sealed {
         /// The epoch that will be granted next.
         promise: Epoch,
@@ -38,17 +38,18 @@ pub enum DesiredState {
 /// Desired state of a primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrimaryDuty {
-    /// The epoch granted.
+    /// The epoch in which this member was granted the primary role.
     pub epoch: Epoch,
     /// The guard instance that the epoch was granted to.
     pub guard: GuardId,
-    /// Stage of the tenure as recorded by the control plane.
+    /// Progress of this primary from its grant to accepting writes, as recorded by the control
+    /// plane.
     pub stage: TenureStage,
     /// All synchronous configurations in force. The primary runs with the last one.
     pub syncs: Vec<SyncConfig>,
     /// If set, the primary must shut down cleanly and hand its role to this member.
     pub handover: Option<MemberName>,
-    /// All other members. Each has a replication slot.
+    /// All members other than this primary. Each has a replication slot.
     pub others: Vec<MemberName>,
     /// Whether the operator accepted granting the epoch although the member's data counts in no
     /// quorum.
@@ -58,9 +59,9 @@ pub struct PrimaryDuty {
 /// Desired state of a standby.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StandbyDuty {
-    /// The epoch to follow.
+    /// Epoch of the primary that this standby must follow.
     pub epoch: Epoch,
-    /// The primary of that epoch.
+    /// The primary that this standby must follow.
     pub primary: MemberName,
     /// The primary's `host:port`.
     pub address: String,
@@ -72,7 +73,7 @@ pub struct StandbyDuty {
     pub counted: bool,
     /// Whether the member streams under its private name. See [`SyncConfig::private`].
     pub private: bool,
-    /// All other members. Each has a replication slot.
+    /// All members other than this standby. Each has a replication slot.
     pub others: Vec<MemberName>,
     /// Cascading upstream to stream from instead of the primary, when possible.
     pub upstream: Option<Upstream>,
@@ -109,7 +110,7 @@ impl StandbyDuty {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upstream {
     pub member: MemberName,
-    /// `host:port` of its PostgreSQL.
+    /// `host:port` of the upstream standby's PostgreSQL.
     pub address: String,
 }
 

@@ -18,21 +18,22 @@ use crate::state::alarm::{Alarm, AlarmCode};
 
 pub use crate::state::alarm::HEALTH_ALARMS;
 
-/// The independent probes of a server.
+/// The independent health probes that an agent runs against its PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthProbe {
-    /// A query on a connection that is kept open.
+    /// Health probe that runs a query on a connection that is kept open.
     Held,
-    /// A query on a new connection.
+    /// Health probe that runs a query on a new connection.
     New,
-    /// A small WAL record, flushed locally. Primary only.
+    /// Health probe that writes a small WAL record and flushes it locally. Runs only on the
+    /// primary.
     Write,
 }
 
 impl HealthProbe {
     pub const ALL: [HealthProbe; 3] = [HealthProbe::Held, HealthProbe::New, HealthProbe::Write];
 
-    /// Returns the alarm code for this probe being late.
+    /// Returns the code of the alarm that is raised when this health probe is late.
     pub fn alarm(self) -> AlarmCode {
         match self {
             HealthProbe::Held => AlarmCode::HeldConnection,
@@ -42,7 +43,7 @@ impl HealthProbe {
     }
 }
 
-/// Result of a probe.
+/// Result of one health probe of PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HealthProbeResult {
     /// The probe succeeded.
@@ -87,16 +88,17 @@ pub struct ProcessSnapshot {
     pub postmaster: ProcessActivity,
     /// Live children that the postmaster has forked since the new-connection probe started.
     pub new_backends: Vec<ProcessActivity>,
-    /// The backend of the held connection.
+    /// Scheduling state of the backend that serves the health probes' long-lived connection.
     pub held: ProcessActivity,
-    /// The backend of the writing connection.
+    /// Scheduling state of the backend that runs the write probe.
     pub writer: ProcessActivity,
     /// Number of writes that the WAL disk has completed since boot.
     pub disk_writes: Option<u64>,
 }
 
 impl ProcessSnapshot {
-    /// Snapshot for when nothing can be inspected.
+    /// The process snapshot to use when neither PostgreSQL's processes nor its disk can be
+    /// inspected.
     pub const UNKNOWN: ProcessSnapshot = ProcessSnapshot {
         postmaster: ProcessActivity::Unknown,
         new_backends: Vec::new(),
@@ -111,16 +113,18 @@ impl ProcessSnapshot {
 pub struct HealthLimits {
     /// Response time above which a probe is late and raises an alarm.
     pub late_threshold: Duration,
-    /// Maximum time for which the dependency of a late probe may be observed to make no progress.
+    /// Maximum time for which the process or disk behind a late health probe may be observed to
+    /// make no progress before PostgreSQL is declared failed.
     pub stall_timeout: Duration,
-    /// Maximum time without a response or a sign of progress, when progress cannot be observed
-    /// reliably.
+    /// Maximum time that a health probe may go without a response or a sign of progress, when
+    /// progress cannot be observed reliably.
     pub no_progress_timeout: Duration,
     /// Time for which the checkpointer may be stuck before an alarm is raised.
     pub checkpointer_timeout: Duration,
     /// Time for which an alarm stays raised after its cause is gone.
     pub alarm_clear_delay: Duration,
-    /// Maximum interval between samples. A longer gap proves no stall, so stall tracking restarts.
+    /// Maximum interval between samples of PostgreSQL's processes. A longer gap proves no stall, so
+    /// stall tracking restarts.
     pub max_sample_gap: Duration,
 }
 
@@ -150,19 +154,20 @@ pub enum HealthVerdict {
     Failed {
         /// The probe that failed.
         probe: HealthProbe,
-        /// Human-readable description of the observation.
+        /// Human-readable reason why PostgreSQL is declared failed.
         reason: String,
     },
 }
 
-/// One observation of the dependency of a probe.
+/// One observation of whether the process or disk that a health probe waits for makes progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProgressSample {
-    /// The dependency is making progress.
+    /// The process or disk that the health probe waits for is making progress.
     Progressing,
-    /// Progress cannot be determined.
+    /// Progress of the process or disk that the health probe waits for cannot be determined.
     Unclear,
-    /// The dependency is stalled for as long as this mark stays the same.
+    /// The process or disk that the health probe waits for is stalled for as long as these progress
+    /// counters stay the same.
     At(ProgressMark),
 }
 
@@ -173,13 +178,15 @@ type ProgressMark = (u64, u64, u64);
 #[derive(Debug, Clone, Copy)]
 struct PendingProbe {
     since: BootTime,
-    /// When the dependency last made progress; initially, when the probe started.
+    /// When the process or disk that the probe waits for last made progress; initially, when the
+    /// probe started.
     last_progress: BootTime,
-    /// The last mark, and since when it has been unchanged.
+    /// The last progress counters sampled for this probe, and since when they have been unchanged.
     stalled: Option<(BootTime, ProgressMark)>,
 }
 
-/// Health state of one PostgreSQL run in one role.
+/// Health check state of a PostgreSQL server, for one run of the server in one role (primary or
+/// standby).
 #[derive(Debug)]
 pub struct HealthMonitor {
     limits: HealthLimits,
@@ -193,7 +200,7 @@ pub struct HealthMonitor {
     has_replacement: bool,
     flushed: Option<Lsn>,
     checkpointer: Option<(BootTime, ProcessActivity)>,
-    /// When the processes were last sampled.
+    /// When PostgreSQL's processes were last sampled for progress.
     last_sample: Option<BootTime>,
     /// Raised alarms, each with the time at which its cause was last observed.
     raised: BTreeMap<AlarmCode, (BootTime, Alarm)>,
@@ -216,13 +223,13 @@ impl HealthMonitor {
         }
     }
 
-    /// Records that a probe starts.
+    /// Records that a health probe of PostgreSQL starts.
     pub fn record_start(&mut self, probe: HealthProbe, now: BootTime) {
         let pending = PendingProbe { since: now, last_progress: now, stalled: None };
         self.pending.entry(probe).or_insert(pending);
     }
 
-    /// Records the result of a probe.
+    /// Records the result of a health probe of PostgreSQL.
     pub fn record_result(&mut self, probe: HealthProbe, result: &HealthProbeResult, now: BootTime) {
         if *result != HealthProbeResult::TimedOut {
             self.pending.remove(&probe);
@@ -292,8 +299,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Whether a probe has been pending for at least `threshold`, so that [`HealthMonitor::record_snapshot`] needs
-    /// process samples.
+    /// Whether a probe has been pending for at least `threshold`, so that
+    /// [`HealthMonitor::record_snapshot`] needs process samples.
     pub fn is_waiting(&self, threshold: Duration, now: BootTime) -> bool {
         self.pending.values().any(|s| now.since(s.since) >= threshold)
     }
@@ -303,7 +310,8 @@ impl HealthMonitor {
         self.pending.get(&probe).map(|s| s.since)
     }
 
-    /// Records a sample of the processes.
+    /// Records a sample of PostgreSQL's processes and disk, to track whether pending health probes
+    /// make progress.
     pub fn record_snapshot(&mut self, snapshot: &ProcessSnapshot, now: BootTime) {
         let sampled_recently =
             self.last_sample.is_some_and(|at| now.since(at) <= self.limits.max_sample_gap);
@@ -363,7 +371,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns the verdict and the current alarms.
+    /// Returns whether PostgreSQL is healthy, degraded or failed, and the current health alarms.
     pub fn evaluate(&mut self, now: BootTime) -> (HealthVerdict, Vec<Alarm>) {
         let late: Vec<(HealthProbe, PendingProbe)> = self
             .pending
@@ -491,7 +499,8 @@ fn connect_progress(snapshot: &ProcessSnapshot) -> ProgressSample {
 }
 
 /// Derives the progress of the write probe, which waits for a WAL flush by any process.
-/// `responsive` says whether the held connection responds promptly, so that `flushed` is current.
+/// `responsive` says whether the probe on the long-lived connection responds promptly, so that
+/// `flushed` is current.
 fn write_progress(
     snapshot: &ProcessSnapshot,
     flushed: Option<Lsn>,

@@ -17,7 +17,7 @@ use crate::state::observation::DataDirState;
 pub struct MemberRecord {
     pub cluster: ClusterName,
     pub member: MemberName,
-    /// System identifier of its data, once it has any.
+    /// PostgreSQL system identifier of the member's data, once it has any.
     pub system_id: Option<SystemId>,
     /// Highest promised epoch. The member never again accepts WAL from, or holds, an older one.
     pub promised: Epoch,
@@ -28,7 +28,8 @@ pub struct MemberRecord {
     /// newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub led: Vec<Epoch>,
-    /// Highest ended epoch. The member never runs it, or an older one, again.
+    /// Highest epoch that the member has ended as primary. It never runs that epoch, or an older
+    /// one, again.
     pub ended: Epoch,
     pub data: DataMark,
     /// Most recently started guard incarnation, until its process tree is proven empty.
@@ -36,7 +37,7 @@ pub struct MemberRecord {
     /// Most recent guard incarnations whose process trees were proven empty, newest last. Only
     /// these prove a stop: another machine with the same configuration has none of them.
     pub emptied: Vec<GuardId>,
-    /// ID of the last operation that reinitialized its data; 0 for none.
+    /// ID of the last operation that reinitialized the member's data; 0 for none.
     #[serde(default)]
     pub copied_for: u64,
     /// Highest control plane generation that the member has obeyed. Instructions from a lower one
@@ -56,14 +57,14 @@ pub struct MemberRecord {
     /// Volume on which the data was last seen; `None` in records from older versions.
     #[serde(default)]
     pub place: Option<VolumeIdentity>,
-    /// Last LSN known to be on disk, while the data counts in quorums.
+    /// Last LSN known to be on the member's disk, kept while its data counts in quorums.
     #[serde(default)]
     pub reached: Option<DurableLsn>,
     /// External WAL and tablespace directories, with the volumes on which they were last seen.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<ExternalVolume>,
-    /// Whether uncounted data is started anyway, because the operator accepts data loss and it may
-    /// be all that is left. It still counts in no quorum.
+    /// Whether PostgreSQL is started on data that counts in no quorum, because the operator accepts
+    /// data loss and it may be all that is left. Starting it does not make it count.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub offered: bool,
     /// State of the original data, while it is set aside for a restore and may be put back.
@@ -71,9 +72,10 @@ pub struct MemberRecord {
     pub displaced: Option<DisplacedData>,
 }
 
-/// Maximum number of emptied guards in the record.
+/// Maximum number of guard incarnations that a member's durable record lists as proven to have no
+/// processes left.
 pub const EMPTIED_MAX: usize = 8;
-/// Maximum number of held epochs in the record.
+/// Maximum number of epochs that a member's durable record lists as held as primary.
 const LED_MAX: usize = 32;
 
 /// Trust state of a data directory, based on what was done to it.
@@ -89,9 +91,10 @@ pub enum DataMark {
     /// A clone or rewind has finished. The data counts in no quorum until it has flushed past an
     /// LSN that the primary had afterwards.
     Copied {
-        /// Epoch of the source primary; 0 if unknown.
+        /// Epoch of the primary that the data was cloned from or rewound to; 0 if unknown.
         source: Epoch,
-        /// The LSN to flush past, once known.
+        /// LSN that the cloned or rewound data must flush past before it counts in quorums, once
+        /// known.
         until: Option<Lsn>,
     },
     /// The data has WAL of a timeline that was never granted: it was promoted outside the control
@@ -150,7 +153,7 @@ impl MemberRecord {
         }
     }
 
-    /// Marks the existing data as intact, so that it counts from now on.
+    /// Marks the member's existing data as intact, so that it counts in quorums from now on.
     pub fn mark_intact(&mut self, data: &DataDirState) {
         self.data = DataMark::Intact;
         if let DataDirState::Present { system_id } = data {
@@ -197,8 +200,8 @@ impl MemberRecord {
         led > self.held && !self.led.contains(&led)
     }
 
-    /// Records that the last process tree has exited. It is added to the emptied guards only if
-    /// that is `proven`.
+    /// Records that the member's last PostgreSQL process tree has exited. Its guard is listed as
+    /// having no processes left only if that is `proven`.
     pub fn record_exit(&mut self, proven: bool) {
         if let Some(guard) = self.running.take().filter(|_| proven) {
             push_bounded(&mut self.emptied, guard, EMPTIED_MAX);
@@ -216,7 +219,8 @@ impl MemberRecord {
         self.may_run(epoch) && self.is_uncounted()
     }
 
-    /// Checks whether the data is, or may be, an unproven clone. It may still be complete.
+    /// Checks whether the member's data is, or may be, a clone that does not count in quorums yet.
+    /// It may still be complete.
     pub fn is_uncounted(&self) -> bool {
         matches!(self.data, DataMark::Copied { .. } | DataMark::Replacing)
     }

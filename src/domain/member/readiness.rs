@@ -12,36 +12,41 @@ use quorate_types::{BootTime, MemberName};
 use crate::state::alarm::{Alarm, AlarmCode};
 use crate::state::observation::MemberReport;
 
-/// The requester of restarts that the leader starts for replaced binaries.
+/// Requester name recorded for the automatic restarts of members whose PostgreSQL binaries were
+/// replaced on disk.
 pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";
-/// Start of the problem that a member reports after a failed promotion.
+/// Prefix of the problem text that a member reports after a failed promotion.
 pub const PROMOTION_FAILED: &str = "promotion failed";
-/// Marks the alarm about a peer that does not answer the TCP handshake.
+/// Text that identifies the readiness alarm about a peer that does not answer the TCP handshake.
 pub const NO_ANSWER: &str = "no answer to the TCP handshake";
-/// Subject of the alarm about an installation that a restart would not repair.
+/// Subject of the alarm about a PostgreSQL installation that a restart would not repair.
 pub const INSTALLATION_SUBJECT: &str = "installation";
 
-/// Delay before a first failure is checked again.
+/// Delay before a failover readiness check is repeated after its first failure.
 pub const RECHECK_DELAY: Duration = Duration::from_secs(2);
-/// Interval of a check that has failed, and the first backoff of one without a result.
+/// Retry interval of a failover readiness check that has failed, and the first backoff of one that
+/// gave no result.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Longest backoff. A backend that waits for a hung disk cannot be canceled, so they must not pile up.
+/// Maximum backoff of a failover readiness check. A backend that waits for a hung disk cannot be
+/// canceled, so checks must not pile up.
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// With many databases or peers the intervals grow, so that each kind averages one check in this time.
+/// Average spacing of failover readiness checks of one kind. With many databases or peers, each
+/// check's interval grows to keep this spacing.
 const CHECK_SPACING_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum number of alarms per member. One missing locale can affect every database.
+/// Maximum number of failover readiness alarms per member. One missing locale can affect every
+/// database.
 const FAILURES_MAX: usize = 12;
 
 /// A failover readiness check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadinessCheck {
-    /// WAL replay is not paused.
+    /// Checks that WAL replay is not paused.
     Replay,
-    /// PostgreSQL can create and write a file in the data directory and in `pg_wal`.
+    /// Checks that PostgreSQL can create and write a file in the data directory and in `pg_wal`.
     Write,
-    /// A new replication connection to this peer succeeds.
+    /// Checks that a new replication connection to the named member succeeds.
     Replication(MemberName),
-    /// This database opens, with its collation versions and its extension files.
+    /// Checks that the named database opens, with its collation versions and its extension files.
     Database(String),
 }
 
@@ -78,16 +83,16 @@ impl ReadinessCheck {
 const REPLICATION_PREFIX: &str = "replication to ";
 const DATABASE_PREFIX: &str = "database ";
 
-/// The result of one run of a check.
+/// The result of one run of a failover readiness check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckResult {
     Passed,
     Failed(String),
-    /// The check timed out or was interrupted.
+    /// The readiness check timed out or was interrupted.
     Unknown,
 }
 
-/// The checks of one member, with their results and due times.
+/// The failover readiness checks of one member, with their results and due times.
 #[derive(Debug, Default)]
 pub struct ReadinessSchedule(BTreeMap<ReadinessCheck, ScheduleEntry>);
 
@@ -95,13 +100,13 @@ pub struct ReadinessSchedule(BTreeMap<ReadinessCheck, ScheduleEntry>);
 struct ScheduleEntry {
     due: BootTime,
     failing_since: Option<BootTime>,
-    /// The error, once the failure has outlasted the grace period.
+    /// The readiness check's error, once it has kept failing for its grace period.
     error: Option<String>,
     backoff: Duration,
 }
 
 impl ReadinessSchedule {
-    /// Keeps exactly these checks. New ones are due at once.
+    /// Replaces the set of scheduled readiness checks with `wanted`. New ones are due at once.
     pub fn set_checks(&mut self, wanted: BTreeSet<ReadinessCheck>) {
         self.0.retain(|check, _| wanted.contains(check));
         for check in wanted {
@@ -109,7 +114,8 @@ impl ReadinessSchedule {
         }
     }
 
-    /// The check to run now. Databases come last, since there can be thousands of them.
+    /// Returns the readiness check to run now, if any is due. Database checks come last, since
+    /// there can be thousands of them.
     pub fn next(&self, now: BootTime) -> Option<&ReadinessCheck> {
         let due = self.0.iter().filter(|(_, entry)| entry.due <= now);
         let first = due.min_by_key(|(check, entry)| {
@@ -119,7 +125,7 @@ impl ReadinessSchedule {
         first.map(|(check, _)| check)
     }
 
-    /// Records a result, and schedules the next run.
+    /// Records the result of a readiness check, and schedules its next run.
     pub fn record(&mut self, check: &ReadinessCheck, verdict: CheckResult, now: BootTime) {
         let kind = std::mem::discriminant(check);
         let alike = self.0.keys().filter(|other| std::mem::discriminant(*other) == kind).count();
@@ -149,12 +155,12 @@ impl ReadinessSchedule {
         entry.due = now.plus(delay);
     }
 
-    /// Whether this check has an alarm.
+    /// Whether the readiness check has failed for long enough to raise an alarm.
     pub fn fails(&self, check: &ReadinessCheck) -> bool {
         self.0.get(check).is_some_and(|entry| entry.error.is_some())
     }
 
-    /// The alarms of the checks that fail.
+    /// Returns the alarms of the failing readiness checks.
     pub fn alarms(&self) -> Vec<Alarm> {
         let alarm = |(check, entry): (&ReadinessCheck, &ScheduleEntry)| {
             Some(Alarm::with_subject(

@@ -27,9 +27,10 @@ pub struct LocalState {
     pub lease: Option<HolderLease>,
     /// Whether the agent considers PostgreSQL hung, so that a primary must be demoted.
     pub hung: bool,
-    /// Whether the last rewind failed, leaving only a clone.
+    /// Whether the last rewind failed, so that the member must be re-cloned.
     pub rewind_failed: bool,
-    /// Whether the replication source no longer has the required WAL, leaving only a clone.
+    /// Whether the replication source no longer has the required WAL, so that the member must be
+    /// re-cloned.
     pub source_lacks_wal: bool,
     /// Whether PostgreSQL repeatedly failed to start from this data.
     pub unstartable: bool,
@@ -38,7 +39,8 @@ pub struct LocalState {
     pub consistent: bool,
     /// Whether the upstream of this cascading standby cannot serve it.
     pub upstream_lost: bool,
-    /// End of its failsafe promise to a primary not to take part in a grant.
+    /// Time until which the member has promised a primary in failsafe mode not to take part in a
+    /// failover.
     pub failsafe_promise_until: BootTime,
 }
 
@@ -65,15 +67,15 @@ impl LocalState {
 /// State of a member's PostgreSQL process tree.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ProcessState {
-    /// Proven to be stopped.
+    /// All of the member's PostgreSQL processes are proven to have exited.
     Down,
     /// PostgreSQL has exited, but it is not yet known whether any of its processes remain.
     Exiting,
     /// A sealed standby. `position` is set once the seal is confirmed.
     Sealed {
-        /// The epoch promised when it was sealed.
+        /// The epoch promised when the standby was sealed. It accepts no WAL of an older one.
         promise: Epoch,
-        /// The final WAL position.
+        /// The sealed standby's final WAL position, once the seal is confirmed.
         position: Option<SealedState>,
     },
     /// A standby that follows a primary.
@@ -101,7 +103,7 @@ pub enum Action {
     },
     /// Run `initdb`.
     Initialise,
-    /// Prove that the exited process tree is empty, and record that.
+    /// Prove that no process of the exited PostgreSQL remains, and record the proof.
     ProveEnd,
     /// Kill the process tree, prove that it is empty, record that the epoch has ended.
     EndEpoch {
@@ -112,17 +114,20 @@ pub enum Action {
     Disown {
         epoch: Epoch,
     },
-    /// Record the promise, and start as a sealed standby.
+    /// Durably promise to accept no WAL of an older epoch, and start PostgreSQL as a sealed
+    /// standby.
     StartSealed {
-        /// Epoch to promise.
+        /// Epoch to promise: the standby will accept no WAL of an older one.
         promise: Epoch,
     },
-    /// Record the promise and seal the running standby, or confirm an existing seal.
+    /// Durably promise to accept no WAL of an older epoch and seal the running standby, or confirm
+    /// an existing seal.
     Seal {
-        /// Epoch to promise.
+        /// Epoch to promise: the standby will accept no WAL of an older one.
         promise: Epoch,
     },
-    /// Record that the epoch is held, and begin to renew its lease.
+    /// Accept the primary role: durably record that the member holds the granted epoch, and begin
+    /// to renew its lease.
     Accept {
         epoch: Epoch,
     },
@@ -134,23 +139,25 @@ pub enum Action {
     },
     /// Apply the newest synchronous configuration, and confirm it with a barrier.
     ConfirmSync {
-        /// All configurations in effect; the last is to be confirmed.
+        /// All synchronous configurations in effect; the last is to be confirmed with a barrier.
         syncs: Vec<SyncConfig>,
     },
-    /// Open for writes.
+    /// Open the promoted primary for client writes.
     OpenWrites {
         /// The active epoch.
         epoch: Epoch,
         /// Synchronous configuration to run with: the one that a barrier confirmed on this server.
         sync: SyncConfig,
     },
-    /// Checkpoint, then shut down cleanly, so that the target has all WAL.
+    /// Checkpoint the primary, then shut it down cleanly, so that the switchover target has all
+    /// WAL.
     HandOver {
-        /// The epoch that ends.
+        /// The primary's epoch, which the switchover ends.
         epoch: Epoch,
         target: MemberName,
     },
-    /// Point the running standby at the duty's upstream, or at the primary if it has none.
+    /// Point the running standby at its assigned cascading upstream, or at the primary if it has
+    /// none.
     Follow(StandbyDuty),
     /// Start directly as a streaming standby, for data that needs the primary's WAL to become
     /// consistent.
@@ -158,16 +165,16 @@ pub enum Action {
     /// Create the internal roles in the stopped data directory, and record it as the cluster's
     /// data.
     Adopt {
-        /// Expected system identifier.
+        /// System identifier that the data to adopt must have.
         system_id: SystemId,
-        /// Timeline of the data.
+        /// Timeline of the data to adopt.
         epoch: Epoch,
     },
-    /// Shut down cleanly and keep the data.
+    /// Shut PostgreSQL down cleanly and keep its data directory.
     Retire,
-    /// Stop, rewind to the primary's lineage, and follow.
+    /// Stop PostgreSQL, rewind its data to the primary's timeline history, and follow the primary.
     Rewind(StandbyDuty),
-    /// Shut down cleanly in order to start again.
+    /// Shut PostgreSQL down cleanly in order to restart it.
     Restart,
     /// Stop, set the old data directory aside, clone the primary, and follow.
     Clone(StandbyDuty),
@@ -210,7 +217,8 @@ pub enum EndReason {
     PromotionFailed,
 }
 
-/// Returns the next action. `now` is the agent's `CLOCK_BOOTTIME`.
+/// Returns the agent's next action to bring its member to the desired state. `now` is the agent's
+/// `CLOCK_BOOTTIME`.
 pub fn reconcile(
     member: &MemberName,
     desired: &DesiredState,
@@ -255,7 +263,7 @@ pub fn reconcile_before_handover(
     reconcile(member, &without_handover, local, now)
 }
 
-/// Returns why the running epoch must end, if it must.
+/// Returns why the running primary must stop and end its epoch, if it must.
 fn end_reason(
     epoch: Epoch,
     desired: &DesiredState,
@@ -363,9 +371,9 @@ fn reconcile_sealed(promise: Epoch, local: &LocalState) -> Action {
     }
 }
 
-/// Checks whether the lineage can decide what to do with this data once sealing has fixed its WAL
-/// end. A clone qualifies if it can start without its source. Either way, it counts in no quorum
-/// until it has caught up again.
+/// Checks whether the primary's timeline history can decide what to do with a standby's data, once
+/// sealing has fixed its WAL end. A clone qualifies if it can start without its source. Either way,
+/// a clone counts in no quorum until it has caught up again.
 fn can_check_lineage(mark: DataMark, local: &LocalState) -> bool {
     match mark {
         DataMark::Intact => true,

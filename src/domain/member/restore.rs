@@ -30,7 +30,7 @@ pub struct DisplacedData {
     pub data: DataMark,
     /// Highest epoch that the data held as primary.
     pub held: Epoch,
-    /// Last LSN known to be on disk.
+    /// Last LSN known to be on disk in the data that was set aside for the restore.
     pub reached: Option<DurableLsn>,
 }
 
@@ -43,7 +43,7 @@ pub enum RestoreTask {
     Install { operation: u64 },
     /// Put the member's own data back.
     RollBack {
-        /// ID of the operation that set it aside.
+        /// ID of the restore operation that set the member's own data aside.
         operation: u64,
     },
 }
@@ -81,7 +81,8 @@ pub fn restore_task(
 }
 
 impl MemberRecord {
-    /// Returns the restore status to report, as far as the record knows it.
+    /// Returns the status of an in-place restore for the member's report, as far as its durable
+    /// record knows it.
     pub fn restore_status(&self) -> Option<RestoredData> {
         let operation = self.displaced?.operation;
         let placed = self.data != DataMark::Replacing;
@@ -124,7 +125,8 @@ impl MemberRecord {
 }
 
 impl ClusterState {
-    /// Returns the running restore operation and its member, until it is granted an epoch.
+    /// Returns the running restore operation and the member that restores, until that member is
+    /// granted an epoch.
     pub fn pending_restore(&self) -> Option<(&Operation, &MemberName)> {
         let op = self.operation.as_ref().filter(|op| op.epoch == self.epoch)?;
         match &op.kind {

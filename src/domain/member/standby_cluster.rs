@@ -1,7 +1,8 @@
 //! A standby cluster: members that replay the WAL of a cluster in another control plane.
 //!
-//! The backup process runs their PostgreSQL, so their agents report it as down. This module reads the backup process's
-//! part of a report instead. It is for display and for routing reads; no leadership decision uses it.
+//! The backup process runs their PostgreSQL, so their agents report it as down. This module reads
+//! the backup process's part of a report instead. It is for display and for routing reads; no
+//! leadership decision uses it.
 
 use quorate_types::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
@@ -19,25 +20,25 @@ pub(crate) const STALE_MS: u64 = 20_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StandbyClusterMember {
-    /// The timeline that it follows.
+    /// The timeline that the standby cluster member follows.
     pub timeline: Option<Timeline>,
-    /// End of the WAL that it has replayed.
+    /// End of the WAL that the standby cluster member has replayed.
     pub replayed: Lsn,
-    /// Bytes of WAL that it knows of and has not replayed.
+    /// Bytes of WAL that the standby cluster member knows of and has not replayed.
     pub lag_bytes: u64,
     /// Age of the last replayed commit, or 0 once it has replayed all available WAL.
     pub lag_ms: u64,
-    /// Whether it streams from the primary.
+    /// Whether the standby cluster member streams WAL from the primary.
     pub streaming: bool,
     /// Whether clients can connect at the member's address.
     pub serves_reads: bool,
-    /// The `pg_hba.conf` rules that it applies to them, for proxies.
+    /// The `pg_hba.conf` rules that the member applies to clients, reported for use by proxies.
     pub hba: Vec<String>,
 }
 
 impl StandbyClusterMember {
-    /// Extracts the state from a member's report, unless it is stale. Both times are from the
-    /// member's own clock.
+    /// Extracts a standby cluster member's replay state from its report, unless that state is
+    /// stale. Its age is measured entirely by the member's own clock.
     pub fn from_report(report: &MemberReport) -> Option<&Self> {
         let coverage = report.backups.as_ref()?;
         let age_ms = report.about.wall.0.saturating_sub(coverage.looked.0);
@@ -50,7 +51,7 @@ impl StandbyClusterMember {
 pub struct StandbyCluster<'a> {
     /// The control plane that runs the primary; empty between a demotion and the next promotion.
     pub source: String,
-    /// The members that replay.
+    /// The members of the standby cluster that are replaying WAL, with their replay state.
     pub following: Vec<(&'a MemberName, &'a StandbyClusterMember)>,
     /// Number of registered members.
     pub members: usize,
@@ -70,12 +71,12 @@ impl<'a> StandbyCluster<'a> {
         Some(Self { source, following, members: status.state.members.len() })
     }
 
-    /// The state of one member, if it replays.
+    /// Returns the replay state of one member of the standby cluster, if it is replaying WAL.
     pub fn member(&self, name: &MemberName) -> Option<&'a StandbyClusterMember> {
         self.following.iter().find(|(member, _)| *member == name).map(|(_, state)| *state)
     }
 
-    /// Summarizes the cluster in one clause.
+    /// Summarizes the standby cluster's state in one clause, for display.
     pub fn summary(&self) -> String {
         let (following, members) = (self.following.len(), self.members);
         match self.source.as_str() {

@@ -11,7 +11,8 @@ use crate::state::command::Change;
 use crate::state::observation::{DataDirState, MemberCondition, Observations};
 
 impl PlanPass<'_> {
-    /// Adds a finding if the member reports adoptable data.
+    /// Adds a planner finding if the member reports an existing data directory that the cluster
+    /// could adopt.
     pub(super) fn adoptable_findings(&self, member: &MemberName, findings: &mut Vec<Finding>) {
         let Some(observed) = self.fresh_report(member) else { return };
         if let MemberCondition::Adoptable(found) = &observed.report.condition {
@@ -20,7 +21,8 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Waits until the chosen member has prepared its data.
+    /// Plans the adoption of an existing data directory: waits until the chosen member has prepared
+    /// its data.
     pub(super) fn plan_adoption(
         &self,
         member: &MemberName,

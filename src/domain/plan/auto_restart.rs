@@ -11,7 +11,8 @@ use crate::state::alarm::AlarmCode;
 use crate::state::command::Change;
 use crate::state::observation::MemberCondition;
 
-/// Minimum time before repeating a restart that failed, was canceled or did not help.
+/// Minimum time before repeating an automatic restart for replaced PostgreSQL binaries that failed,
+/// was canceled or did not help.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 impl PlanPass<'_> {

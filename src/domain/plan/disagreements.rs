@@ -17,7 +17,8 @@ impl PlanPass<'_> {
         self.state.active_primary().is_some() && self.observed.impostors.persists(member, self.now)
     }
 
-    /// Explains each member that does not count because of a disagreement.
+    /// Returns a finding for each member that counts in no quorum because its WAL was reverted or
+    /// another server uses its name.
     pub(super) fn disagreements(&self) -> impl Iterator<Item = Finding> {
         self.state.members.keys().filter_map(|member| {
             let problem = if self.is_impersonated(member) {

@@ -26,11 +26,13 @@ use crate::state::{
 struct GrantChoice {
     quorum_evidence: Vec<SealedState>,
     chosen: SealedState,
-    /// ID of the operation that overrides the read quorum.
+    /// ID of the operation by which the operator accepts data loss, overriding the failover's read
+    /// quorum.
     data_loss_operation: Option<u64>,
-    /// LSN from which `max_lag_bytes` is measured.
+    /// The old primary's last known LSN, from which the candidate's lag is measured against
+    /// `max_lag_bytes`.
     within_lag_of: Option<Lsn>,
-    /// Members in the evidence whose data counts in no quorum.
+    /// Sealed members in the failover's evidence whose data counts in no quorum.
     uncounted: BTreeSet<MemberName>,
 }
 
@@ -328,8 +330,8 @@ impl PlanPass<'_> {
             .collect()
     }
 
-    /// Returns sealed members outside the evidence that may be needed to prove that they no longer
-    /// extend the holder's lease under failsafe.
+    /// Returns sealed members outside the read quorum `evidence` that may be needed to prove that
+    /// their failsafe promises no longer extend the old primary's lease.
     fn failsafe_witnesses(&self, tenure: &Tenure, evidence: &[SealedState]) -> Witnesses {
         if tenure.stopped || !tenure.failsafe {
             return Witnesses::new();
@@ -343,7 +345,8 @@ impl PlanPass<'_> {
             .collect()
     }
 
-    /// Returns the current seal of a member, whether or not its data counts.
+    /// Returns a member's sealed state (promised epoch and WAL end) for the current failover,
+    /// whether or not its data counts in quorums.
     pub(super) fn current_seal(&self, name: &MemberName) -> Option<&SealedState> {
         let report = &self.fresh_report(name)?.report;
         let MemberCondition::Standby(view) = &report.condition else { return None };
@@ -352,7 +355,7 @@ impl PlanPass<'_> {
         (same_guard && sealed.member == *name).then_some(sealed)
     }
 
-    /// Returns a reason to wait even if a candidate is available.
+    /// Returns a reason to delay the failover even if a candidate is available.
     fn reason_to_wait(
         &self,
         tenure: &Tenure,

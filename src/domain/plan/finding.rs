@@ -14,7 +14,7 @@ use crate::state::feature_level::FeatureLevel;
 /// A reason why the planner did or did not act.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Finding {
-    /// No action is needed.
+    /// The planner has nothing to change in the cluster.
     Settled,
     /// A bootstrap member has not registered or does not report.
     AwaitingMember {
@@ -35,12 +35,12 @@ pub enum Finding {
         member: MemberName,
         found: Box<AdoptableData>,
     },
-    /// Adoption is in progress or has failed.
+    /// The adoption of an existing data directory is in progress or has failed.
     Adopting {
         member: MemberName,
         problem: Option<String>,
     },
-    /// The lease holder proved that its epoch ended.
+    /// The primary proved that it has stopped, which ends its epoch.
     HolderStopped {
         member: MemberName,
         epoch: Epoch,
@@ -61,13 +61,13 @@ pub enum Finding {
     FailoverWouldFail {
         refusal: CandidateRefusal,
     },
-    /// The granted member is being promoted.
+    /// The member that was granted the new epoch is being promoted.
     Promoting {
         member: MemberName,
         epoch: Epoch,
         step: &'static str,
     },
-    /// The old lease may still be valid.
+    /// The failover waits because the old primary's lease may still be valid.
     AwaitingExpiry {
         member: MemberName,
         remaining: Duration,
@@ -77,12 +77,13 @@ pub enum Finding {
     HolderCannotCommit {
         member: MemberName,
     },
-    /// The holder may continue under failsafe on its peers' promises, and none of them is sealed.
+    /// The failover waits because the old primary may still run in failsafe mode on its peers'
+    /// promises, and none of those peers is sealed.
     AwaitingPeers {
         member: MemberName,
         peers: Vec<MemberName>,
     },
-    /// The read quorum or a candidate is missing.
+    /// The failover waits because it lacks a read quorum or a candidate.
     AwaitingCandidates {
         refusal: CandidateRefusal,
         sealed: Vec<MemberName>,
@@ -102,7 +103,7 @@ pub enum Finding {
         source: MemberName,
         lsn: Lsn,
     },
-    /// A new epoch is granted.
+    /// A member is being granted the next epoch, to become primary.
     Granting {
         member: MemberName,
         epoch: Epoch,
@@ -135,7 +136,7 @@ pub enum Finding {
     Paused {
         by: String,
     },
-    /// A member is running a job.
+    /// A member is running a job: a restart, reload or reinitialization.
     JobRunning {
         member: MemberName,
         operation: u64,
@@ -165,15 +166,17 @@ pub enum Finding {
         lost: Vec<MemberName>,
         complete: bool,
     },
-    /// The epoch is raised above the highest that any member knows.
+    /// After a control plane recovery, the cluster's epoch is raised above the highest that any
+    /// member knows.
     RaisingEpoch {
         known: Epoch,
     },
-    /// The recovered state predates the cluster's data.
+    /// The state from which the control plane was recovered is older than the creation of the
+    /// cluster's data.
     RecoveredStateTooOld {
         known: Epoch,
     },
-    /// A member does not report.
+    /// A member's agent sends no status reports to the Raft leader.
     MemberUnreachable {
         member: MemberName,
     },
@@ -205,7 +208,7 @@ pub enum Finding {
 }
 
 impl Finding {
-    /// Returns the rule behind this finding.
+    /// Returns the entry of the rule table (stable name, code and hint) for this planner finding.
     pub fn rule(&self) -> Rule {
         match self {
             Finding::Settled => rule!("settled"),
@@ -254,7 +257,8 @@ impl Finding {
     }
 
     /// Returns a hint for the operator; empty if the condition resolves itself. When a failover
-    /// waits for members, [`crate::status::explain`] gives more detail because it knows their state.
+    /// waits for members, [`crate::status::explain`] gives more detail because it knows their
+    /// state.
     pub fn hint(&self) -> &'static str {
         match self {
             Finding::Bootstrapping { problem: None, .. }

@@ -41,7 +41,8 @@ impl PlanPass<'_> {
             let report = &observed.report;
             let mut alarms: Vec<Alarm> = report.alarms.iter().map(Alarm::bounded).collect();
             alarms.extend(self.live_status().commit_wait_alarm(member, min_wait));
-            // A restarted daemon has not examined PostgreSQL until it knows the revision. Unknown is not cleared.
+            // A restarted daemon has not examined PostgreSQL until it knows the revision. Unknown
+            // is not cleared.
             if report.settings.revision == 0 {
                 let is_primary = self.state.active_primary() == Some(member);
                 let is_unknown = |alarm: &&Alarm| {

@@ -27,7 +27,8 @@ impl PlanPass<'_> {
         proposal.filter(|change| !matches!(change, Change::Close { .. } | Change::Grant(_)))
     }
 
-    /// Advances jobs, and finishes those that completed or cannot complete.
+    /// Advances per-member jobs (restart, reload, reinitialization), and finishes those that
+    /// completed or cannot complete.
     pub(super) fn plan_jobs(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let mut ended = None;
         for (member, job) in &self.state.jobs {
@@ -284,7 +285,8 @@ fn describe_condition(condition: Option<&MemberCondition>) -> Option<String> {
     })
 }
 
-/// Returns the running guard from the member's current report.
+/// Returns the ID of the guard instance that runs the member's PostgreSQL, according to the
+/// member's current report.
 pub(super) fn running_guard(
     observed: &Observations,
     member: &MemberName,

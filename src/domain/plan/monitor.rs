@@ -121,7 +121,7 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Closes the epoch immediately if the holder's stop is proven.
+    /// Closes the epoch immediately, starting a failover, if its primary is proven to have stopped.
     fn close_if_stopped(&self, tenure: &Tenure, findings: &mut Vec<Finding>) -> Option<Change> {
         // The proof is durable on the member, so the age of the report does not matter.
         let report = &self.observed.members.get(&tenure.member)?.report;
@@ -231,8 +231,8 @@ impl PlanPass<'_> {
         self.refusal_for_seals(&self.predicted_seals(true))
     }
 
-    /// Predicts the seals of all reporting standbys. With `require_space`, includes only those with free
-    /// disk space.
+    /// Predicts the seals of all reporting standbys. With `require_space`, includes only those with
+    /// free disk space.
     pub(super) fn predicted_seals(&self, require_space: bool) -> Vec<SealedState> {
         self.state
             .members
@@ -290,7 +290,7 @@ impl PlanPass<'_> {
     }
 
     /// Returns the last known LSN of the last primary that wrote WAL, if `max_lag_bytes` lets a
-    /// candidate be behind it.
+    /// failover candidate lag behind that LSN.
     pub(super) fn primary_end(&self) -> Option<Lsn> {
         self.state.spec.max_lag_bytes?;
         let last_epoch = self.state.lineage.last()?.epoch;

@@ -71,7 +71,7 @@ impl PlanPass<'_> {
 }
 
 impl PlanPass<'_> {
-    /// Returns the time since this leader first saw the operation running.
+    /// Returns the time since this Raft leader first saw the operation running.
     pub(super) fn operation_age(&self, op: &Operation) -> Option<Duration> {
         self.observed.operations_seen.get(&op.id).map(|at| self.now.since(*at))
     }
@@ -134,7 +134,7 @@ pub enum OperationProblem {
     #[error("{member} is not ready to be promoted: {error}")]
     NotReady {
         member: MemberName,
-        /// The text of the alarm.
+        /// Text of the alarm for the target's failed readiness check.
         error: String,
     },
     #[error("hanode on the node of {0} is of an older version than the features in use")]
@@ -146,7 +146,7 @@ pub enum OperationProblem {
     #[error("{member} has no copy yet of slots that clients use on the primary: {slots}")]
     SlotsMissing {
         member: MemberName,
-        /// Names of the missing slots.
+        /// Names of the client replication slots that the switchover target lacks.
         slots: String,
     },
     /// There would be no read quorum after the primary stopped.
@@ -156,14 +156,14 @@ pub enum OperationProblem {
     NoTarget,
     #[error("the cluster is paused by {0}")]
     Paused(String),
-    /// The member already has a job.
+    /// The member is already running a job: a restart, reload or reinitialization.
     #[error("{member} is busy with operation {id}")]
     Busy {
         member: MemberName,
-        /// ID of the job.
+        /// ID of the job that the member is already running.
         id: u64,
     },
-    /// The operation applies only to standbys.
+    /// The requested operation applies only to standbys, but the member is the primary.
     #[error("{0} is the primary")]
     IsPrimary(MemberName),
     #[error("no member has settings that wait for a restart, or replaced binaries")]
@@ -177,7 +177,7 @@ pub enum OperationProblem {
     )]
     NeededForQuorum {
         member: MemberName,
-        /// Minimum number of acknowledgments.
+        /// Minimum number of standbys that must acknowledge a commit (`write_quorum_min`).
         floor: u32,
     },
     #[error("{0} is a healthy primary, which a failover would end without need")]
@@ -185,7 +185,7 @@ pub enum OperationProblem {
 }
 
 impl OperationProblem {
-    /// Returns the violated rule.
+    /// Returns the rule (stable name, code and hint) that prevents the operation from starting.
     pub fn rule(&self) -> Rule {
         match self {
             OperationProblem::NoPrimary => rule!("switchover.primary"),
@@ -226,7 +226,8 @@ pub fn check_switchover(
     check_switchover_with(state, observed, target, SlotPolicy::Required, now)
 }
 
-/// Like `check_switchover`, but the operator may choose to lose client slots.
+/// Checks whether a switchover can start now, and returns its target. Unlike `check_switchover`,
+/// lets the operator accept losing client replication slots.
 pub fn check_switchover_with(
     state: &ClusterState,
     observed: &Observations,
@@ -241,9 +242,10 @@ pub fn check_switchover_with(
 /// How a switchover treats client slots that are not yet synchronized to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotPolicy {
-    /// The switchover is refused without them.
+    /// The switchover is refused until the target has the clients' replication slots.
     Required,
-    /// The slots are lost, and their clients must start over.
+    /// Client replication slots that the switchover target lacks are lost, and their clients must
+    /// start over.
     AllowLoss,
 }
 
@@ -467,7 +469,8 @@ pub fn check_reinitialize(
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// Returns the problems that prevent any job on this standby.
+/// Returns the problems that prevent any job (restart, reload or reinitialization) on the standby
+/// `member`.
 pub(super) fn standby_problems(state: &ClusterState, member: &MemberName) -> Vec<OperationProblem> {
     if !state.members.contains_key(member) {
         return vec![OperationProblem::UnknownMember(member.clone())];

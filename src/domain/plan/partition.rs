@@ -1,4 +1,5 @@
-//! Failovers for network faults that the lease does not detect, and limits on how often they happen.
+//! Failovers for network faults that the lease does not detect, and limits on how often they
+//! happen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,18 +17,18 @@ use crate::state::{CloseReason, Tenure};
 
 /// Minimum time for which commits wait before an unreachable primary is replaced.
 const BLOCKED_TIMEOUT_MIN: Duration = Duration::from_secs(10);
-/// Minimum time between two such failovers.
+/// Minimum time between two failovers away from a primary that its standbys cannot connect to.
 const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
-/// How long the replaced primary is excluded as a candidate. After that, it is better than no
-/// primary.
+/// How long a primary that was replaced because its standbys could not connect is excluded as a
+/// failover candidate. After that, it is better than no primary.
 const EXCLUSION_TTL: Duration = Duration::from_secs(10);
 /// For this long after a failover for a lost lease, a network outage must last `suspect_ms` to
 /// cause another.
 const DAMPING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl PlanPass<'_> {
-    /// Closes the epoch of a primary whose commits wait because its standbys cannot connect to it. This
-    /// decides availability only: the grant needs the usual seals and the end of the lease.
+    /// Closes the epoch of a primary whose commits wait because its standbys cannot connect to it.
+    /// This decides availability only: the grant needs the usual seals and the end of the lease.
     pub(super) fn close_if_replication_blocked(
         &self,
         tenure: &Tenure,
@@ -43,7 +44,8 @@ impl PlanPass<'_> {
         {
             return None;
         }
-        // Removing the standbys from the synchronous configuration comes first, where that is allowed.
+        // Removing the standbys from the synchronous configuration comes first, where that is
+        // allowed.
         let delay = (Duration::from_millis(self.state.spec.shrink_after_ms) + REPORT_TTL)
             .max(BLOCKED_TIMEOUT_MIN);
         let epoch_seen = self.observed.epoch_seen.map(|(_, at)| at);
@@ -92,7 +94,8 @@ impl PlanPass<'_> {
         self.was_unreachable(member) && self.now.since(closed) < EXCLUSION_TTL
     }
 
-    /// Whether a lease was lost so recently that the next short outage must not move the primary again.
+    /// Whether a lease was lost so recently that the next short outage must not move the primary
+    /// again.
     pub(super) fn is_damped(&self) -> bool {
         self.time_left(CloseReason::LeaseLost, DAMPING_INTERVAL).is_some()
             && !without(Mutant::NoDamping)
@@ -110,7 +113,8 @@ impl PlanPass<'_> {
     }
 }
 
-/// Drops the member with the most broken links until all that remain reach each other.
+/// Returns a set of members that can all connect to each other, found by repeatedly dropping the
+/// member with the most broken links.
 fn mutually_reachable(
     mut reachable: BTreeMap<&MemberName, &BTreeSet<MemberName>>,
 ) -> BTreeSet<MemberName> {

@@ -19,18 +19,20 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, Observations, SealedState};
 use crate::state::operation::requested_primary;
 
-/// How long a standby has to begin its catch-up.
+/// Time that a standby has, during a failover, to begin fetching missing WAL from another sealed
+/// member.
 pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a catch-up that makes progress delays the next attempt with its source.
+/// Maximum time that a failover waits for a standby that is making progress fetching missing WAL
+/// from another member.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reasons not to promote a member, from least to most serious.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Handicap {
     None,
-    /// A readiness check fails.
+    /// One of the candidate's failover readiness checks fails.
     Unready,
-    /// No other standby can connect to it, so none would acknowledge its commits.
+    /// No other standby can connect to the candidate, so none would acknowledge its commits.
     Unreachable,
     /// The member's promotion failed at this time. If all members fail, they are retried in turn.
     Failed(BootTime),
@@ -42,7 +44,7 @@ enum Handicap {
 pub(super) enum CandidateSelection {
     /// Grant the next epoch to `chosen`.
     Grant { evidence: Vec<SealedState>, chosen: SealedState },
-    /// A fitter member has to fetch WAL first.
+    /// A fitter failover candidate must first fetch the WAL that it lacks from another member.
     CatchUp(CatchUp),
 }
 
@@ -115,8 +117,9 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Marks every member that is less fit than the fittest of those with the most WAL. Controllers of
-    /// all releases rank the mark last among equals.
+    /// Returns the sealed members, setting `no_room` on each that is less fit for promotion than
+    /// the fittest of those with the most WAL. Controllers of all releases rank a member with that
+    /// flag last among those with equal WAL.
     pub(super) fn ranked(&self, evidence: &[SealedState]) -> Vec<SealedState> {
         let end = evidence.iter().map(SealedState::wal_end).max();
         let longest = evidence.iter().filter(|sealed| Some(sealed.wal_end()) == end);
@@ -128,7 +131,8 @@ impl PlanPass<'_> {
         evidence.iter().map(mark).collect()
     }
 
-    /// Selects the fittest member that `proof` allows, now or after a catch-up.
+    /// Selects the fittest failover candidate that `proof` allows, to be promoted now or after it
+    /// has fetched missing WAL.
     pub(super) fn select(
         &self,
         sealed: &[SealedState],
@@ -171,7 +175,8 @@ impl PlanPass<'_> {
         Err(CandidateRefusal::NoCandidate { epoch: self.state.epoch.next() })
     }
 
-    /// Whether catch-up can be ordered at all.
+    /// Whether a failover may order a standby to fetch missing WAL from another: the feature level
+    /// supports it, and the cluster is not paused.
     pub(super) fn supports_catch_up(&self) -> bool {
         self.observed.level >= FeatureLevel::THIRD
             && self.state.paused.is_none()
@@ -187,7 +192,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Returns a finding if a running catch-up is worth waiting for.
+    /// Returns a finding if the failover should wait for a standby that is fetching missing WAL
+    /// from another member.
     pub(super) fn awaited_catch_up(&self) -> Option<Finding> {
         let order = catch_up::current(self.state)?;
         let (_, seen) = self.observed.catch_up_seen.as_ref()?;

@@ -12,8 +12,9 @@ use crate::state::recovery::Verification;
 use crate::state::{CloseReason, ClusterPhase, Tenure};
 
 impl PlanPass<'_> {
-    /// While the state is unverified, collects the epochs that members know and raises the epoch
-    /// above them. Nothing else is planned meanwhile.
+    /// While the cluster state is unverified after a control plane recovery, collects the epochs
+    /// that members know and raises the cluster's epoch above them. Nothing else is planned
+    /// meanwhile.
     pub(super) fn verify_recovered_state(
         &self,
         findings: &mut Vec<Finding>,
@@ -84,10 +85,11 @@ impl PlanPass<'_> {
         ControlFlow::Break(Some(Change::RaiseEpoch { expect_epoch, known, accept_missing }))
     }
 
-    /// Handles members that reported when the epoch was raised but have been lost since. If peers
-    /// may have extended the holder's lease, no epoch is granted while none of the holder and its
-    /// peers is sealed and any of them is not declared lost. The operator's acceptance of data loss
-    /// covers them too, and raises the epoch once more.
+    /// After a control plane recovery, handles members that reported when the epoch was raised but
+    /// have been lost since. If failsafe peers may have extended the old primary's lease, no epoch
+    /// is granted while neither that primary nor a peer is sealed and any of them is not declared
+    /// lost. The operator's acceptance of data loss covers them too, and raises the epoch once
+    /// more.
     fn raise_for_lost_members(&self, known: &BTreeMap<MemberName, Epoch>) -> Option<Change> {
         let accept_missing = Some(self.data_loss_operation()?);
         let verify = self.state.verify.as_ref()?;

@@ -13,12 +13,13 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{Observations, RestoredData, SealedState};
 use crate::state::{CloseReason, ClusterState, Operation, OperationOutcome, Tenure};
 
-/// How long the member may be unreachable, or fail to report on its restored data, before the
-/// operation fails. No other member is promoted meanwhile.
+/// How long the restoring member may be unreachable, or fail to report on its restored data, before
+/// an in-place restore fails. No other member is promoted meanwhile.
 const RESTORE_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl PlanPass<'_> {
-    /// Closes the epoch once the member reports that its restored data is present.
+    /// Closes the current primary's epoch for an in-place restore, once the restoring member
+    /// reports that its restored data is present.
     pub(super) fn begin_restore(
         &self,
         tenure: &Tenure,
@@ -69,7 +70,8 @@ impl PlanPass<'_> {
         Finding::JobRunning { member: member.clone(), operation: op.id, text }
     }
 
-    /// Returns the seal of the restored data. No other member is a candidate during a restore.
+    /// Returns the sealed state of the member that has the restored data. No other member can be
+    /// promoted during an in-place restore.
     pub(super) fn restored_candidate(
         &self,
         op: &Operation,

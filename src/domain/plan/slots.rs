@@ -7,7 +7,8 @@ use crate::state::ClusterState;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
 
-/// Maximum number of slot names in one message.
+/// Maximum number of replication slot names listed in a message about slots that a switchover
+/// target lacks.
 const NAMES_MAX: usize = 8;
 
 /// Returns the primary's slots that `target` would lack if it were promoted now.

@@ -34,7 +34,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Returns the member that triggers the rollback, its rejection, and the target revision.
+    /// Returns the member whose PostgreSQL rejected the cluster configuration, its rejection, and
+    /// the revision to roll back to.
     fn rollback_target<'r>(
         &self,
         refusing: &[(&'r MemberName, &'r RefusedSpec)],

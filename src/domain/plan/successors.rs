@@ -10,9 +10,9 @@ use crate::state::observation::Observations;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Successor {
     pub member: MemberName,
-    /// Whether a switchover would choose it.
+    /// Whether a switchover would choose this standby as the new primary.
     pub is_next: bool,
-    /// Reasons why it cannot be the target; empty if it is eligible.
+    /// Reasons why this standby cannot be the switchover target; empty if it is eligible.
     pub problems: Vec<OperationProblem>,
 }
 

@@ -141,13 +141,15 @@ impl PlanPass<'_> {
             && target.members.iter().all(|m| !streams(m) || self.fresh_report(m).is_some())
     }
 
-    /// Returns a new asynchronous configuration.
+    /// Returns a new configuration for `epoch` with no synchronous standbys, so that replication is
+    /// asynchronous.
     fn async_config(&self, epoch: Epoch) -> SyncConfig {
         let private = self.supports_private_names();
         SyncConfig { private, ..SyncConfig::asynchronous(epoch, self.state.next_sync) }
     }
 
-    /// Checks whether all nodes support private standby names.
+    /// Checks whether all nodes support standbys streaming under unguessable private names instead
+    /// of their member names.
     fn supports_private_names(&self) -> bool {
         self.observed.level >= FeatureLevel::SECOND
     }
@@ -219,8 +221,8 @@ impl PlanPass<'_> {
         Some(self.build_sync_config(tenure.epoch, members))
     }
 
-    /// Builds the configuration for these members from the cluster's synchronous mode and
-    /// priorities.
+    /// Builds the synchronous configuration with `members` as standbys, from the cluster's
+    /// synchronous mode and member priorities.
     fn build_sync_config(&self, epoch: Epoch, members: BTreeSet<MemberName>) -> SyncConfig {
         let spec = &self.state.spec;
         let w = spec.write_quorum.max(1).min(members.len() as u32);

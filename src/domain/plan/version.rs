@@ -42,7 +42,8 @@ impl PlanPass<'_> {
     }
 }
 
-/// Checks whether the member's last report is below the feature level in use.
+/// Checks whether the member's last report shows that its agent does not support the feature level
+/// in use.
 pub(super) fn is_outdated(observed: &Observations, member: &MemberName) -> bool {
     observed.members.get(member).is_some_and(|o| o.report.about.level < observed.level)
 }

@@ -17,22 +17,23 @@ use crate::state::{CloseReason, ClusterState, Operation, OperationKind, Synchron
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum CandidateRefusal {
-    /// The sealed members do not cover every synchronous configuration in force.
+    /// The sealed members do not form a read quorum for every synchronous configuration in force,
+    /// so they may lack acknowledged commits.
     #[error("acknowledged commits could be missing: {}", describe_uncovered(uncovered))]
     NotCovered { uncovered: Vec<UncoveredConfig> },
     #[error("no member is sealed for epoch {epoch} and fit to be primary")]
     NoCandidate { epoch: Epoch },
-    /// Another member ranks higher than the proposed one.
+    /// Another failover candidate ranks higher than the one proposed for promotion.
     #[error("{better} holds more than {member}: it has to be promoted instead")]
     NotTheBest {
-        /// The proposed member.
+        /// The member that was proposed for promotion.
         member: MemberName,
         better: MemberName,
     },
     /// In asynchronous mode, the best candidate lags by more than `max_lag_bytes`.
     #[error("{why}")]
     TooFarBehind {
-        /// Explanation, including the LSNs.
+        /// Explanation of how far the best failover candidate lags, including the LSNs.
         why: String,
     },
     /// After a control plane recovery, not all promotable members are sealed.
@@ -43,11 +44,11 @@ pub enum CandidateRefusal {
         MemberName::list(missing)
     )]
     Unverified {
-        /// Members that are not sealed.
+        /// Promotable members that are not yet sealed for the failover.
         missing: Vec<MemberName>,
     },
-    /// The evidence is invalid: for example, it names a member twice, an unknown member, or one
-    /// that has not promised the epoch.
+    /// The list of sealed members that justifies the failover is invalid: for example, it names a
+    /// member twice, an unknown member, or one that has not promised the epoch.
     #[error("the evidence about {member} does not count: {why}")]
     BadEvidence { member: MemberName, why: String },
 }
@@ -78,7 +79,8 @@ impl CandidateRefusal {
     }
 }
 
-/// Checks that every entry of the evidence is valid for the next epoch of `state`.
+/// Checks that every sealed member in a failover's `evidence` is valid for the next epoch of
+/// `state`.
 fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), CandidateRefusal> {
     for (i, sealed) in evidence.iter().enumerate() {
         let bad = |reason: &str| {
@@ -170,10 +172,10 @@ pub fn selects_primary(operation: &Operation) -> bool {
     !matches!(operation.kind, OperationKind::RollingRestart { target: None, .. })
 }
 
-/// Returns the evidence as it counts for coverage. The grantee of the closed epoch counts as its
-/// holder even if it never learned of the grant: it was the best of a covering quorum then, its
-/// promise has kept it from older WAL since, there is no later epoch to be rewound to, and no other
-/// member could write in that epoch.
+/// Returns the sealed members as they count toward the read quorum. The member that was granted the
+/// closed epoch counts as its holder even if it never learned of the grant: it was the best of a
+/// covering quorum then, its promise has kept it from older WAL since, there is no later epoch to
+/// be rewound to, and no other member could write in that epoch.
 fn with_grantee_as_holder(state: &ClusterState, evidence: &[SealedState]) -> Vec<SealedState> {
     // An epoch that was raised after a recovery has no holder.
     let is_grant =
@@ -190,21 +192,24 @@ fn with_grantee_as_holder(state: &ClusterState, evidence: &[SealedState]) -> Vec
     counted
 }
 
-/// Justification of a grant with respect to acknowledged commits.
+/// Why a failover may grant the next epoch, with respect to the risk of losing acknowledged
+/// commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GrantProof {
-    /// The read quorum: no acknowledged commit can be missing.
+    /// The sealed members form a read quorum, so no acknowledged commit can be missing.
     Quorum,
     /// Stronger than the read quorum: no further commit can be acknowledged, even if the old
     /// primary still runs.
     Fenced,
-    /// Loss within `max_lag_bytes` of this LSN, the last known one of the primary.
+    /// The failover may lose up to `max_lag_bytes` of WAL before this LSN, the old primary's last
+    /// known one.
     WithinLagOf(Lsn),
     /// The operator accepted data loss for this failover.
     Waived,
 }
 
-/// Returns the synchronous configurations that these sealed members do not cover.
+/// Returns the synchronous configurations in force for which the sealed members in `evidence` form
+/// no read quorum.
 pub fn uncovered(state: &ClusterState, evidence: &[SealedState]) -> Vec<UncoveredConfig> {
     let counted = with_grantee_as_holder(state, evidence);
     sync_config::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())

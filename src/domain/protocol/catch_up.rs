@@ -4,9 +4,10 @@
 //! acknowledged commits. The leader then tells a healthy standby to stream them from it and to seal
 //! again. The grant that follows is an ordinary one, on the new evidence.
 //!
-//! The source is sealed for the next epoch, so its WAL of closed epochs is final and it acknowledges
-//! nothing to the old primary. The WAL of the standby is a prefix of it and only grows: evidence from
-//! before the catch-up understates what the standby has, and stays safe to use.
+//! The source is sealed for the next epoch, so its WAL of closed epochs is final and it
+//! acknowledges nothing to the old primary. The WAL of the standby is a prefix of it and only
+//! grows: evidence from before the catch-up understates what the standby has, and stays safe to
+//! use.
 
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
@@ -19,14 +20,16 @@ use crate::state::ClusterState;
 use crate::state::command::{CommandReply, Rejection};
 use crate::state::observation::SealedState;
 
-/// The order to fetch WAL from another sealed member.
+/// An order, during a failover, for a sealed standby to fetch the WAL that it lacks from another
+/// sealed member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatchUp {
-    /// The closed epoch. The order is invalid in any other epoch.
+    /// The closed epoch whose failover ordered the catch-up. The order is invalid in any other
+    /// epoch.
     pub epoch: Epoch,
-    /// The standby that fetches.
+    /// The standby that must fetch the WAL that it lacks.
     pub member: MemberName,
-    /// The member that has the WAL, and the end of that WAL.
+    /// The sealed member to fetch the missing WAL from, with the end of its WAL.
     pub source: SealedState,
 }
 
@@ -72,7 +75,8 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
     })
 }
 
-/// Records the order. The caller has checked that its epoch is the closed one.
+/// Records in the cluster state an order for a standby to fetch missing WAL. The caller has checked
+/// that the order's epoch is the closed one.
 pub(crate) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
     let own_source = (order.member == order.source.member).then_some("it is its own source");
     if let Some(reason) = own_source.or_else(|| evidence_problem(state, &order.source)) {

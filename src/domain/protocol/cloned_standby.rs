@@ -1,7 +1,8 @@
 //! Detects a server that acknowledges WAL in a member's name, such as a cloned virtual machine.
 //!
-//! The primary identifies a standby by its name and slot, which a clone shares. Only the member's own agent knows that the
-//! member is not the one that is streaming, so the leader compares the two reports.
+//! The primary identifies a standby by its name and slot, which a clone shares. Only the member's
+//! own agent knows that the member is not the one that is streaming, so the leader compares the two
+//! reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,14 +13,18 @@ use crate::mutant::{self, Mutant};
 use crate::plan::REPORT_TTL;
 use crate::state::observation::{MemberCondition, PrimaryView, ReceivedReport};
 
-/// How long the reports must disagree. A late report or a reconnecting standby explains a shorter disagreement.
+/// How long the primary's and a standby's reports of the standby's flush LSN must disagree before
+/// another server is assumed to stream in its name. A late report or a reconnecting standby
+/// explains a shorter disagreement.
 pub const DISAGREEMENT_MIN: Duration = Duration::from_secs(5);
 
-/// How long the primary may try to terminate the impostor before the member leaves the synchronous standbys. That change
-/// restarts all walsenders, and so does the member's return, which lets the impostor compete for the slot again.
+/// How long the primary may try to terminate the impostor before the member leaves the synchronous
+/// standbys. That change restarts all walsenders, and so does the member's return, which lets the
+/// impostor compete for the slot again.
 pub const TERMINATION_GRACE: Duration = Duration::from_secs(5);
 
-/// The primary has a walsender for a member that has stopped receiving WAL.
+/// A sign that another server streams in a member's name: the primary has a walsender for the
+/// member, although the member has stopped receiving WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Disagreement {
     /// Since when the primary has reported a higher LSN than the member.
@@ -28,15 +33,17 @@ struct Disagreement {
     own: Lsn,
     /// The member's flush LSN by the primary's last report.
     acknowledged: Lsn,
-    /// When it became certain that another server streams.
+    /// When it became certain that another server streams in the member's name.
     confirmed: Option<BootTime>,
 }
 
-/// The disagreements in the current epoch of one cluster.
+/// Members in whose name another server may be streaming, tracked for the current epoch of one
+/// cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Impostors(BTreeMap<MemberName, Disagreement>);
 
-/// A member's flush LSN by its own report. A server that is starting may be streaming without knowing its LSN.
+/// A member's flush LSN by its own report. A server that is starting may be streaming without
+/// knowing its LSN.
 fn own_lsn(condition: &MemberCondition) -> Option<Lsn> {
     match condition {
         MemberCondition::Down => Some(Lsn(0)),
@@ -46,12 +53,14 @@ fn own_lsn(condition: &MemberCondition) -> Option<Lsn> {
 }
 
 impl Impostors {
-    /// Whether another server has acknowledged WAL in this member's name since the member last received any.
+    /// Whether another server has acknowledged WAL in this member's name since the member last
+    /// received any.
     pub fn impersonates(&self, member: &MemberName) -> bool {
         self.confirmed(member).is_some()
     }
 
-    /// Whether the impersonation has outlasted [`TERMINATION_GRACE`].
+    /// Whether another server has streamed in the member's name for longer than
+    /// [`TERMINATION_GRACE`].
     pub fn persists(&self, member: &MemberName, now: BootTime) -> bool {
         self.confirmed(member).is_some_and(|at| now.since(at) >= TERMINATION_GRACE)
     }
@@ -60,8 +69,9 @@ impl Impostors {
         self.0.get(member)?.confirmed.filter(|_| !mutant::without(Mutant::CloneCounts))
     }
 
-    /// Ends the disagreement about a member that receives WAL itself. Its status is not enough: a WAL receiver shows
-    /// `streaming` for a moment before the primary refuses it the slot.
+    /// Clears the suspicion that another server streams in a member's name, once the member
+    /// receives WAL itself. Its status is not enough: a WAL receiver shows `streaming` for a moment
+    /// before the primary refuses it the slot.
     pub fn note_member(&mut self, member: &MemberName, condition: &MemberCondition) {
         let is_over = |d: &Disagreement| match condition {
             MemberCondition::Unknown => d.confirmed.is_none(),
@@ -72,7 +82,8 @@ impl Impostors {
         }
     }
 
-    /// Compares the primary's report with the newest report of each standby.
+    /// Compares the flush LSNs in the primary's report with each standby's newest report, to detect
+    /// other servers that stream in a standby's name.
     pub fn note_primary(
         &mut self,
         view: &PrimaryView,

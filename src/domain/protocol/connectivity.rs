@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-/// A standby's view of the network.
+/// Results of a standby's connection tests to the primary and the other members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connectivity {
-    /// The primary's host refuses connections to `hanode`. The network works, so this is no short outage.
+    /// The primary's host refuses connections to `hanode`. The network works, so this is no short
+    /// outage.
     #[serde(default)]
     pub agent_refused: bool,
     /// Set while the standby cannot connect to PostgreSQL on the primary.
@@ -20,7 +21,7 @@ pub struct Connectivity {
 }
 
 impl Connectivity {
-    /// Whether there is nothing to report.
+    /// Whether the standby has no connectivity problem to report.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -29,7 +30,7 @@ impl Connectivity {
 /// Repeated connections to the primary's PostgreSQL port have failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedReplication {
-    /// The epoch of that primary.
+    /// Epoch of the primary that the standby cannot connect to.
     pub epoch: Epoch,
     /// The other members whose PostgreSQL port accepts a connection from this standby.
     pub reachable: BTreeSet<MemberName>,

@@ -19,20 +19,21 @@ use crate::protocol::lease::{HolderLease, LeaseTiming};
 use crate::state::observation::SealedState;
 use crate::state::{ClusterState, Tenure, TenureStage};
 
-/// Delay after a failed round of promise requests.
+/// Delay before a primary in failsafe mode asks its peers for promises again after a failed round.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Maximum lease TTL for which a peer promises to abstain, in milliseconds: one day.
 pub const TTL_MS_MAX: u64 = 86_400_000;
 /// Exclusive upper limit on the clock error that a peer accepts, in parts per million.
 const CLOCK_ERROR_PPM_MAX: u64 = 500_000;
 
-/// A primary's request to each peer: abstain from any grant for `ttl_ms`.
+/// A primary's request, in failsafe mode, that a peer promise not to take part in a failover for
+/// `ttl_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromiseRequest {
     pub cluster: ClusterName,
-    /// The member that is asked.
+    /// The member that is asked for a failsafe promise.
     pub peer: MemberName,
-    /// The requesting primary.
+    /// The primary that requests the failsafe promise.
     pub holder: MemberName,
     /// The primary's epoch.
     pub epoch: Epoch,
@@ -57,7 +58,7 @@ impl PromiseRequest {
     }
 }
 
-/// Reason why a peer refuses to promise.
+/// Reason why a peer refuses a primary's failsafe request not to take part in a failover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum PromiseDenial {
@@ -67,13 +68,14 @@ pub enum PromiseDenial {
     /// The peer has promised a later epoch to the control plane.
     #[error("it has promised epoch {promised}")]
     Promised { promised: Epoch },
-    /// The peer is a primary or is becoming one.
+    /// The peer that was asked for a failsafe promise is itself a primary, or is becoming one.
     #[error("it is primary itself")]
     Leads,
-    /// The peer knows that the epoch is closed.
+    /// The peer knows that the requesting primary's epoch is closed.
     #[error("epoch {epoch} is closed")]
     Closed { epoch: Epoch },
-    /// The epoch, holder or guard differs from the tenure that the peer knows.
+    /// The epoch, primary or guard in the failsafe request differs from the one that the peer
+    /// knows.
     #[error("it knows of epoch {known}, and not of this holder's")]
     Another {
         /// Highest epoch known to the peer.
@@ -82,7 +84,7 @@ pub enum PromiseDenial {
     /// The peer was restarted, has no replicated state yet, and has not followed this epoch.
     #[error("it knows nothing of epoch {epoch}")]
     Unknown { epoch: Epoch },
-    /// The TTL or the clock error is out of range.
+    /// The lease TTL or the clock error in the failsafe request is out of range.
     #[error("a lease of {ttl_ms} ms by clocks of {clock_error_ppm} ppm is not promised")]
     BadTimes { ttl_ms: u64, clock_error_ppm: u64 },
 }
@@ -142,7 +144,8 @@ impl Abstention {
         Self { started, until: BootTime::default() }
     }
 
-    /// Records a promise. `now` must be read after the request arrived.
+    /// Records a failsafe promise not to take part in a failover. `now` must be read after the
+    /// primary's request arrived.
     pub fn promise(&mut self, request: &PromiseRequest, now: BootTime) {
         self.until = self.until.max(now.plus(request.window()));
     }
@@ -180,9 +183,9 @@ pub fn extendable_tenure<'a>(
     })
 }
 
-/// Returns when the holder next asks its peers. The first round starts after half a lease without a
-/// renewal, which is longer than a Raft election takes. While the peers extend the lease, rounds
-/// follow at the renewal interval.
+/// Returns when the primary next asks its peers for failsafe promises. The first round starts after
+/// half a lease without a renewal, which is longer than a Raft election takes. While the peers
+/// extend the lease, rounds follow at the renewal interval.
 pub fn next_request_time(lease: &HolderLease, extended: bool, timing: &LeaseTiming) -> BootTime {
     let after = match extended {
         true => timing.renew_interval(),
@@ -219,15 +222,16 @@ pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, promises: &Witnesses) ->
         || tenure.peers.iter().chain([&tenure.member]).all(lost)
 }
 
-/// Whether removing these members leaves no peer that could confirm that the promises have lapsed.
-/// No failover would then be possible after a permanent loss of the holder.
+/// Whether removing the members in `gone` leaves no peer that could confirm that the failsafe
+/// promises to the primary have lapsed. No failover would then be possible after a permanent loss
+/// of the primary.
 pub fn leaves_no_peer(tenure: &Tenure, gone: &BTreeSet<&MemberName>) -> bool {
     tenure.failsafe && tenure.peers.iter().all(|peer| gone.contains(peer))
 }
 
-/// Marks the tenure as failsafe because the state may be stale. A later epoch may have been granted
-/// with failsafe and extended by its peers. Every peer of this epoch is also a peer of that one, or
-/// its holder.
+/// Treats the current epoch as granted with failsafe, because the recovered cluster state may be
+/// stale. A later epoch may have been granted with failsafe and extended by its peers. Every peer
+/// of this epoch is also a peer of that one, or its holder.
 pub fn assume_failsafe(state: &mut ClusterState) {
     let Some(tenure) = &mut state.tenure else { return };
     if tenure.peers.is_empty() {

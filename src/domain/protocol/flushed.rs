@@ -1,11 +1,12 @@
 //! The highest LSN that each member is known to have flushed.
 //!
-//! A read quorum assumes that a member still has all WAL that was acknowledged in its name. A reverted virtual machine, lost
-//! WAL or a clone that acknowledged in its place breaks that assumption. The leader therefore remembers what the member and
-//! the primary have reported, and a member whose WAL ends earlier counts in no quorum.
+//! A read quorum assumes that a member still has all WAL that was acknowledged in its name. A
+//! reverted virtual machine, lost WAL or a clone that acknowledged in its place breaks that
+//! assumption. The leader therefore remembers what the member and the primary have reported, and a
+//! member whose WAL ends earlier counts in no quorum.
 //!
-//! Positions are compared by (epoch, LSN). A rewind or a new copy needs no exception: it counts only after it has caught up with
-//! the primary, and is then past every earlier position.
+//! Positions are compared by (epoch, LSN). A rewind or a new copy needs no exception: it counts
+//! only after it has caught up with the primary, and is then past every earlier position.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +19,14 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, SealedState};
 use crate::state::{ClusterPhase, ClusterState};
 
-/// `XLOG_BLCKSZ`.
+/// Size of a WAL page in bytes (PostgreSQL's `XLOG_BLCKSZ`).
 const PAGE_BYTES: u64 = 8192;
-/// `SizeOfXLogLongPHD`.
+/// Size in bytes of the long WAL page header (PostgreSQL's `SizeOfXLogLongPHD`).
 const PAGE_HEADER_BYTES_MAX: u64 = 40;
 
-/// Returns a flush LSN if it is known to be the end of a record. PostgreSQL flushes and sends WAL up to the end of a record or
-/// up to a page boundary, and only a page boundary can be inside a record.
+/// Returns a flush LSN if it is known to be the end of a record. PostgreSQL flushes and sends WAL
+/// up to the end of a record or up to a page boundary, and only a page boundary can be inside a
+/// record.
 pub fn record_end(flushed: Lsn) -> Option<Lsn> {
     (flushed.0 % PAGE_BYTES > PAGE_HEADER_BYTES_MAX).then_some(flushed)
 }
@@ -40,7 +42,7 @@ pub fn has_regressed(flushed: DurableLsn, wal_epoch: Epoch, lsn: Lsn) -> bool {
     (wal_epoch, lsn) < (flushed.epoch, flushed.lsn) && !mutant::without(Mutant::RegressedCounts)
 }
 
-/// The leader's high-water marks for one cluster.
+/// The highest LSN that the Raft leader knows each member of one cluster to have flushed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlushMarks {
     /// The newest promoted epoch. Reports about other epochs are ignored.
@@ -54,13 +56,15 @@ impl FlushMarks {
         self.marks.get(member).copied()
     }
 
-    /// The mark that a sealed member falls short of, if any.
+    /// Returns the LSN that a sealed member is known to have flushed, if its WAL now ends before
+    /// that LSN.
     pub fn missed_by(&self, sealed: &SealedState) -> Option<DurableLsn> {
         self.mark_for(&sealed.member)
             .filter(|mark| has_regressed(*mark, sealed.wal_epoch, sealed.lsn))
     }
 
-    /// Updates from the replicated state and drops the marks that no longer apply.
+    /// Updates the members' highest known flush LSNs from the replicated state, dropping those that
+    /// no longer apply.
     pub fn note_state(&mut self, state: &ClusterState, level: FeatureLevel) {
         // Below this level an operator could not fail over to a member that does not count.
         let applies = state.phase == ClusterPhase::Running && level >= FeatureLevel::SECOND;
@@ -75,7 +79,7 @@ impl FlushMarks {
         });
     }
 
-    /// Raises the marks from a report of `member`.
+    /// Raises the members' highest known flush LSNs from a status report of `member`.
     pub fn note_report(&mut self, member: &MemberName, condition: &MemberCondition) {
         match condition {
             MemberCondition::Standby(view) => {

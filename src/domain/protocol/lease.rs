@@ -53,7 +53,8 @@ impl LeaseTiming {
         Duration::from_millis(self.ttl_ms.saturating_sub(self.fence_margin_ms))
     }
 
-    /// Returns the time without a renewal after which the leader suspects the holder.
+    /// Returns the time without a lease renewal after which the Raft leader suspects that the
+    /// primary has failed.
     pub fn suspect_timeout(&self) -> Duration {
         Duration::from_millis(self.suspect_ms)
     }
@@ -79,13 +80,13 @@ impl LeaseTiming {
     }
 }
 
-/// A holder's lease, by the holder's own clock.
+/// A primary's lease, with its deadlines by the primary's own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HolderLease {
     pub epoch: Epoch,
-    /// When the agent stops PostgreSQL.
+    /// When the agent stops PostgreSQL unless the lease is renewed.
     pub stop_at: BootTime,
-    /// When the kernel kills the process tree.
+    /// When the kernel kills PostgreSQL's process tree unless the lease is renewed.
     pub kill_at: BootTime,
 }
 
@@ -165,7 +166,7 @@ impl LeaderLedger {
         self.term
     }
 
-    /// Returns the time of the election.
+    /// Returns the time at which this Raft leader was elected.
     pub fn elected(&self) -> BootTime {
         self.elected
     }
@@ -199,7 +200,8 @@ impl LeaderLedger {
         true
     }
 
-    /// Drops a renewal that was refused, or abandoned before a reply was sent.
+    /// Removes from the leader's ledger a lease renewal that was refused, or abandoned before a
+    /// reply was sent.
     pub fn refuse(&mut self, ticket: RenewalTicket) {
         self.pending.remove(&ticket);
     }

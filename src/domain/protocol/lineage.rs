@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
 
-/// The start of one epoch.
+/// One entry of a timeline history: an epoch and the LSN at which it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LineageEntry {
     pub epoch: Epoch,
@@ -23,14 +23,15 @@ pub struct LineageEntry {
 #[serde(transparent)]
 pub struct Lineage(pub Vec<LineageEntry>);
 
-/// Relation of a member's WAL to a lineage.
+/// Whether a member's WAL is a prefix of a timeline history or has diverged from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalRelation {
     /// All of the member's WAL is part of the lineage, so it can stream.
     Prefix,
     /// The member has WAL outside the lineage, so it must be rewound or re-cloned.
     Diverged {
-        /// Last common LSN, as far as the epochs show.
+        /// Last LSN that the member's WAL shares with the timeline history, as far as the epochs
+        /// show.
         common: Lsn,
     },
 }
@@ -41,7 +42,7 @@ impl Lineage {
         Self(vec![LineageEntry { epoch, start: Lsn(0) }])
     }
 
-    /// The newest epoch.
+    /// Returns the newest epoch in this timeline history, with its start LSN.
     pub fn last(&self) -> Option<LineageEntry> {
         self.0.last().copied()
     }
@@ -90,7 +91,8 @@ impl Lineage {
         }
     }
 
-    /// Compares WAL that ends at `lsn`, with a last record of `wal_epoch`, with this lineage.
+    /// Determines whether WAL that ends at `lsn`, with a last record of `wal_epoch`, is a prefix of
+    /// this timeline history or has diverged.
     pub fn relation(&self, wal_epoch: Epoch, lsn: Lsn) -> WalRelation {
         match self.0.iter().position(|e| e.epoch == wal_epoch) {
             Some(i) => match self.0.get(i + 1) {

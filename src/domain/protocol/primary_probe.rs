@@ -9,21 +9,22 @@ use std::time::Duration;
 
 use quorate_types::Epoch;
 
-/// Interval between a standby's probes.
+/// Interval between a standby's TCP probes of the primary's host.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// Time within which the kernel of the primary's host must respond.
+/// Time within which the kernel of the primary's host must respond to a standby's TCP probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Number of consecutive failed probes required, because a single packet may be lost.
+/// Number of consecutive failed TCP probes before a standby considers the primary gone. One is not
+/// enough, because a single packet may be lost.
 const FAILURE_THRESHOLD: u32 = 2;
 
 /// Result of a TCP connection to the port of the primary's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// The connection was accepted.
+    /// The primary's host accepted the standby's TCP probe.
     Accepted,
     /// The host is up but nothing listens. The agent is gone, but PostgreSQL may still run.
     Refused,
-    /// No response arrived.
+    /// The primary's host did not respond to the standby's TCP probe in time.
     TimedOut,
 }
 
@@ -31,7 +32,8 @@ pub enum ProbeResult {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PrimaryProbe {
     epoch: Epoch,
-    /// Whether a probe ever succeeded. If not, a firewall may be blocking all of them.
+    /// Whether a TCP probe of the primary ever succeeded. If not, a firewall may be blocking all of
+    /// them.
     ever_accepted: bool,
     failures: u32,
     timed_out: bool,
@@ -52,7 +54,8 @@ impl PrimaryProbe {
         self.timed_out = result == ProbeResult::TimedOut;
     }
 
-    /// Whether the last connection was refused by the host, as opposed to accepted or lost.
+    /// Whether the primary's host refused the last TCP probe, as opposed to accepting it or not
+    /// responding.
     pub fn is_refused(&self) -> bool {
         self.failures > 0 && !self.timed_out
     }

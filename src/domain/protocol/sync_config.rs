@@ -15,14 +15,14 @@ use crate::state::observation::SealedState;
 /// `synchronous_standby_names = 'ANY W (N)'` of one primary (PostgreSQL manual, section 20.6.2).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SyncConfig {
-    /// The epoch that created it.
+    /// The epoch in which this synchronous configuration was created.
     pub epoch: Epoch,
     /// Sequence number, unique within the cluster, so that a late report about one configuration is
     /// never mistaken for a report about another with the same members.
     pub seq: u64,
     /// W: how many standbys must have flushed a commit. 0: none, asynchronous.
     pub w: u32,
-    /// N: the standbys that count, never the primary itself.
+    /// The synchronous standbys, N in `ANY W (N)`. Never includes the primary itself.
     pub members: BTreeSet<MemberName>,
     /// Members in priority order for `FIRST W (N)`; empty for `ANY W (N)`. The connected set
     /// changes over time, so in both modes any W of N may have acknowledged a commit.
@@ -36,7 +36,7 @@ pub struct SyncConfig {
 }
 
 impl SyncConfig {
-    /// Creates an asynchronous configuration.
+    /// Creates a configuration with no synchronous standbys, for asynchronous replication.
     pub fn asynchronous(epoch: Epoch, seq: u64) -> Self {
         let (members, order) = (BTreeSet::new(), Vec::new());
         Self { epoch, seq, w: 0, members, order, private: false }
@@ -90,7 +90,7 @@ impl SyncConfig {
         format!("{} {} ({})", self.method(), self.w, names.join(", "))
     }
 
-    /// Returns the members in the order of the setting.
+    /// Returns the synchronous standbys in their order in `synchronous_standby_names`.
     pub fn in_order(&self) -> impl Iterator<Item = &MemberName> {
         let (order, members) = match self.order.is_empty() {
             false => (Some(self.order.iter()), None),
@@ -152,13 +152,15 @@ impl fmt::Display for SyncConfig {
     }
 }
 
-/// A configuration that the sealed members do not cover.
+/// A synchronous configuration for which the sealed members form no read quorum, so that they may
+/// lack acknowledged commits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UncoveredConfig {
     pub config: SyncConfig,
-    /// Number of its members that are sealed.
+    /// Number of the synchronous configuration's standbys that are sealed.
     pub have: usize,
-    /// Number required; `None` if only the holder of its epoch can cover it.
+    /// Number of sealed standbys that the read quorum requires; `None` if only the primary of the
+    /// configuration's epoch can satisfy it.
     pub need: Option<usize>,
     /// Members of the configuration that are not sealed.
     pub missing: Vec<MemberName>,
@@ -187,8 +189,8 @@ pub fn configs_to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
     all
 }
 
-/// Returns the configurations that the sealed members do not cover; empty if the read quorum is
-/// met.
+/// Returns the synchronous configurations for which the sealed members form no read quorum; empty
+/// if the read quorum is met.
 pub fn uncovered(in_force: &[SyncConfig], sealed: &[&SealedState]) -> Vec<UncoveredConfig> {
     unsatisfied_configs(in_force, sealed, SyncConfig::covered_by)
 }

@@ -80,7 +80,8 @@ pub fn check_ident_line(line: &str) -> Option<(&'static str, &'static str)> {
     includes.then_some(INCLUDE_PROBLEM)
 }
 
-/// Returns the problem and a hint if an entry of either file is not exactly one line.
+/// Returns the problem and a hint if a `pg_hba.conf` or `pg_ident.conf` entry is not exactly one
+/// line.
 fn check_single_line(line: &str) -> Option<(&'static str, &'static str)> {
     if line.contains(|c: char| c.is_control() && c != '\t') {
         return Some((
@@ -97,8 +98,8 @@ const INCLUDE_PROBLEM: (&str, &str) = (
     "write the content of that file here",
 );
 
-/// Checks whether the address is followed by a separate mask field. Returns `None` for an invalid
-/// address.
+/// Checks whether the address in a `pg_hba.conf` line is followed by a separate mask field. Returns
+/// `None` for an invalid address.
 fn address_has_mask(address: &str, next: Option<&str>) -> Option<bool> {
     if let Some((ip, bits)) = address.split_once('/') {
         let max_bits = if ip.parse::<IpAddr>().ok()?.is_ipv4() { 32 } else { 128 };

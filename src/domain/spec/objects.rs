@@ -20,7 +20,8 @@ fn name_problem(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Validates the name of a new object. `seen` holds the preceding names, to detect duplicates.
+/// Returns the problem, if any, with the name of a role or database to create. `seen` holds the
+/// preceding names, to detect duplicates.
 fn new_name_problem<'a>(name: &'a str, seen: &mut BTreeSet<&'a str>) -> Option<&'static str> {
     let reserved = name.starts_with("pg_");
     let first = seen.insert(name);

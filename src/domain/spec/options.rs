@@ -11,38 +11,40 @@ pub struct SpecOption {
     pub kind: OptionKind,
 }
 
-/// Line validator that returns a problem and a hint.
+/// Validator for one `pg_hba.conf` or `pg_ident.conf` line. Returns a problem and a hint if the
+/// line is malformed.
 type CheckLine = fn(&str) -> Option<(&'static str, &'static str)>;
 
 /// Value type of an option, with its accessors in the spec.
 pub enum OptionKind {
     /// The synchronous replication mode.
     Mode,
-    /// An integer.
+    /// A cluster option whose value is an integer.
     Number {
-        /// Allowed values.
+        /// Range of values that the integer option allows.
         range: RangeInclusive<u64>,
-        /// Returns the value; `None` if unset.
+        /// Reads the integer option from a cluster configuration; `None` if unset.
         get: fn(&ClusterSpec) -> Option<u64>,
-        /// Sets the value, which must be in the range.
+        /// Sets the integer option in a cluster configuration. The value must be in the allowed
+        /// range.
         set: fn(&mut ClusterSpec, u64),
     },
-    /// A boolean.
+    /// A cluster option whose value is a Boolean.
     Flag { get: fn(&ClusterSpec) -> bool, set: fn(&mut ClusterSpec, bool) },
     /// Lines of a PostgreSQL configuration file.
     Lines {
         get: fn(&ClusterSpec) -> &Vec<String>,
         set: fn(&mut ClusterSpec, Vec<String>),
-        /// Validates one line.
+        /// Validates one line of the PostgreSQL configuration file.
         check: CheckLine,
         /// Example of a valid value.
         example: &'static str,
     },
     /// PostgreSQL parameters.
     Parameters,
-    /// Roles that must exist.
+    /// The cluster option that lists the PostgreSQL roles to create if missing.
     Roles,
-    /// Databases that must exist.
+    /// The cluster option that lists the databases to create if missing.
     Databases,
 }
 
@@ -78,8 +80,8 @@ const DAY_MS: u64 = 86_400_000;
 /// Largest integer that a TOML file can hold.
 pub(super) const NUMBER_MAX: u64 = i64::MAX as u64;
 
-/// All options that an operator can change. The mode comes first because other defaults depend on
-/// it.
+/// All cluster options that an operator can change. The synchronous mode comes first because other
+/// defaults depend on it.
 pub const SPEC_OPTIONS: &[SpecOption] = &[
     SpecOption { name: "synchronous", kind: OptionKind::Mode },
     number!(write_quorum, 0..=100),

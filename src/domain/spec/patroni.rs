@@ -1,9 +1,9 @@
 //! Options of Patroni's dynamic configuration, which operators type out of habit.
 //!
-//! PostgreSQL accepts any name with a dot as a parameter of an extension, so these would otherwise be stored and have no
-//! effect.
+//! PostgreSQL accepts any name with a dot as a parameter of an extension, so these would otherwise
+//! be stored and have no effect.
 
-/// Returns the replacement if `name` is a Patroni option.
+/// Returns what to use in Quorate instead, if `name` is a Patroni option.
 pub fn patroni_equivalent(name: &str) -> Option<String> {
     if let Some(parameter) = name.strip_prefix("postgresql.parameters.") {
         return Some(format!("set {parameter} without the prefix"));

@@ -27,9 +27,9 @@ const REPORT_TTL: Duration = Duration::from_secs(15);
 /// A preload library that some members lack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingLibrary {
-    /// Name of the setting, spelled as in the configuration.
+    /// Name of the preload setting that lists the missing library, spelled as in the configuration.
     pub setting: String,
-    /// Value of the setting.
+    /// Value of the preload setting that lists the missing library.
     pub value: String,
     pub library: String,
     /// Members that lack the library.

@@ -1,30 +1,30 @@
 //! Recognizes settings that hold secrets, so that the history, status, HTTP and reports can redact
 //! them.
 
-/// Replaces a value that may be a secret.
+/// Placeholder shown instead of a setting's value that may be a secret.
 pub const REDACTED: &str = "(not shown)";
 
-/// Parts of names whose values are secrets.
+/// Substrings of setting names whose values are secrets and must be redacted.
 const SECRET_PARTS: [&str; 8] =
     ["password", "passwd", "passphrase", "secret", "token", "apikey", "api_key", "access_key"];
-/// Endings of names whose values are secrets.
+/// Suffixes of setting names whose values are secrets and must be redacted.
 const SECRET_ENDINGS: [&str; 2] = ["_key", ".key"];
-/// Parts of names whose values can contain a secret among other text.
+/// Substrings of setting names whose values can contain a secret among other text.
 const CONTAINER_PARTS: [&str; 2] = ["conninfo", "_command"];
 
-/// The names that `apply` keeps out of the stored history. Never change it: controllers of all releases must compute
-/// the same state.
+/// Substrings of setting names whose values `apply` keeps out of the stored history. Never change
+/// this list: controllers of all releases must compute the same state.
 const STORED_HISTORY_PARTS: [&str; 6] =
     ["password", "passphrase", "secret", "token", "conninfo", "_command"];
 
-/// Whether the whole value of this name is a secret. The path of a file is not.
+/// Whether the whole value of the setting `name` is a secret. The path of a file is not.
 pub fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('-', "_");
     let is_path = name.ends_with("file");
     !is_path && (contains(&name, &SECRET_PARTS) || SECRET_ENDINGS.iter().any(|e| name.ends_with(e)))
 }
 
-/// Whether the value of this name is a secret or can contain one.
+/// Whether the value of the setting `name` is a secret or can contain one.
 pub fn may_be_secret(name: &str) -> bool {
     is_secret_name(name) || (contains(name, &CONTAINER_PARTS) && !name.ends_with("_file"))
 }

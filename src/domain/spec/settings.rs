@@ -8,11 +8,12 @@ use super::{ClusterSpec, SynchronousMode};
 /// A setting that `hanode` manages itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ManagedSetting {
-    /// Lowercase name.
+    /// Name of the managed PostgreSQL setting, in lowercase.
     pub name: &'static str,
-    /// Why the operator cannot set it, as a clause.
+    /// Why the operator cannot set this PostgreSQL setting, as a clause for an error message.
     pub reason: &'static str,
-    /// The option or command to use instead; empty if there is none.
+    /// The option or command to use instead of the managed PostgreSQL setting; empty if there is
+    /// none.
     pub instead: &'static str,
 }
 

@@ -24,7 +24,7 @@ pub struct SettingsCatalog {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SettingDefinition {
     pub kind: SettingType,
-    /// When a change takes effect.
+    /// When a change of the PostgreSQL setting takes effect.
     pub context: SettingContext,
     /// If Quorate manages the setting, the reason, as a clause for an error message.
     #[serde(default)]
@@ -38,23 +38,23 @@ pub enum SettingType {
     Bool,
     Text,
     Enum {
-        /// Allowed values.
+        /// Values that the enum setting allows.
         words: Vec<String>,
     },
     Integer {
-        /// Minimum, in `unit`.
+        /// Minimum value of the setting, in `unit`.
         min: f64,
-        /// Maximum, in `unit`.
+        /// Maximum value of the setting, in `unit`.
         max: f64,
         /// Unit, such as `8kB` or `ms`; empty for none.
         unit: String,
     },
     Real {
-        /// Minimum, in `unit`.
+        /// Minimum value of the setting, in `unit`.
         min: f64,
-        /// Maximum, in `unit`.
+        /// Maximum value of the setting, in `unit`.
         max: f64,
-        /// Unit; empty for none.
+        /// Unit of the setting's value; empty for none.
         unit: String,
     },
 }
@@ -63,11 +63,11 @@ pub enum SettingType {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingContext {
-    /// Never: the setting is fixed at build time or by `initdb`.
+    /// The setting cannot be changed: it is fixed at build time or by `initdb`.
     Internal,
-    /// At a restart.
+    /// A change of the setting takes effect when PostgreSQL restarts.
     Restart,
-    /// At a reload, or by a session.
+    /// A change of the setting takes effect at a configuration reload, or when a session sets it.
     Reload,
 }
 
@@ -129,7 +129,8 @@ impl SettingsCatalog {
         Some(entry.context == SettingContext::Restart)
     }
 
-    /// Returns the most similar setting name, if any is close enough.
+    /// Returns the known setting name most similar to the unknown `name`, if any is close enough to
+    /// suggest.
     fn nearest(&self, name: &str) -> Option<&str> {
         let limit = (name.len() / 3).clamp(1, 4);
         let near = |known: &&String| known.len().abs_diff(name.len()) <= limit;
@@ -242,7 +243,7 @@ fn example_value(unit: &str) -> String {
     if memory { "64MB" } else { "30s" }.to_owned()
 }
 
-/// Splits text into a number and its suffix.
+/// Splits a setting's value into its number and its unit suffix.
 fn split_number(text: &str, integer: bool) -> (&str, &str) {
     let sign = usize::from(text.starts_with(['-', '+']));
     let hex = integer && text.get(sign..sign + 2).is_some_and(|t| t.eq_ignore_ascii_case("0x"));

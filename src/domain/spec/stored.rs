@@ -1,9 +1,10 @@
-//! The cluster configuration as a backup repository stores it, and how it is merged into the configuration of a
-//! control plane that takes the data over.
+//! The cluster configuration as a backup repository stores it, and how it is merged into the
+//! configuration of a control plane that takes the data over.
 //!
-//! The merge is three-way. New nodes are often set up from the files that the cluster was created with, and those
-//! still have the values and rules that were changed since. So a value that equals the original one gives way to the
-//! stored value, and a value that differs was chosen for the new nodes and stays.
+//! The merge is three-way. New nodes are often set up from the files that the cluster was created
+//! with, and those still have the values and rules that were changed since. So a value that equals
+//! the original one gives way to the stored value, and a value that differs was chosen for the new
+//! nodes and stays.
 
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
@@ -14,40 +15,42 @@ use crate::state::feature_level::FeatureLevel;
 /// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
 
-/// One version of a cluster's configuration.
+/// One version of a cluster's configuration, as stored in a backup repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredSpec {
     pub saved_at: WallMillis,
     /// The control plane that ran the cluster.
     pub control_plane: String,
-    /// Spec revision in that control plane.
+    /// Revision of the cluster configuration in the control plane that ran the cluster.
     pub revision: u64,
     pub spec: ClusterSpec,
-    /// The `[[cluster]]` section of the node that stored it, if it had one.
+    /// The `[[cluster]]` section in the configuration file of the node that stored this cluster
+    /// configuration, if it had one.
     #[serde(default)]
     pub initial: Option<ClusterSpec>,
 }
 
-/// The control plane that takes the data over.
+/// The control plane that takes over a cluster's data, and into whose cluster configuration the one
+/// from the backup repository is merged.
 #[derive(Debug, Clone, Copy)]
 pub struct MergeDestination<'a> {
-    /// The destination's own configuration of the cluster.
+    /// The cluster configuration of the control plane that takes over the data, before the merge.
     pub spec: &'a ClusterSpec,
-    /// Whether it has run the cluster before. Its configuration is then not a default, and is kept
-    /// entirely.
+    /// Whether the destination control plane has run the cluster before. Its configuration is then
+    /// not a default, and is kept entirely.
     pub ran_before: bool,
-    /// Number of members.
+    /// Number of cluster members in the destination control plane.
     pub members: usize,
-    /// Feature level that all its nodes support.
+    /// Feature level that all nodes of the destination control plane support.
     pub level: FeatureLevel,
 }
 
 /// The result of [`StoredSpec::merge_into`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct MergedSpec {
-    /// The configuration to use.
+    /// The cluster configuration that results from merging the stored one into the destination's.
     pub spec: ClusterSpec,
-    /// Stored settings that are not used, each with the reason.
+    /// Settings from the backup repository that the merge left out, each with the reason.
     pub left_out: Vec<String>,
 }
 
@@ -61,7 +64,8 @@ impl StoredSpec {
         format!("revision {} of control plane {plane}, stored {at}", self.revision)
     }
 
-    /// Merges this configuration into the destination's. Lease timing and member names always stay the destination's.
+    /// Merges this configuration into the destination's. Lease timing and member names always stay
+    /// the destination's.
     pub fn merge_into(&self, to: MergeDestination<'_>) -> MergedSpec {
         let (own, stored) = (to.spec, &self.spec);
         let defaults = ClusterSpec::new(own.bootstrap_members.clone());
@@ -112,7 +116,8 @@ impl StoredSpec {
         take!(early_takeover);
         take!(encryption_required);
 
-        // A password file belongs to the old nodes, and the agent would read it as root. The role is in the data.
+        // A password file belongs to the old nodes, and the agent would read it as root. The role
+        // is in the data.
         let roles = stored.roles.iter().map(|r| RoleSpec { password_file: None, ..r.clone() });
         let roles = merge_named(&own.roles, roles, initial.map(|s| &s.roles), |r| &r.name);
         let databases = merge_named(
@@ -129,7 +134,8 @@ impl StoredSpec {
 }
 
 impl MergedSpec {
-    /// Makes a change unless the destination cannot run with it, such as a quorum that it has too few members for.
+    /// Applies one change to the merged cluster configuration, unless the destination control plane
+    /// cannot run with it, such as a quorum that it has too few members for.
     fn try_change(
         &mut self,
         what: &str,
@@ -151,9 +157,9 @@ impl MergedSpec {
     }
 }
 
-/// Merges lines, keeping the stored order because the first match decides. A line that only the
-/// destination has goes after the line that it follows there, unless it is an initial line, which
-/// was since removed.
+/// Merges the destination's `hba` or `ident` lines with the stored ones, keeping the stored order
+/// because the first match decides. A line that only the destination has goes after the line that
+/// it follows there, unless it is an initial line, which was since removed.
 fn merge_lines(own: &[String], stored: &[String], initial: Option<&Vec<String>>) -> Vec<String> {
     let (mut lines, mut next) = (stored.to_vec(), 0);
     for line in own {
@@ -167,8 +173,8 @@ fn merge_lines(own: &[String], stored: &[String], initial: Option<&Vec<String>>)
     lines
 }
 
-/// Returns the destination's entries without the initial ones that were removed, followed by the
-/// stored ones that it lacks.
+/// Merges lists of roles or databases: returns the destination's entries, without those of the
+/// initial configuration that were since removed, followed by the stored ones that it lacks.
 fn merge_named<T: Clone + PartialEq>(
     own: &[T],
     stored: impl Iterator<Item = T>,

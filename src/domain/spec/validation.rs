@@ -17,9 +17,9 @@ pub struct ConfigProblem {
     /// The value as given. Empty if there is none, or if it could be a secret: an unknown key, a
     /// connection string, or the options of an hba line.
     pub value: String,
-    /// Description of the problem, as a clause without a period.
+    /// What is wrong with the configuration value, as a clause without a period.
     pub problem: String,
-    /// How to fix it, as a clause without a period.
+    /// How to fix the configuration problem, as a clause without a period.
     pub hint: String,
 }
 
@@ -67,11 +67,14 @@ fn escape_control_chars(text: String) -> String {
 /// Where a validation rule is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Enforcement {
-    /// By `apply`, for every spec.
+    /// The validation rule is enforced by the Raft state machine (`apply`), for every cluster
+    /// configuration.
     Always,
-    /// By `apply`, when an operator changes the spec.
+    /// The validation rule is enforced by the Raft state machine (`apply`), when an operator
+    /// changes the cluster configuration.
     OnChange,
-    /// Only where operator input is accepted.
+    /// The validation rule is enforced only where operator input is accepted, not by the Raft state
+    /// machine.
     OnInput,
 }
 
@@ -247,8 +250,9 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
     all
 }
 
-/// Checks the limits for storing ten revisions in the Raft log. A file may exceed them, because it
-/// may have created its cluster before the limits existed.
+/// Checks that a cluster configuration is within the limits for storing ten revisions in the Raft
+/// log. A configuration file may exceed them, because it may have created its cluster before the
+/// limits existed.
 fn storage_problem(spec: &ClusterSpec) -> Option<ConfigProblem> {
     let bytes = spec.size_bytes();
     if bytes > SPEC_BYTES_MAX {

@@ -33,13 +33,15 @@ pub struct AccessState {
     /// API tokens by name.
     #[serde(default)]
     pub keys: BTreeMap<KeyName, ApiTokenRecord>,
-    /// The current shared secret, once it has been rotated.
+    /// Metadata of the secret that the control plane's nodes share; `None` until its first
+    /// rotation.
     #[serde(default)]
     pub secret: Option<CurrentSecret>,
-    /// Invitations of nodes that may fetch the secret, by node name.
+    /// Invitations that let joining nodes fetch the control plane's shared secret, by node name.
     #[serde(default)]
     pub invitations: BTreeMap<NodeName, Invitation>,
-    /// Number of changes to the fields above.
+    /// Revision of the access control state, incremented by each change other than to the audit
+    /// log.
     #[serde(default)]
     pub revision: u64,
     /// The audit log of requested changes, oldest first; bounded by [`AUDIT_LOG_MAX`].
@@ -51,8 +53,8 @@ pub struct AccessState {
 }
 
 impl AccessState {
-    /// Checks whether the state was never changed. It is then not serialized, because older
-    /// versions have no field for it.
+    /// Checks whether the access control state was never changed. It is then not serialized,
+    /// because older versions have no field for it.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -109,7 +111,7 @@ impl AccessState {
     }
 }
 
-/// Compares in a time that depends only on the lengths.
+/// Compares two strings in a time that depends only on their lengths, to prevent timing attacks.
 fn constant_time_eq(a: &str, b: &str) -> bool {
     a.as_bytes().ct_eq(b.as_bytes()).into()
 }
@@ -121,7 +123,7 @@ pub enum ApiTokenError {
     Unknown,
     /// The token has expired.
     Expired {
-        /// Expiry time.
+        /// When the API token expired.
         until: WallMillis,
     },
 }
@@ -144,12 +146,12 @@ pub enum NodeEncryption {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Read-only access.
+    /// Role with read-only access to the API.
     Viewer,
-    /// Actions that lose no data and run no program of the caller's choice: switchover, restart,
-    /// pause.
+    /// Role that allows actions that lose no data and run no program of the caller's choice:
+    /// switchover, restart, pause.
     Operator,
-    /// Full access.
+    /// Role with full access to the API.
     Admin,
 }
 
@@ -179,14 +181,14 @@ pub struct ApiTokenRecord {
     /// Expiry time; `None` if the token does not expire.
     #[serde(default)]
     pub until: Option<WallMillis>,
-    /// Creation time.
+    /// When the API token was created.
     pub made_at: WallMillis,
 }
 
 /// Metadata of the shared secret after a rotation. It does not reveal the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CurrentSecret {
-    /// ID that distinguishes this secret from others.
+    /// ID that distinguishes the nodes' current shared secret from those of other rotations.
     pub id: u64,
     /// The seed of the private standby names. It survives every rotation, so the names in a running
     /// cluster do not change.
@@ -201,7 +203,7 @@ pub struct CurrentSecret {
 pub struct Invitation {
     /// SHA-256 of the join token that the node must present, in hexadecimal digits.
     pub digest: String,
-    /// Expiry time.
+    /// When the node's invitation to join expires.
     pub until: WallMillis,
     /// Set once the invitation is used. It holds a value chosen by the node, so that the node can
     /// retry after a lost response.
@@ -212,9 +214,9 @@ pub struct Invitation {
 /// A record of the use of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InvitationUse {
-    /// The value chosen by the node that used the invitation.
+    /// Value chosen by the joining node that used the invitation, which identifies its retries.
     pub claim: String,
-    /// Time of use.
+    /// When the joining node used the invitation.
     pub at: WallMillis,
 }
 
@@ -233,11 +235,11 @@ pub struct Caller {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CallerAuth {
-    /// Locally, through a node's Unix socket.
+    /// The API caller was authenticated locally, through a node's Unix socket.
     Socket,
-    /// With an API token.
+    /// The API caller was authenticated with an API token.
     Key,
-    /// Not authenticated.
+    /// The API caller was not authenticated.
     Open,
 }
 
@@ -255,15 +257,15 @@ impl std::fmt::Display for Caller {
 /// An audit log entry: a requested change that was accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditLogEntry {
-    /// Sequential ID.
+    /// Sequential ID of the audit log entry.
     pub id: u64,
-    /// Time by the proposer's wall clock.
+    /// Time of the audited change, by the proposer's wall clock.
     pub at: WallMillis,
     pub caller: Caller,
-    /// The affected cluster, if any.
+    /// The cluster that the audited change affected, if any.
     #[serde(default)]
     pub cluster: Option<ClusterName>,
-    /// Description of the change.
+    /// Human-readable description of the audited change.
     pub what: String,
 }
 
@@ -287,7 +289,7 @@ pub enum AccessChange {
         role: Role,
         /// SHA-256 of the token, in hexadecimal digits.
         digest: String,
-        /// Expiry time.
+        /// When the API token expires; `None` for never.
         until: Option<WallMillis>,
     },
     /// Revokes an API token.
@@ -301,22 +303,23 @@ pub enum AccessChange {
         /// The new secret's metadata. Its standby name seed is used only in the first rotation.
         secret: CurrentSecret,
     },
-    /// Invites a node, replacing any earlier invitation for it.
+    /// Invites a node to join and fetch the shared secret, replacing any earlier invitation for it.
     Invite {
         node: NodeName,
         /// SHA-256 of the join token that the node must present, in hexadecimal digits.
         digest: String,
-        /// Expiry time.
+        /// When the node's invitation to join expires.
         until: WallMillis,
     },
-    /// Revokes an invitation.
+    /// Revokes a node's invitation to join the control plane.
     Uninvite { node: NodeName },
-    /// Grants the secret to a node that has presented its join token.
+    /// Lets a joining node that has presented its join token fetch the control plane's shared
+    /// secret.
     Admit {
         node: NodeName,
         /// SHA-256 of the join token.
         digest: String,
-        /// A value chosen by the node, which identifies its retries.
+        /// A value chosen by the joining node, which identifies its retries after a lost response.
         claim: String,
     },
 }
@@ -360,20 +363,21 @@ pub enum AccessRejection {
         "node {node} is not invited with this join file: it was replaced, taken back, or is over"
     )]
     NotInvited { node: NodeName },
-    /// The invitation was already used with another claim.
+    /// The invitation to join was already used, and this request is not a retry of that use.
     #[error(
         "the join file of node {node} was used before, {} s ago: whoever did that has the secret of the \
          control plane", .ago_ms / 1000
     )]
     Used {
         node: NodeName,
-        /// Time since that use, in milliseconds.
+        /// Time since the invitation was used, in milliseconds.
         ago_ms: u64,
     },
 }
 
 impl AccessRejection {
-    /// Returns the violated rule.
+    /// Returns the rule (stable name, code and hint) that the rejected access control command
+    /// violates.
     pub fn rule(&self) -> Rule {
         match self {
             Self::NameTaken { .. } => rule!("key.name-free"),
@@ -403,7 +407,7 @@ fn check_digest(digest: &str) -> Result<(), AccessRejection> {
     if is_valid { Ok(()) } else { Err(AccessRejection::Digest) }
 }
 
-/// Applies the command's change. Returns whether the state changed.
+/// Applies one change to the access control state. Returns whether the state changed.
 fn apply_change(
     access: &mut AccessState,
     command: &AccessCommand,

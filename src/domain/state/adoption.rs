@@ -34,7 +34,7 @@ pub enum LastRole {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptableData {
     pub system_id: SystemId,
-    /// The data's timeline.
+    /// Timeline of the data directory that may be adopted.
     pub epoch: Epoch,
     /// End of WAL for a cleanly shut down primary; otherwise a lower bound.
     pub end: Lsn,
@@ -48,13 +48,15 @@ pub struct AdoptableData {
     /// data.
     #[serde(default)]
     pub steps: Vec<String>,
-    /// The user-settable parameters from the data's configuration.
+    /// The user-settable PostgreSQL parameters configured in the data directory that may be
+    /// adopted.
     pub parameters: BTreeMap<String, String>,
-    /// Parameters that are not imported, because they are managed or unsafe here.
+    /// PostgreSQL parameters that the adoption does not import, because Quorate manages them or
+    /// they are unsafe under it.
     pub left_out: Vec<String>,
-    /// Lines of `pg_hba.conf`.
+    /// Lines of `pg_hba.conf` of the installation that may be adopted.
     pub hba: Vec<String>,
-    /// Lines of `pg_ident.conf`.
+    /// Lines of `pg_ident.conf` of the installation that may be adopted.
     #[serde(default)]
     pub ident: Vec<String>,
     /// Whether the server last ran as a standby, shut down cleanly or not.
@@ -70,7 +72,8 @@ pub struct AdoptableData {
     /// The cluster incarnation to which the member last belonged; 0 if that was not an adopted one.
     #[serde(default)]
     pub life: u64,
-    /// The cluster configuration that was restored with the data, as JSON: see [`crate::spec::StoredSpec`].
+    /// The cluster configuration that was restored with the data, as JSON: see
+    /// [`crate::spec::StoredSpec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<String>,
 }
@@ -90,22 +93,22 @@ impl AdoptableData {
     }
 }
 
-/// The command that starts an adoption.
+/// The Raft command that starts adopting an existing PostgreSQL data directory as a cluster's data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Adoption {
     /// The member that has the primary's data.
     pub member: MemberName,
     pub system_id: SystemId,
-    /// The data's timeline.
+    /// Timeline of the data to adopt.
     pub epoch: Epoch,
     /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
     /// Parameters to add to the cluster spec, unless it already sets them.
     pub parameters: BTreeMap<String, String>,
-    /// End of WAL, or a lower bound.
+    /// End of WAL in the data to adopt, or a lower bound.
     pub end: Lsn,
-    /// The highest epoch or timeline known to any member, and at least this data's. The first grant
-    /// is above it.
+    /// The highest epoch or timeline known to any member, and at least the timeline of the data to
+    /// adopt. The first epoch granted is above it.
     pub base: Epoch,
     /// The highest cluster incarnation to which any member belonged. The new one is above it.
     #[serde(default)]
@@ -115,13 +118,15 @@ pub struct Adoption {
     /// Lines to append to the spec's `ident`.
     #[serde(default)]
     pub ident: Vec<String>,
-    /// Whether the operator named the member.
+    /// Whether the operator named the member whose data is adopted, instead of leaving the choice
+    /// to Quorate.
     pub named: bool,
-    /// The requester.
+    /// User who requested the adoption.
     pub by: String,
 }
 
-/// The cluster's record of the adopted data. Members that were absent use it to start over.
+/// The cluster's record of the existing data directory that it adopted. Members that were absent
+/// during the adoption use it to start over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptedData {
     /// Number of this cluster incarnation, greater than any earlier one.
@@ -129,13 +134,13 @@ pub struct AdoptedData {
     /// The member whose data was adopted.
     pub member: MemberName,
     pub system_id: SystemId,
-    /// The data's timeline.
+    /// Timeline of the data when it was adopted.
     pub epoch: Epoch,
     /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
     /// End of WAL at the adoption, or a lower bound.
     pub end: Lsn,
-    /// The epoch before the first granted one. It has no primary.
+    /// The epoch just below the first one granted after the adoption. It has no primary.
     pub base: Epoch,
 }
 
@@ -174,7 +179,7 @@ pub enum AdoptionRefusal {
     #[error("{member}: {problem}")]
     Problem {
         member: MemberName,
-        /// The problem, with a hint.
+        /// The problem that prevents adopting the member's data, with a hint.
         problem: String,
     },
     #[error("no member holds data that can be adopted: set adopt = true in its [[member]]")]
@@ -182,7 +187,7 @@ pub enum AdoptionRefusal {
     /// The members have different system identifiers.
     #[error("{one} and {other} hold data of different clusters: move one of them away")]
     SystemIds { one: MemberName, other: MemberName },
-    /// No member, or more than one, was a primary.
+    /// The data to adopt is ambiguous: no member, or more than one, last ran as a primary.
     #[error(
         "{}: name the one whose data is the newest with --primary NAME; the others are rewound or \
          copied from it",
@@ -195,23 +200,23 @@ pub enum AdoptionRefusal {
          to keep with --primary NAME"
     )]
     NotTheNewest {
-        /// The former primary.
+        /// The former primary, whose data was to be adopted.
         member: MemberName,
-        /// The member that may have more WAL.
+        /// The member that may have more WAL than the former primary.
         other: MemberName,
         why: String,
     },
-    /// The named member was a standby.
+    /// The member that the operator named for the adoption last ran as a standby.
     #[error(
         "{member} was a standby: its timeline is its primary's, and two servers that write one \
          timeline cannot be told apart. Name the primary; or where that is lost, start this server \
          by hand, promote it with `pg_ctl promote`, stop it, and try again"
     )]
     Standby { member: MemberName },
-    /// The named member cannot become primary.
+    /// The member that the operator named for the adoption cannot become primary.
     #[error("{member} holds no data that can be adopted, or may not lead")]
     Unfit { member: MemberName },
-    /// The reported data is inconsistent.
+    /// A member's report of the data directory to adopt is inconsistent.
     #[error("what {member} holds cannot be adopted: {why}")]
     Bad { member: MemberName, why: String },
 }
@@ -225,7 +230,7 @@ fn primaries_text(primaries: &[MemberName]) -> String {
 }
 
 impl AdoptionRefusal {
-    /// Returns the violated rule.
+    /// Returns the rule (stable name, code and hint) that the refused adoption violates.
     pub fn rule(&self) -> Rule {
         match self {
             Self::Silent { .. } => rule!("adopt.all-members"),

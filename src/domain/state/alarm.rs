@@ -9,13 +9,13 @@ use crate::state::feature_level::FeatureLevel;
 
 /// Maximum number of alarms accepted per member.
 pub const ALARMS_MAX: usize = 32;
-/// Maximum number of notices in one report. The newest are kept.
+/// Maximum number of notices (one-time events) in a member's status report. The newest are kept.
 pub const NOTICES_MAX: usize = 32;
 
 /// Maximum stored length, in bytes, of a text from an operator, an agent or an error.
 pub const TEXT_BYTES_MAX: usize = 500;
 
-/// Truncates a text to the stored length, at a character boundary.
+/// Truncates a text to the maximum length stored in the replicated state, at a character boundary.
 pub fn bounded(text: &str) -> String {
     let mut end = text.len().min(TEXT_BYTES_MAX);
     while !text.is_char_boundary(end) {
@@ -42,13 +42,14 @@ pub enum AlarmCode {
     Checkpointer,
     /// All connection slots except the superuser's are in use.
     ConnectionsExhausted,
-    /// Roles or databases acknowledge commits without a standby.
+    /// Some roles or databases are configured to acknowledge commits without waiting for a
+    /// synchronous standby.
     WeakenedCommits,
     /// Logical slots that a failover would lose.
     LogicalSlots,
     /// A client that is not a member connects to the primary under a member's name.
     Impostor,
-    /// Managed parameters were changed manually.
+    /// PostgreSQL parameters that Quorate manages were changed manually.
     SettingsChanged,
     /// Parameter changes are pending a restart of PostgreSQL.
     PendingRestart,
@@ -101,7 +102,7 @@ pub enum AlarmCode {
 }
 
 impl AlarmCode {
-    /// Returns the machine-readable name.
+    /// Returns the alarm code's machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             AlarmCode::SpaceLow => "space-low",
@@ -143,15 +144,16 @@ impl AlarmCode {
     }
 }
 
-/// Alarm codes that came with [`FeatureLevel::SECOND`], each with the older code that reports it below
-/// that level. An older controller or agent cannot read a report with an unknown code.
+/// Alarm codes that came with [`FeatureLevel::SECOND`], each with the older code that reports it
+/// below that level. An older controller or agent cannot read a report with an unknown code.
 const ALARMS_OF_SECOND: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StartStuck, AlarmCode::NewConnection),
     (AlarmCode::Credentials, AlarmCode::SettingsChanged),
     (AlarmCode::AddressMissing, AlarmCode::PortTaken),
     (AlarmCode::Backup, AlarmCode::ArchiveFailing),
 ];
-/// Alarm codes that came with [`FeatureLevel::THIRD`], each with the older code that reports it below that level.
+/// Alarm codes that came with [`FeatureLevel::THIRD`], each with the older code that reports it
+/// below that level.
 const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::BinariesReplaced, AlarmCode::PendingRestart),
     (AlarmCode::ReadinessCheck, AlarmCode::SettingsChanged),
@@ -184,17 +186,17 @@ pub struct Alarm {
     /// alarm.
     #[serde(default)]
     pub subject: String,
-    /// Human-readable description and hint.
+    /// Human-readable description of the alarm, with a hint.
     pub text: String,
 }
 
 impl Alarm {
-    /// Creates an alarm about the member as a whole.
+    /// Creates an alarm about a member as a whole, rather than one of its paths, roles or slots.
     pub fn new(code: AlarmCode, text: impl Into<String>) -> Self {
         Self { code, subject: String::new(), text: text.into() }
     }
 
-    /// Creates an alarm about one object of the member.
+    /// Creates an alarm about one object of a member, such as a path, role or slot.
     pub fn with_subject(
         code: AlarmCode,
         subject: impl Into<String>,
@@ -218,7 +220,7 @@ impl Alarm {
         Self { code, subject, text: self.text.clone() }
     }
 
-    /// Returns a copy with its texts truncated to the stored length.
+    /// Returns a copy of the alarm with its texts truncated to the maximum stored length.
     pub fn bounded(&self) -> Self {
         Self { code: self.code, subject: bounded(&self.subject), text: bounded(&self.text) }
     }
@@ -229,13 +231,13 @@ impl Alarm {
     }
 }
 
-/// The kind of a notice.
+/// The kind of a notice, which is a one-time event on a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoticeCode {
     /// The data directory was rewound.
     Rewound,
-    /// The data directory was copied.
+    /// The member's data directory was cloned from another member.
     Copied,
     /// A copied or rewound data directory counts in quorums again.
     CopyProven,
@@ -255,17 +257,18 @@ pub enum NoticeCode {
     GivenUp,
     /// PostgreSQL exited on its own or was stopped manually.
     Ended,
-    /// A replaced data directory that had been kept was removed.
+    /// An old data directory, which had been set aside when it was replaced, was removed.
     AsideRemoved,
     /// PostgreSQL was stopped for a restart that the operator requested.
     Restarted,
     /// The agent accepted a new generation of the control plane.
     GenerationObeyed,
-    /// A sealed standby fetched WAL from another during a failover. Used only from [`FeatureLevel::THIRD`] on.
+    /// A sealed standby fetched WAL from another during a failover. Used only from
+    /// [`FeatureLevel::THIRD`] on.
     CaughtUp,
-    /// A hook ran.
+    /// One of the operator's hook commands ran.
     HookRan,
-    /// A hook failed or timed out.
+    /// One of the operator's hook commands failed or timed out.
     HookFailed,
     /// No controller responded, and the primary continued on the promises of all other members.
     FailsafeBegan,
@@ -276,7 +279,7 @@ pub enum NoticeCode {
 }
 
 impl NoticeCode {
-    /// Returns the machine-readable name.
+    /// Returns the notice code's machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             NoticeCode::Rewound => "rewound",
@@ -309,7 +312,7 @@ pub struct Notice {
     /// Sequence number within one run of the agent, starting at 1.
     pub number: u64,
     pub code: NoticeCode,
-    /// Human-readable description.
+    /// Human-readable description of the event on the member.
     pub text: String,
 }
 

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct ArchiveProgress {
     /// Epoch of the reporting primary.
     pub epoch: Epoch,
-    /// Whether the primary has stopped, which makes this report final.
+    /// Whether the primary has stopped, which makes this report of its WAL archiving progress
+    /// final.
     pub ended: bool,
     /// Every complete WAL segment that ends at or before this LSN is archived, except those in
     /// `hole`.
@@ -32,9 +33,9 @@ pub struct ArchiveProgress {
 /// Range of whole WAL segments missing from the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ArchiveGap {
-    /// Start LSN, inclusive.
+    /// Start LSN of the gap in the WAL archive, inclusive.
     pub from: Lsn,
-    /// End LSN, exclusive.
+    /// End LSN of the gap in the WAL archive, exclusive.
     pub end: Lsn,
 }
 

@@ -7,7 +7,7 @@ use crate::state::nodes::{NodesAction, NodesCommand};
 use crate::state::operation::{Restart, ScheduledAction};
 
 impl Change {
-    /// Returns a human-readable description of the change.
+    /// Returns a human-readable description of the change, for the audit log.
     pub fn audit_description(&self) -> String {
         match self {
             Self::CreateCluster { .. } | Self::Clusters(ClustersChange::Create { .. }) => {
@@ -54,7 +54,7 @@ impl Change {
 }
 
 impl NodesCommand {
-    /// Returns a human-readable description of the command.
+    /// Returns a human-readable description of the command, for the audit log.
     pub fn audit_description(&self) -> String {
         match &self.act {
             NodesAction::Add { name, .. } => format!("added node {name}"),

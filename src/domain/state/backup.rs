@@ -24,7 +24,7 @@ pub struct BackupStatus {
     /// Maximum number of WAL bytes retained for the repositories.
     pub log_bytes_max: Option<u64>,
     pub coverage: BackupCoverage,
-    /// Current problems, each with a hint.
+    /// Current backup problems of the member, each with a hint.
     pub problems: Vec<String>,
 }
 
@@ -43,13 +43,14 @@ pub struct BackupCoverage {
     /// Oldest of the repositories' last successful test restores; `None` if a repository has not
     /// passed one.
     pub verified: Option<WallMillis>,
-    /// Why that test restore did not check the tables.
+    /// Why the test restore reported in `verified` did not check the tables.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unchecked: Option<String>,
     /// The repositories that are down or lag behind the others.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub incomplete: Vec<String>,
-    /// The repositories with damaged or missing objects that a check could not repair.
+    /// The backup repositories with damaged or missing objects that a repository check could not
+    /// repair.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<String>,
     /// Number of unreachable repositories.
@@ -69,8 +70,9 @@ pub struct BackupCoverage {
     /// Status of the operator's custom backup command, if one is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<BackupCommandStatus>,
-    /// Changes whenever a member asks the primary to archive its pending WAL and all members to read the repositories
-    /// again. `None` if a member's version does not take part: it relies on continuous archiving and on polling.
+    /// Changes whenever a member asks the primary to archive its pending WAL and all members to
+    /// read the repositories again. `None` if a member's version does not take part: it relies on
+    /// continuous archiving and on polling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refresh_token: Option<u64>,
 }
@@ -79,11 +81,11 @@ pub struct BackupCoverage {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupCommandStatus {
-    /// When the command last succeeded, on any member.
+    /// When the custom backup command last succeeded, on any member.
     pub ended: Option<WallMillis>,
-    /// When the current run on this member started.
+    /// When the current run of the custom backup command started on this member.
     pub since: Option<WallMillis>,
-    /// Problem with the command on this member.
+    /// Problem with the custom backup command on this member.
     pub problem: Option<String>,
 }
 
@@ -91,15 +93,15 @@ pub struct BackupCommandStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BaseBackupInfo {
-    /// Completion time.
+    /// When the base backup completed.
     pub ended: WallMillis,
     /// Total size of the backup's files.
     pub bytes: u64,
 }
 
 impl BackupCoverage {
-    /// Merges the coverage reported by several members, taking the newest value of each field.
-    /// Returns `None` if no member has any information.
+    /// Merges the recovery window and backup health reported by several members, taking the newest
+    /// value of each field. Returns `None` if no member has any information.
     pub fn merge<'a>(members: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
         let all: Vec<_> = members.into_iter().filter(|coverage| coverage.is_known()).collect();
         let last_listed = *all.iter().max_by_key(|coverage| coverage.looked)?;
@@ -150,7 +152,7 @@ impl BackupCoverage {
         self.base.map(|base| base.ended).max(by_command)
     }
 
-    /// Merges the coverage of all members that have reported.
+    /// Merges the recovery window and backup health of all members that have reported.
     pub fn from_observations(observations: &Observations) -> Option<Self> {
         Self::merge(
             observations.members.values().filter_map(|observed| observed.report.backups.as_ref()),
@@ -160,14 +162,16 @@ impl BackupCoverage {
     /// Returns the age of the latest restorable point (the current RPO), or `None` if nothing can
     /// be restored.
     pub fn recovery_lag(&self, now: WallMillis) -> Option<Duration> {
-        // The last commit of an idle cluster is old, and a standby cluster that has replayed it lacks nothing.
+        // The last commit of an idle cluster is old, and a standby cluster that has replayed it
+        // lacks nothing.
         let following =
             self.following.as_ref().filter(|_| now.0.saturating_sub(self.looked.0) < STALE_MS);
         let lag = following.map(|state| Duration::from_millis(state.lag_ms));
         self.from.and(self.until).map(|until| lag.unwrap_or_else(|| since(until, now)))
     }
 
-    /// Returns a one-line human-readable summary without a final period.
+    /// Returns a one-line summary of the cluster's recovery window and backup health, without a
+    /// final period.
     pub fn summary(&self, now: WallMillis) -> String {
         let ago = |at: WallMillis| format!("{} ago", format_duration(since(at, now)));
         let command = self.command.as_ref().map(|status| match status.ended {

@@ -15,11 +15,11 @@ pub struct RemovedCluster {
     pub name: ClusterName,
     /// System identifier, if the cluster had data.
     pub system_id: Option<SystemId>,
-    /// Highest granted epoch.
+    /// Highest epoch granted before the cluster was removed.
     pub epoch: Epoch,
-    /// Number of members at removal.
+    /// Number of members that the cluster had when it was removed.
     pub members: u32,
-    /// Requester of the removal.
+    /// User who requested the cluster's removal.
     pub by: String,
     /// Time of the removal, by the proposer's wall clock.
     pub at: WallMillis,
@@ -29,7 +29,8 @@ pub struct RemovedCluster {
     /// register again.
     #[serde(default)]
     pub lifted: bool,
-    /// The cluster's configuration, for creating it again. Since [`super::feature_level::FeatureLevel::SECOND`].
+    /// The cluster's configuration, for creating it again. Since
+    /// [`super::feature_level::FeatureLevel::SECOND`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<Box<ClusterSpec>>,
 }
@@ -43,17 +44,17 @@ pub enum ClustersChange {
     /// Creates a cluster before any member registers. This frees the name of a removed cluster.
     Create {
         spec: ClusterSpec,
-        /// The requester.
+        /// User who requested the cluster's creation.
         by: String,
     },
     /// Removes a cluster. Its lease is no longer renewed. Its agents stop PostgreSQL, keep the
     /// data, and do not re-create the cluster.
     Remove {
-        /// The highest granted epoch.
+        /// Must equal the cluster's highest granted epoch, or the removal is rejected.
         expect_epoch: Epoch,
         /// Whether to remove the cluster even if members are running.
         forced: bool,
-        /// The requester.
+        /// User who requested the cluster's removal.
         by: String,
     },
 }

@@ -23,7 +23,7 @@ use crate::state::operation::{OperationStep, Restart, ScheduledAction};
 use crate::state::request_token::RequestToken;
 use crate::state::{CloseReason, ClusterSpec, OperationOutcome, Tags};
 
-/// A command for one cluster.
+/// A Raft command that changes the replicated state of one cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Command {
     pub cluster: ClusterName,
@@ -49,7 +49,7 @@ pub enum Change {
         /// `host:port` of the member's agent.
         #[serde(default)]
         agent_address: Option<String>,
-        /// Breaks ties between candidates.
+        /// Breaks ties between equally advanced failover candidates; greater is better.
         priority: i32,
         tags: Tags,
         /// System identifier of the member's data, if it has any.
@@ -59,7 +59,8 @@ pub enum Change {
     BeginBootstrap { member: MemberName },
     /// Withdraws `initdb` from a member that failed or is unreachable.
     AbandonBootstrap { member: MemberName, why: String },
-    /// Records that the data directory exists. Only this member can become the first primary.
+    /// Records that `initdb` has created the cluster's data directory. Only the member that ran it
+    /// can become the first primary.
     FinishBootstrap {
         member: MemberName,
         system_id: SystemId,
@@ -68,29 +69,29 @@ pub enum Change {
     },
     /// Closes an epoch. From then on no leader renews its lease.
     Close {
-        /// The epoch that must be open.
+        /// The epoch to close. It must be the open one.
         expect_epoch: Epoch,
         reason: CloseReason,
-        /// Whether the holder's stop is proven.
+        /// Whether the epoch's primary is proven to have stopped.
         stopped: bool,
     },
     /// Records the proof that the holder of a closed epoch has stopped.
     RecordStop { expect_epoch: Epoch },
     /// Raises the epoch above every epoch known to a member, after a control plane recovery.
     RaiseEpoch {
-        /// Must be the highest granted epoch, and closed.
+        /// Must equal the cluster's highest granted epoch, which must be closed.
         expect_epoch: Epoch,
         /// Highest epoch known to each member.
         known: BTreeMap<MemberName, Epoch>,
         /// ID of the failover operation by which the operator accepts that members are missing.
         accept_missing: Option<u64>,
     },
-    /// Grants the next epoch.
+    /// Grants the next epoch to a member, which may then become primary.
     Grant(Grant),
     /// Records that the holder was promoted to the timeline of its epoch.
     RecordPromotion {
         expect_epoch: Epoch,
-        /// The holder's guard instance.
+        /// Guard instance that runs the promoted primary.
         guard: GuardId,
         /// Start LSN of each epoch in the holder's WAL, ending with this epoch.
         lineage: Lineage,
@@ -99,9 +100,10 @@ pub enum Change {
     /// configurations end.
     Activate {
         expect_epoch: Epoch,
-        /// The holder's guard instance.
+        /// Guard instance that runs the primary to be opened for writes.
         guard: GuardId,
-        /// Configurations in force when the barrier was written. The barrier used the last one.
+        /// Synchronous configurations in force when the primary wrote its barrier. The barrier used
+        /// the last one.
         expect_syncs: Vec<SyncConfig>,
         /// Postmaster start time, in microseconds since 1970 by its own clock.
         postmaster_start_us: i64,
@@ -109,104 +111,104 @@ pub enum Change {
     /// Puts a new synchronous configuration in force alongside the current ones.
     BeginSyncChange {
         expect_epoch: Epoch,
-        /// The configurations that must be in force.
+        /// The synchronous configurations that must be in force, or the command is rejected.
         expect_syncs: Vec<SyncConfig>,
         to: SyncConfig,
     },
     /// Drops the older configurations once a barrier is acknowledged under the newest one.
     FinishSyncChange {
         expect_epoch: Epoch,
-        /// The configurations that must be in force.
+        /// The synchronous configurations that must be in force, or the command is rejected.
         expect_syncs: Vec<SyncConfig>,
     },
     /// Starts a switchover.
     StartSwitchover {
-        /// The epoch that must be active.
+        /// The epoch that must be active, or the switchover is rejected.
         expect_epoch: Epoch,
         target: MemberName,
-        /// The requester.
+        /// User who requested the switchover.
         by: String,
     },
     /// Starts a manual failover. Closes the epoch if it is open.
     StartFailover {
-        /// The highest granted epoch.
+        /// Must equal the cluster's highest granted epoch, or the failover is rejected.
         expect_epoch: Epoch,
         /// Member to promote; `None` for the best candidate.
         target: Option<MemberName>,
         /// Whether acknowledged commits may be lost.
         accept_data_loss: bool,
-        /// The requester.
+        /// User who requested the failover.
         by: String,
     },
     /// Starts a restart of one or more members.
     StartRestart {
-        /// The epoch that must be active.
+        /// The epoch that must be active, or the restart is rejected.
         expect_epoch: Epoch,
         restart: Restart,
-        /// Deadline in milliseconds; 0 for the default.
+        /// Deadline of the restart in milliseconds; 0 for the default.
         deadline_ms: u64,
-        /// The requester.
+        /// User who requested the restart.
         by: String,
     },
     /// Reloads the PostgreSQL configuration of a member.
     StartReload {
         member: MemberName,
-        /// The requester.
+        /// User who requested the configuration reload.
         by: String,
     },
     /// Re-clones a standby.
     StartReinitialise {
-        /// The epoch that must be active.
+        /// The epoch that must be active, or the reinitialization is rejected.
         expect_epoch: Epoch,
         member: MemberName,
-        /// Deadline in milliseconds; 0 for the default.
+        /// Deadline of the reinitialization in milliseconds; 0 for the default.
         deadline_ms: u64,
-        /// The requester.
+        /// User who requested the reinitialization.
         by: String,
     },
     /// Continues the cluster from data that was restored on a member. Since
     /// [`super::feature_level::FeatureLevel::SECOND`].
     StartRestore {
-        /// The highest granted epoch.
+        /// Must equal the cluster's highest granted epoch, or the restore is rejected.
         expect_epoch: Epoch,
         member: MemberName,
-        /// The requester.
+        /// User who requested the restore.
         by: String,
     },
     /// Advances an operation by one step.
     StepOperation { operation: u64, step: OperationStep },
     /// Schedules an operation for a later time.
     Schedule {
-        /// Start time, by the leader's wall clock.
+        /// When the scheduled operation starts, by the Raft leader's wall clock.
         at: WallMillis,
         what: ScheduledAction,
-        /// The requester.
+        /// User who scheduled the operation.
         by: String,
     },
     /// Starts a scheduled operation under its existing ID.
     StartScheduled {
         operation: u64,
-        /// The change that starts it: a switchover or a restart.
+        /// The change that starts the scheduled operation: a switchover or a restart.
         change: Box<Change>,
     },
     /// Cancels an operation that is scheduled or that can be safely interrupted.
     CancelOperation {
         operation: u64,
-        /// The requester.
+        /// User who canceled the operation.
         by: String,
     },
     /// Pauses all automatic actions.
     Pause {
         /// When the pause expires, by the leader's wall clock; `None` for never.
         until: Option<WallMillis>,
-        /// The requester.
+        /// User who paused automatic failover.
         by: String,
     },
-    /// Ends the pause.
+    /// Resumes automatic failover after a pause.
     Resume {
         /// Resume only if the pause expires at this time; `None` for any pause.
         over: Option<WallMillis>,
-        /// The requester.
+        /// Who requested that automatic failover resume.
         by: String,
     },
     /// Applies a change at most once: a repeated request gets the first reply. Since
@@ -231,16 +233,17 @@ pub enum Change {
         alarms: Vec<Alarm>,
         /// Notices that may be new. Those already in the history are skipped.
         notices: Vec<Notice>,
-        /// The agent's run and the number of its newest notice.
+        /// Identifies the newest notice in this command, by the agent's run and the notice's
+        /// sequence number.
         upto: ReportSequence,
     },
     /// Replaces the cluster configuration.
     UpdateSpec {
-        /// The revision that must be in force.
+        /// The cluster configuration revision that must be in force, or the update is rejected.
         expect_revision: u64,
         /// The complete new configuration.
         spec: ClusterSpec,
-        /// The requester.
+        /// User who requested the configuration change.
         by: String,
     },
     /// Reverts to the last settings that PostgreSQL accepted, after it rejected the current
@@ -254,7 +257,7 @@ pub enum Change {
         member: MemberName,
         /// Setting named in PostgreSQL's error; empty if none.
         setting: String,
-        /// PostgreSQL's error message.
+        /// Error message with which PostgreSQL rejected the configuration revision.
         why: String,
     },
     /// Adopts an existing data directory.
@@ -270,20 +273,22 @@ pub enum Change {
 /// Grant of an epoch, with the evidence that justifies it. `apply` checks the evidence again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Grant {
-    /// Must be the highest granted epoch, and closed.
+    /// Must equal the cluster's highest granted epoch, which must be closed.
     pub expect_epoch: Epoch,
-    /// The configurations that must be in force.
+    /// The synchronous configurations that must be in force, or the grant is rejected.
     pub expect_syncs: Vec<SyncConfig>,
-    /// The grantee.
+    /// The member that is granted the epoch and will become primary.
     pub member: MemberName,
     /// The guard instance that the grant is bound to.
     pub guard: GuardId,
-    /// Why the previous holder is no longer a risk.
+    /// Why the previous primary can no longer acknowledge commits.
     pub basis: GrantBasis,
-    /// The sealed members that were counted.
+    /// The sealed members that were counted in choosing the new primary, each with the end of its
+    /// WAL.
     pub evidence: Vec<SealedState>,
     /// Other sealed members, with the epoch that each has promised. They do not affect the choice
-    /// of data, but show that they no longer support an older primary. See [`crate::protocol::failsafe`].
+    /// of data, but show that they no longer support an older primary. See
+    /// [`crate::protocol::failsafe`].
     #[serde(default)]
     pub witnesses: BTreeMap<MemberName, Epoch>,
     /// The synchronous configuration of the new epoch.
@@ -304,7 +309,8 @@ pub struct Grant {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GrantBasis {
-    /// The holder's stop is proven and recorded.
+    /// The old primary is proven to have stopped, and the proof is recorded in the replicated
+    /// state.
     Stopped,
     /// The holder's lease has expired according to the proposing leader's clock and ledger. Valid
     /// only for a Raft entry of that leader's term: in a later term, another leader may have
@@ -315,7 +321,8 @@ pub enum GrantBasis {
     },
     /// The holder may still run but cannot acknowledge commits: in every synchronous configuration
     /// in force, so many standbys are sealed that the rest cannot form a write quorum. Requires
-    /// early failover in the cluster configuration, and [`super::feature_level::FeatureLevel::SECOND`].
+    /// early failover in the cluster configuration, and
+    /// [`super::feature_level::FeatureLevel::SECOND`].
     Sealed,
 }
 
@@ -343,7 +350,7 @@ pub enum Rejection {
     #[error("there is no member named {member}; members are {known:?}")]
     UnknownMember {
         member: MemberName,
-        /// The existing members.
+        /// Names of the members that the cluster does have.
         known: Vec<MemberName>,
     },
     #[error("member {member} belongs to node {owner}, not to {node}: give it another name")]
@@ -358,9 +365,9 @@ pub enum Rejection {
     MemberClash {
         /// The member that tried to register.
         member: MemberName,
-        /// The existing member.
+        /// The existing member whose slot name or address clashes with the new member's.
         other: MemberName,
-        /// The attribute that they share.
+        /// The attribute that the two members share: slot name or address.
         what: String,
     },
     /// The member has the data of another cluster.
@@ -391,7 +398,8 @@ pub enum Rejection {
         MemberName::list(peers)
     )]
     FailsafePeers { epoch: Epoch, peers: Vec<MemberName> },
-    /// The lease expiry was determined in another Raft term.
+    /// The old primary's lease was found expired in another Raft term, so another leader may have
+    /// renewed it since.
     #[error("the lease of epoch {epoch} was judged by an older leadership of the control plane")]
     OtherLeadership { epoch: Epoch },
     #[error("{member} is tagged nofailover: it is never made primary")]
@@ -409,7 +417,7 @@ pub enum Rejection {
     /// The lineage is invalid.
     #[error("the lineage reported by {member} is refused: {why}")]
     BadLineage { member: MemberName, why: String },
-    /// The evidence does not allow this grant.
+    /// The sealed members do not justify granting the epoch to the proposed member.
     #[error("{0}")]
     Candidate(CandidateRefusal),
     #[error("operation {id} is under way; wait for it, or see `hactl history`")]
@@ -422,7 +430,7 @@ pub enum Rejection {
     NotPaused,
     #[error("{member} is busy with operation {id}; wait for it, or `hactl operation cancel {id}`")]
     MemberBusy { member: MemberName, id: u64 },
-    /// The operation applies only to standbys.
+    /// The requested operation applies only to standbys, but the member is the primary.
     #[error("{member} is the primary: switch over to another member first")]
     IsPrimary { member: MemberName },
     /// The operation can no longer be canceled.
@@ -463,7 +471,7 @@ pub enum Rejection {
         MemberName::list(missing)
     )]
     Unverified {
-        /// Members that have yet to report.
+        /// Members that have yet to report the epochs they know since the control plane recovery.
         missing: Vec<MemberName>,
     },
     /// The recovered state may be stale, and the operator has not confirmed that it lists all
@@ -473,7 +481,8 @@ pub enum Rejection {
          be the only one with what was acknowledged, and nobody has said that there is none"
     )]
     MembersUnconfirmed,
-    /// The recovered state predates the cluster's data.
+    /// The state from which the control plane was recovered is older than the creation of the
+    /// cluster's data.
     #[error(
         "the recovered state is of a time before this cluster had data, and a member knows of \
          epoch {known}: take the data over as a new cluster"
@@ -494,14 +503,14 @@ pub enum Rejection {
          in force"
     )]
     StaleRevision { expected: u64, actual: u64 },
-    /// The option is immutable.
+    /// The cluster option `key` cannot be changed after the cluster is created.
     #[error("{key} cannot be changed: {why}")]
     SpecFixed { key: String, why: String },
-    /// The revision is not in the history.
+    /// The requested revision of the cluster configuration is not in the history.
     #[error("revision {revision} of the specification is not kept; kept are {kept:?}")]
     NoSuchRevision {
         revision: u64,
-        /// The revisions in the history.
+        /// The cluster configuration revisions that are still in the history.
         kept: Vec<u64>,
     },
     /// An adoption was rejected.

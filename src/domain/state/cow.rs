@@ -15,8 +15,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct CowArc<T>(Arc<T>);
 
 impl<T> CowArc<T> {
-    /// Whether both share one allocation, which means that neither was changed. Values that do not
-    /// share one may still be equal.
+    /// Whether two copy-on-write values share one allocation, which means that neither was changed.
+    /// Values that do not share one may still be equal.
     pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

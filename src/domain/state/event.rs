@@ -14,16 +14,16 @@ use crate::state::{CloseReason, Operation, OperationKind, OperationOutcome};
 /// One entry in a cluster's event history.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Sequence number within the cluster, incremented by one.
+    /// Sequence number of the event in its cluster's history, incremented by one.
     pub id: u64,
     /// Time by the proposer's wall clock. For display only; no decision depends on it.
     pub at: WallMillis,
-    /// The cluster's highest granted epoch after the change.
+    /// The cluster's highest granted epoch after this event.
     pub epoch: Epoch,
     /// ID of the operation that the event is a step of, if any.
     #[serde(default)]
     pub operation: Option<u64>,
-    /// Requester of that operation; empty if there is none.
+    /// Requester of the operation that the event belongs to; empty if there is none.
     #[serde(default)]
     pub by: String,
     /// The caller, as identified by the node that received the API call.
@@ -38,8 +38,8 @@ impl Event {
         Self { id, at, epoch, operation: None, by: String::new(), caller: None, kind }
     }
 
-    /// Links the event to `operation` if its kind can be a step. An event that names an operation
-    /// is linked only to that one.
+    /// Links the event to `operation` if events of this kind can be operation steps. An event that
+    /// names an operation is linked only to that one.
     pub fn with_operation(mut self, operation: Option<&Operation>) -> Self {
         let (named, by) = self.kind.operation_and_requester();
         let by = by.map(str::to_owned);
@@ -60,12 +60,14 @@ impl Event {
     }
 }
 
-/// The commits that a grant without proof put at risk.
+/// The acknowledged commits put at risk by promoting a member that was not proven to have them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLossRisk {
-    /// Source of the acceptance: the operation's requester, or the cluster's `max_lag_bytes`.
+    /// Who accepted the possible data loss: the operation's requester, or the cluster's
+    /// `max_lag_bytes`.
     pub by: String,
-    /// Configurations whose acknowledged commits were not proven to be on the grantee.
+    /// Synchronous configurations whose acknowledged commits were not proven to be on the member
+    /// chosen as primary.
     pub uncovered: Vec<UncoveredConfig>,
     /// Last known LSN of the primary, if any.
     #[serde(default)]
@@ -123,29 +125,29 @@ pub enum EventKind {
         /// Member whose data becomes the primary's.
         member: MemberName,
         system_id: SystemId,
-        /// The data's timeline.
+        /// Timeline of the data directory being adopted.
         epoch: Epoch,
-        /// Whether the operator named the member.
+        /// Whether the operator chose the member whose data is adopted.
         named: bool,
-        /// The requester.
+        /// Who requested the adoption.
         by: String,
     },
     /// An existing data directory was adopted.
     Adopted {
         member: MemberName,
         system_id: SystemId,
-        /// The data's timeline.
+        /// Timeline of the adopted data directory.
         epoch: Epoch,
     },
     /// The operator created the cluster.
     ClusterDefined {
-        /// The requester.
+        /// Who requested the creation of the cluster.
         by: String,
     },
     /// The removal of a member started.
     MemberRemovalStarted {
         member: MemberName,
-        /// The requester.
+        /// Who requested the member's removal.
         by: String,
     },
     /// The removal of a member was canceled.
@@ -153,13 +155,13 @@ pub enum EventKind {
     /// A member was removed.
     MemberRemoved {
         member: MemberName,
-        /// The requester.
+        /// Who requested the member's removal.
         by: String,
     },
     /// The name of a removed member may register again.
     MemberPermitted {
         member: MemberName,
-        /// The requester.
+        /// Who permitted the removed member to register again.
         by: String,
     },
     /// A member's address, priority or tag changed.
@@ -175,7 +177,7 @@ pub enum EventKind {
         closed: Epoch,
         member: MemberName,
         reason: CloseReason,
-        /// Whether the holder's stop was proven at that time.
+        /// Whether the epoch's primary was proven to have stopped when the epoch was closed.
         stopped: bool,
     },
     /// The holder of a closed epoch proved that it stopped.
@@ -193,7 +195,7 @@ pub enum EventKind {
         lost: Vec<String>,
         /// Nodes whose store was retired.
         retired: Vec<String>,
-        /// Whether the state was proven to be the latest.
+        /// Whether the recovered control plane state was proven to be the latest.
         proven: bool,
         /// Whether the operator confirmed that the member lists are complete.
         #[serde(default)]
@@ -201,23 +203,24 @@ pub enum EventKind {
     },
     /// The epoch was raised above every epoch known to a member.
     EpochRaised {
-        /// The previous epoch.
+        /// The cluster's epoch before it was raised.
         from: Epoch,
         /// Highest epoch known to a member.
         known: Epoch,
-        /// Members that did not report.
+        /// Members that did not report their known epochs before the epoch was raised.
         unheard: Vec<MemberName>,
     },
     /// A member was granted a new epoch.
     Granted {
         member: MemberName,
-        /// Epoch of the member's last WAL record at the grant.
+        /// Epoch of the member's last WAL record when it was chosen as primary.
         wal_epoch: Epoch,
-        /// The member's last LSN at the grant.
+        /// The member's last LSN when it was chosen as primary.
         lsn: Lsn,
         /// Whether a proof was overridden by the operator: acknowledged commits may be lost.
         data_loss_accepted: bool,
-        /// The unproven configurations, and who accepted the risk.
+        /// The synchronous configurations whose commits the new primary may lack, and who accepted
+        /// that risk.
         #[serde(default)]
         at_stake: Option<DataLossRisk>,
         /// Synchronous configuration of the new epoch.
@@ -226,12 +229,12 @@ pub enum EventKind {
     /// A member was promoted to the timeline of its epoch.
     Promoted {
         member: MemberName,
-        /// Start LSN of the timeline.
+        /// LSN at which the promoted member's new timeline starts.
         start: Lsn,
     },
     /// A primary opened for writes.
     Activated { member: MemberName },
-    /// A change of the synchronous configuration began: both are in force.
+    /// A change of the synchronous configuration began: both the old and the new one are in force.
     SyncChanging { to: SyncConfig },
     /// A change of the synchronous configuration ended.
     SyncChanged { to: SyncConfig },
@@ -243,26 +246,26 @@ pub enum EventKind {
     Noticed {
         member: MemberName,
         code: NoticeCode,
-        /// Human-readable description.
+        /// Human-readable text of the member's notice.
         text: String,
     },
     /// The cluster configuration was changed.
     SpecChanged {
-        /// The new revision.
+        /// New revision of the cluster configuration.
         revision: u64,
-        /// The requester.
+        /// Who requested the configuration change.
         by: String,
-        /// The changes, at most `CHANGES_MAX`.
+        /// Changes made to the cluster configuration, at most `CHANGES_MAX`.
         changes: Vec<SpecChange>,
-        /// Number of changes omitted from the list.
+        /// Number of configuration changes omitted from the event's list.
         #[serde(default)]
         more: u64,
     },
     /// A configuration that PostgreSQL rejected was rolled back.
     SpecRolledBack {
-        /// The new revision.
+        /// Revision of the cluster configuration that the rollback created.
         revision: u64,
-        /// The rejected revision.
+        /// Revision of the cluster configuration that PostgreSQL rejected.
         refused: u64,
         /// Revision whose parameters and access rules are in force again.
         to: u64,
@@ -273,7 +276,7 @@ pub enum EventKind {
         /// PostgreSQL's error message.
         why: String,
         changes: Vec<SpecChange>,
-        /// Number of changes omitted from the list.
+        /// Number of configuration changes omitted from the event's list.
         #[serde(default)]
         more: u64,
     },
@@ -281,26 +284,26 @@ pub enum EventKind {
     OperationStarted {
         operation: u64,
         kind: OperationKind,
-        /// The requester.
+        /// Who requested the operation.
         by: String,
     },
     /// A rolling restart advanced to the next member.
     OperationStep {
         operation: u64,
         member: MemberName,
-        /// The next primary, if the member is the current primary.
+        /// The next primary, if the member to restart is the current primary.
         target: Option<MemberName>,
     },
     /// Automatic actions were paused.
     Paused {
-        /// The requester.
+        /// Who requested the pause of automatic actions.
         by: String,
-        /// When the pause expires.
+        /// When the pause of automatic actions expires.
         until: Option<WallMillis>,
     },
     /// Automatic actions were resumed.
     Resumed {
-        /// The requester or, if the pause expired, the requester of the pause.
+        /// Who resumed automatic actions or, if the pause expired, who had paused them.
         by: String,
     },
     /// An operation finished.

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::command::CommandReply;
 
-/// A feature level. All features up to and including it may be used.
+/// A control plane feature level, for rolling upgrades. All features up to and including this level
+/// may be used.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -20,9 +21,10 @@ pub struct FeatureLevel(pub u32);
 impl FeatureLevel {
     /// The level of versions that predate feature levels.
     pub const FIRST: Self = Self(0);
-    /// Features of the first release with levels, such as its alarm and notice kinds. See `alarm`.
+    /// Feature level of the first release that had levels, covering for example its alarm and
+    /// notice kinds. See `alarm`.
     pub const SECOND: Self = Self(1);
-    /// Failover readiness, and the commands, events and alarms that came with it.
+    /// Feature level that adds failover readiness, with its commands, events and alarms.
     pub const THIRD: Self = Self(2);
     /// Highest level that this version supports. A release adds at most one level, however many
     /// features it has.
@@ -46,11 +48,11 @@ impl std::fmt::Display for FeatureLevel {
 /// command may have this field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaiseLevelCommand {
-    /// The new level.
+    /// Feature level to raise the control plane to.
     pub raise_level: FeatureLevel,
 }
 
-/// Raises the level if the command's level is higher.
+/// Raises the control plane's feature level to the one in the command, if that is higher.
 pub fn apply(level: &mut FeatureLevel, command: RaiseLevelCommand) -> CommandReply {
     if command.raise_level <= *level {
         return CommandReply::Nothing;

@@ -23,7 +23,8 @@ impl Generation {
         Generation(self.0.saturating_add(1))
     }
 
-    /// Maps no generation to the first. A group without one was founded before generations existed.
+    /// Treats a missing generation as the first: a controller group without one was founded before
+    /// generations existed.
     pub fn or_first(self) -> Generation {
         self.max(Generation::FIRST)
     }

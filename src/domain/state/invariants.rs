@@ -24,7 +24,7 @@ use crate::state::{ClusterPhase, ClusterSpec, ClusterState, ControlState, Tenure
 pub struct InvariantViolation {
     pub cluster: ClusterName,
     pub invariant: &'static str,
-    /// The offending value.
+    /// The value that violates the invariant.
     pub found: String,
 }
 

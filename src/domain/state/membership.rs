@@ -24,10 +24,11 @@ use crate::rule::Rule;
 /// Maximum number of removed member names on record. The oldest is evicted first.
 pub const REMOVED_MAX: usize = 256;
 
-/// A pending removal. The member still counts in quorums for as long as necessary.
+/// A pending removal of a cluster member. The member still counts in quorums for as long as
+/// necessary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRemoval {
-    /// The requester.
+    /// Who requested the member's removal.
     pub by: String,
     /// Time of the request, by the proposer's wall clock.
     pub at: WallMillis,
@@ -41,7 +42,7 @@ pub struct MemberTombstone {
     pub node: NodeName,
     /// `host:port` of the member's PostgreSQL.
     pub address: String,
-    /// The requester.
+    /// Who requested the member's removal.
     pub by: String,
     /// Time of the removal, by the proposer's wall clock.
     pub at: WallMillis,
@@ -53,24 +54,24 @@ pub struct MemberTombstone {
 pub enum MembershipChange {
     /// Starts a removal. The member first leaves the synchronous configurations.
     BeginRemoval {
-        /// The epoch that must be active.
+        /// Epoch that must be active for the member's removal to start.
         expect_epoch: Epoch,
         member: MemberName,
-        /// The requester.
+        /// Who requested the member's removal.
         by: String,
     },
     /// Cancels a pending removal.
     AbandonRemoval { member: MemberName, why: String },
     /// Removes a member that is no longer in any synchronous configuration.
     FinishRemoval {
-        /// The epoch that must be active.
+        /// Epoch that must be active for the member's removal to finish.
         expect_epoch: Epoch,
         member: MemberName,
     },
-    /// Allows a removed name to register again, or cancels a pending removal.
+    /// Allows a removed member's name to register again, or cancels the member's pending removal.
     Permit {
         member: MemberName,
-        /// The requester.
+        /// Who permitted the member to register again or to stay.
         by: String,
     },
 }
@@ -94,19 +95,18 @@ pub enum MembershipRefusal {
     LeavingAlready { member: MemberName },
     #[error("{member} is not to leave")]
     NotLeaving { member: MemberName },
-    /// No failover would be possible after a permanent loss of the primary.
+    /// Without this member, no failover would be possible after a permanent loss of the primary.
     #[error(
         "{member} is the last peer of {holder} in epoch {epoch}, which has failsafe, that answers: \
          without it nobody else could ever take over from {holder}"
     )]
     LastPeer {
         member: MemberName,
-        /// The primary.
         holder: MemberName,
         /// The primary's epoch.
         epoch: Epoch,
     },
-    /// A failover may need the member's WAL.
+    /// The member cannot be removed yet, because a failover may need its WAL.
     #[error("{member} still counts in a synchronous configuration that is in force")]
     StillCounts { member: MemberName },
     /// Too few standbys would remain to acknowledge commits.

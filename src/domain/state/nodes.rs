@@ -1,9 +1,9 @@
 //! Control plane membership: voters, learners, the pending node change, and removed nodes.
 //!
 //! This is the replicated state that belongs to no cluster. Committed Raft memberships arrive
-//! through [`Nodes::apply_membership`], which every node calls for the same Raft log entry. Operator
-//! requests arrive as a [`NodesCommand`]. Node IDs are never reused: `next_id` is above every ID
-//! that was ever in a membership or assigned.
+//! through [`Nodes::apply_membership`], which every node calls for the same Raft log entry.
+//! Operator requests arrive as a [`NodesCommand`]. Node IDs are never reused: `next_id` is above
+//! every ID that was ever in a membership or assigned.
 
 mod new_generation;
 mod planner;
@@ -49,7 +49,7 @@ pub struct Nodes {
     /// Node events, oldest first; bounded by [`NODE_EVENTS_MAX`].
     #[serde(default)]
     pub history: VecDeque<NodeEvent>,
-    /// ID of the next event.
+    /// ID of the next event in the history of control plane nodes.
     #[serde(default)]
     pub next_event: u64,
 }
@@ -91,7 +91,7 @@ pub enum NodeChange {
         /// Previously unused node ID.
         id: NodeId,
         name: NodeName,
-        /// `host:port`.
+        /// Address of the node being added, as `host:port`.
         address: String,
         /// Deadline, by the leader's wall clock. The addition is aborted if the node is not a voter
         /// by then.
@@ -103,7 +103,7 @@ pub enum NodeChange {
     Remove {
         id: NodeId,
         name: String,
-        /// User who requested the change, or the reason for it.
+        /// User who requested the node's removal, or the reason for the removal.
         by: String,
     },
 }
@@ -141,9 +141,9 @@ pub enum NodesAction {
         /// Next free node ID.
         id: NodeId,
         name: NodeName,
-        /// `host:port`.
+        /// Address of the node to add, as `host:port`.
         address: String,
-        /// Deadline after which the addition is aborted.
+        /// Deadline after which the addition of the node is aborted.
         expires_at: WallMillis,
     },
     /// Starts removing a node, or aborts its pending addition.
@@ -154,7 +154,7 @@ pub enum NodesAction {
     Expire { id: NodeId },
 }
 
-/// An entry of the node history.
+/// An entry in the history of control plane node additions and removals.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeEvent {
     /// Sequential event ID.
@@ -223,8 +223,8 @@ impl Nodes {
         self.removed.contains_key(&id)
     }
 
-    /// Checks whether a membership without the removed node is committed. Until then it still
-    /// counts.
+    /// Checks whether a Raft membership without the removed node is committed. Until then the node
+    /// still counts as a Raft member.
     pub fn is_fully_removed(&self, id: NodeId) -> bool {
         self.is_removed(id) && !self.members.contains_key(&id)
     }
@@ -276,7 +276,7 @@ impl Nodes {
         }
     }
 
-    /// Completes the pending removal.
+    /// Completes the pending removal of a control plane node.
     fn finish_removal(&mut self, at: WallMillis) {
         let Some(NodeChange::Remove { id, name, .. }) = self.change.take() else { return };
         self.record_event(at, id, name, NodeEventKind::Removed);

@@ -34,24 +34,25 @@ pub struct SealedState {
     pub member: MemberName,
     /// Guard incarnation in which the member was sealed.
     pub guard: GuardId,
-    /// The epoch that it has durably promised.
+    /// Epoch that the sealed member has durably promised: it accepts no WAL from lower epochs.
     pub promised: Epoch,
-    /// The epoch of its last flushed WAL record.
+    /// Epoch of the sealed member's last flushed WAL record.
     pub wal_epoch: Epoch,
-    /// The end of its flushed WAL.
+    /// End of the sealed member's flushed WAL.
     pub lsn: Lsn,
-    /// Highest epoch in which it was primary, if its data is unchanged since; otherwise 0.
+    /// Highest epoch in which the member was primary, if its data is unchanged since; otherwise 0.
     pub held: Epoch,
-    /// Start LSN of each epoch in its WAL.
+    /// Start LSN of each epoch in the member's WAL.
     pub lineage: Lineage,
-    /// Set by the leader to rank it last among equals: its disk is full, its promotion failed, or a
-    /// readiness check fails.
+    /// Set by the leader to rank the member last among equal failover candidates: its disk is full,
+    /// its promotion failed, or a readiness check fails.
     #[serde(default)]
     pub no_room: bool,
 }
 
 impl SealedState {
-    /// Returns the end of its WAL as the key by which candidates are compared.
+    /// Returns the end of the member's WAL as (epoch, LSN), the key by which failover candidates
+    /// are compared.
     pub fn wal_end(&self) -> (Epoch, Lsn) {
         let by_lsn = mutant::without(Mutant::OrderByPosition);
         (if by_lsn { Epoch(0) } else { self.wal_epoch }, self.lsn)
@@ -79,7 +80,7 @@ pub struct MemberReport {
     pub data: DataDirState,
     /// Current activity of the member.
     pub condition: MemberCondition,
-    /// Method that would be used to kill its process tree.
+    /// Fencing method that would be used to kill the member's PostgreSQL process tree.
     pub fencing: Fencing,
     /// Human-readable problem descriptions.
     #[serde(default)]
@@ -102,7 +103,7 @@ pub struct MemberReport {
     /// Incarnation of the adopted cluster that the member's record belongs to; 0 for none.
     #[serde(default)]
     pub life: u64,
-    /// ID of the last operation that reinitialized its data; 0 for none.
+    /// ID of the last operation that reinitialized the member's data; 0 for none.
     #[serde(default)]
     pub copied_for: u64,
     /// Result of the last configuration reload operation.
@@ -132,7 +133,7 @@ pub struct MemberReport {
     /// On a primary: the oldest long-running client transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<OpenTransaction>,
-    /// On a standby: the network paths that it has tested.
+    /// Network paths that the member has tested, if it is a standby.
     #[serde(default, skip_serializing_if = "Connectivity::is_default")]
     pub connectivity: Connectivity,
     /// The last reinitialization that failed and left the member with its old data.
@@ -173,7 +174,7 @@ pub struct ClientAvailability {
     /// Whether the last test connection succeeded, including the startup work of a client session.
     #[serde(default)]
     pub welcomes: bool,
-    /// Whether all clients are refused for a reason local to this server.
+    /// Whether this PostgreSQL server refuses all clients for a reason local to it.
     #[serde(default)]
     pub barred: bool,
     /// Whether the server is preparing for or performing a clean shutdown, and is making progress.
@@ -192,7 +193,7 @@ impl Observations {
 /// A reinitialization for which every source failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbandonedCopy {
-    /// The operation's ID.
+    /// ID of the reinitialization operation that failed.
     pub operation: u64,
     /// The errors of `pg_basebackup`.
     pub error: String,
@@ -201,7 +202,7 @@ pub struct AbandonedCopy {
 /// Result of a configuration reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReloadResult {
-    /// The operation's ID.
+    /// ID of the configuration reload operation.
     pub operation: u64,
     /// Human-readable errors that PostgreSQL reported; empty on success.
     pub problem: String,
@@ -214,7 +215,8 @@ pub struct RestoredData {
     pub operation: u64,
     /// Whether the restored data has replaced the member's data directory.
     pub placed: bool,
-    /// Human-readable reason why the data cannot become primary; empty if it can.
+    /// Human-readable reason why the member cannot become primary with the restored data; empty if
+    /// it can.
     pub problem: String,
 }
 
@@ -235,12 +237,12 @@ pub struct NodeInfo {
     pub level: FeatureLevel,
 }
 
-/// Sequence number of a report.
+/// Sequence number of a member's status report, used to detect out-of-order reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportSequence {
     /// Unique ID of the agent run.
     pub run: u64,
-    /// Report number within that run.
+    /// Number of the status report within one run of the agent.
     pub number: u64,
 }
 
@@ -248,7 +250,7 @@ pub struct ReportSequence {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DataDirState {
-    /// Not inspected yet, or the inspection failed.
+    /// The data directory was not inspected yet, or the inspection failed.
     Unknown,
     Empty,
     Present {
@@ -262,7 +264,7 @@ pub enum DataDirState {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberCondition {
-    /// A probe failed or timed out.
+    /// The member's condition is unknown, because a probe failed or timed out.
     Unknown,
     /// PostgreSQL is not running.
     Down,
@@ -281,9 +283,9 @@ pub enum MemberCondition {
     /// A base backup is running.
     Cloning {
         source: MemberName,
-        /// Bytes received.
+        /// Bytes of the base backup received so far.
         done_bytes: u64,
-        /// Bytes expected; 0 if not known yet.
+        /// Expected size of the base backup in bytes; 0 if not known yet.
         total_bytes: u64,
     },
     Standby(StandbyView),
@@ -294,19 +296,21 @@ pub enum MemberCondition {
 /// Reported state of a standby.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StandbyView {
-    /// Epoch of the primary that it streams from; `None` while it is not streaming.
+    /// Epoch of the primary that the standby streams from; `None` while it is not streaming.
     pub streaming: Option<Epoch>,
-    /// End of the WAL that it has replayed.
+    /// End of the WAL that the standby has replayed.
     pub replay: Lsn,
-    /// End of the WAL that it has flushed, as far as known.
+    /// End of the WAL that the standby has flushed, as far as known.
     pub flushed: Lsn,
-    /// The epoch of its last flushed WAL record, as far as known.
+    /// Epoch of the standby's last flushed WAL record, as far as known.
     pub wal_epoch: Epoch,
-    /// Highest epoch in which it was primary, if its data is unchanged since; otherwise 0.
+    /// Highest epoch in which this standby was primary, if its data is unchanged since; otherwise
+    /// 0.
     pub held: Epoch,
-    /// Set while it is sealed.
+    /// The standby's promised epoch and final WAL end, while it is sealed for a failover.
     pub sealed: Option<SealedState>,
-    /// Whether its data counts in quorums. False after a clone or rewind until it has caught up.
+    /// Whether the standby's data counts in quorums. False after a clone or rewind until it has
+    /// caught up.
     pub counts: bool,
     /// Epoch and WAL end that the primary last announced.
     #[serde(default)]
@@ -324,13 +328,15 @@ pub struct StandbyView {
 pub struct PrimaryView {
     pub epoch: Epoch,
     pub progress: PromotionProgress,
-    /// End of the WAL that it has flushed.
+    /// End of the WAL that the primary has flushed.
     pub flushed: Lsn,
     /// Connected standbys, identified by the replication slot that each holds.
     pub standbys: BTreeMap<MemberName, StandbyProgress>,
-    /// Newest synchronous configuration confirmed by a barrier, with all that were in effect.
+    /// Newest synchronous configuration that a barrier confirmed on the primary, with all
+    /// configurations that were in effect.
     pub confirmed: Option<ConfirmedSync>,
-    /// Whether its peers extend its lease because no controller acknowledges its renewals.
+    /// Whether the primary is in failsafe mode: its peers extend its lease because no controller
+    /// acknowledges its renewals.
     #[serde(default)]
     pub failsafe: bool,
 }
@@ -339,10 +345,10 @@ pub struct PrimaryView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PromotionProgress {
-    /// The grant is accepted, but the server is not promoted yet.
+    /// The member has accepted its new epoch, but PostgreSQL is not promoted yet.
     Accepted,
     Promoted {
-        /// Start LSN of each epoch in its WAL, ending with its own epoch.
+        /// Start LSN of each epoch in the promoted member's WAL, ending with its own epoch.
         lineage: Lineage,
     },
 }
@@ -350,7 +356,8 @@ pub enum PromotionProgress {
 /// A synchronous configuration that a barrier confirmed in this epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmedSync {
-    /// All configurations that were in effect; the last is the confirmed one.
+    /// All synchronous configurations that were in effect; the last is the one that the barrier
+    /// confirmed.
     pub syncs: Vec<SyncConfig>,
     /// Postmaster start time, in microseconds since 1970 by its own clock.
     pub postmaster_start_us: i64,
@@ -359,7 +366,7 @@ pub struct ConfirmedSync {
 /// Replication progress of one standby, as seen by the primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyProgress {
-    /// Whether its walsender has caught up and is streaming.
+    /// Whether the standby's walsender has caught up and is streaming.
     pub streaming: bool,
     /// Flush LSN acknowledged by the standby.
     pub flushed: Lsn,
@@ -371,12 +378,12 @@ pub struct StandbyProgress {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fencing {
-    /// Nothing is running, or the method is unknown.
+    /// No process tree is running, or its fencing method is unknown.
     #[default]
     Unknown,
-    /// The kernel kills it when its PID namespace exits.
+    /// The kernel kills the PostgreSQL process tree when its PID namespace exits.
     PidNamespace,
-    /// The kernel kills it through its cgroup.
+    /// The kernel kills the PostgreSQL process tree through its cgroup.
     Cgroup,
     /// Only the postmaster is killed, which the operator has allowed.
     BestEffort,
@@ -385,9 +392,9 @@ pub enum Fencing {
 /// A report with the time at which the leader received it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReceivedReport {
-    /// Arrival time, by the leader's clock.
+    /// Time at which the member's report arrived, by the leader's clock.
     pub at: BootTime,
-    /// The report, shared with all readers.
+    /// The member's status report, shared with all readers.
     pub report: Arc<MemberReport>,
 }
 
@@ -411,7 +418,7 @@ pub struct Observations {
     pub leaving_seen: BTreeMap<MemberName, BootTime>,
     /// Members that abandoned a granted epoch before it became active, and when.
     pub failed_promotions: BTreeMap<MemberName, BootTime>,
-    /// When this leader first saw the current catch-up order.
+    /// When this leader first saw the current order for a member to catch up on WAL.
     pub catch_up_seen: Option<(CatchUp, BootTime)>,
     /// When this leader last saw an automatic restart of each member in progress.
     pub restarted: BTreeMap<MemberName, BootTime>,
@@ -419,7 +426,8 @@ pub struct Observations {
     pub primary_reported_end: Option<(Epoch, Lsn)>,
     /// Highest epoch and LSN that a primary is known to have reached, from any member's report.
     pub primary_end: Option<(Epoch, Lsn)>,
-    /// Copy of the cluster option of the same name.
+    /// Copy of the cluster option `sync_lag_bytes_max`, the lag limit in bytes for synchronous
+    /// standbys.
     pub sync_lag_bytes_max: u64,
     /// When this leader first observed the cluster; `None` before that.
     pub first_observed: Option<BootTime>,
@@ -444,7 +452,7 @@ pub struct AckProgress {
     pub connected_at: BootTime,
     /// When the standby last connected or advanced its flush LSN.
     pub advanced_at: BootTime,
-    /// Since when it has been behind without acknowledging anything; `None` if it is caught up.
+    /// Since when the standby has lagged without acknowledging any WAL; `None` if it is caught up.
     pub stalled_since: Option<BootTime>,
 }
 
@@ -456,7 +464,7 @@ impl PrimaryView {
 }
 
 impl Observations {
-    /// Records a report, unless it arrived out of order.
+    /// Records a member's status report on the leader, unless it arrived out of order.
     pub fn record(&mut self, member: MemberName, report: MemberReport, now: BootTime) {
         let is_stale = |previous: &ReceivedReport| {
             let (old, new) = (previous.report.sequence, report.sequence);

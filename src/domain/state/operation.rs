@@ -26,7 +26,7 @@ pub const DEADLINE_MS_MAX: u64 = 7 * 86_400_000;
 #[serde(rename_all = "snake_case")]
 pub enum ScheduledAction {
     Switchover {
-        /// New primary; `None` picks the best candidate at that time.
+        /// Target of the scheduled switchover; `None` picks the best candidate when it starts.
         target: Option<MemberName>,
     },
     Restart {
@@ -64,7 +64,7 @@ pub enum Restart {
 pub enum OperationStep {
     /// Restarts this standby.
     Restart(MemberName),
-    /// Stops the primary and promotes this member, which may be the same one.
+    /// Stops the primary and promotes this member, which may be the stopped primary itself.
     HandOver(MemberName),
     /// Allows the member's data to be replaced by a clone, because no commit waits for it any more.
     Copy,
@@ -81,7 +81,8 @@ impl OperationKind {
         }
     }
 
-    /// Returns the affected member if this operation is a job.
+    /// Returns the affected member if this operation is a job, meaning that it affects one member
+    /// without changing its role.
     pub fn job_member(&self) -> Option<&MemberName> {
         match self {
             Self::Restart { member, .. } | Self::Reload { member } => Some(member),
@@ -90,7 +91,7 @@ impl OperationKind {
         }
     }
 
-    /// Returns the default deadline, in milliseconds.
+    /// Returns the default deadline for this kind of operation, in milliseconds.
     pub fn default_deadline_ms(&self) -> u64 {
         match self {
             Self::Switchover { .. } => 15_000,
@@ -104,8 +105,8 @@ impl OperationKind {
 }
 
 impl Operation {
-    /// Returns the deadline in milliseconds. Each leader counts it from when it first saw the
-    /// operation.
+    /// Returns the operation's deadline in milliseconds. Each leader counts it from when it first
+    /// saw the operation.
     pub fn deadline_ms(&self) -> u64 {
         match self.deadline_ms {
             0 => self.kind.default_deadline_ms(),

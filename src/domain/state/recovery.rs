@@ -1,8 +1,8 @@
 //! The replicated state after a manual recovery of the control plane.
 //!
-//! An offline tool runs [`crate::apply::recover`] on the state that it hands to the new generation. Unless
-//! that state is proven to be the newest, it may lack granted epochs, synchronous configurations
-//! and whole lineages. Every cluster is then *verified* before any epoch is granted:
+//! An offline tool runs [`crate::apply::recover`] on the state that it hands to the new generation.
+//! Unless that state is proven to be the newest, it may lack granted epochs, synchronous
+//! configurations and whole lineages. Every cluster is then *verified* before any epoch is granted:
 //!
 //! 1. Its epoch is closed.
 //! 2. Every member reports the epochs that it knows, and the epoch is raised above them all.
@@ -27,12 +27,14 @@ use crate::state::{ClusterPhase, ClusterState};
 /// one such promotion.
 pub const RECOVERY_EPOCH_GAP: u64 = 100;
 
-/// Verification state, set while a cluster's state is not proven to be the newest.
+/// Progress of verifying a cluster after a control plane recovery. Set while the recovered state is
+/// not proven to be the newest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
-    /// Whether the epoch has been raised above all that members know.
+    /// Whether the cluster's epoch has been raised above every epoch that its members know.
     pub raised: bool,
-    /// Members on nodes declared permanently lost. They are not waited for.
+    /// Members on nodes declared permanently lost. Verification after a control plane recovery does
+    /// not wait for them.
     #[serde(default)]
     pub lost: BTreeSet<MemberName>,
     /// Whether the operator declared that no members exist besides those in this state and those
@@ -47,14 +49,14 @@ pub struct Verification {
 pub enum RecoverySource {
     /// The store of a surviving controller.
     Survivor,
-    /// A saved snapshot.
+    /// A saved snapshot of the control plane state.
     Snapshot,
 }
 
 /// Details of the recovery that created a new generation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The new generation.
+    /// Control plane generation that the recovery created.
     pub generation: Generation,
     pub source: RecoverySource,
     /// Name of the generation's first controller.
@@ -67,7 +69,7 @@ pub struct Recovery {
     pub lost: Vec<String>,
     /// Nodes whose store was retired, as shown by a receipt.
     pub retired: Vec<String>,
-    /// Whether the state is proven to be the newest.
+    /// Whether the recovered control plane state is proven to be the newest.
     pub proven: bool,
     /// Whether the operator declared the member lists complete.
     #[serde(default)]

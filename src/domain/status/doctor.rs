@@ -48,10 +48,10 @@ pub enum Severity {
     Problem,
 }
 
-/// One finding of a check.
+/// A problem or warning found by a `hactl doctor` check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnosis {
-    /// Name of the check, stable across versions.
+    /// Name of the doctor check that produced the finding, stable across versions.
     pub check: &'static str,
     pub severity: Severity,
     /// The affected member, if any.
@@ -60,7 +60,7 @@ pub struct Diagnosis {
     pub node: Option<String>,
     /// Human-readable description of the problem.
     pub message: String,
-    /// Human-readable advice on how to fix it.
+    /// Human-readable advice on how to fix the problem.
     pub hint: String,
 }
 
@@ -87,7 +87,7 @@ impl fmt::Display for Diagnosis {
     }
 }
 
-/// Input of the checks: one cluster as the Raft leader sees it.
+/// Input of the doctor checks: one cluster as the Raft leader sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct DoctorInput<'a> {
     pub name: &'a ClusterName,
@@ -101,7 +101,7 @@ pub struct DoctorInput<'a> {
     pub voters: &'a [Voter],
     /// Current time on the leader's monotonic clock, which also timestamps the reports.
     pub now: BootTime,
-    /// The same instant on the leader's wall clock.
+    /// Current time on the leader's wall clock, taken at the same instant as `now`.
     pub wall: WallMillis,
 }
 
@@ -125,7 +125,8 @@ impl<'a> DoctorInput<'a> {
 
 type Check = fn(&DoctorInput<'_>, &mut Vec<Diagnosis>);
 
-/// The checks of a cluster, grouped by subject. One function may report under several check names.
+/// The doctor checks of a cluster, grouped by subject. One function may report under several check
+/// names.
 const CHECKS: &[Check] = &[
     cluster::invariants,
     cluster::primary,
@@ -153,7 +154,7 @@ const CHECKS: &[Check] = &[
     alarm::waiting_commits,
 ];
 
-/// Names of all checks.
+/// Names of all `hactl doctor` checks.
 pub const CHECK_NAMES: &[&str] = &[
     "control-plane.voters",
     "control-plane.hosts",
@@ -185,7 +186,8 @@ pub const CHECK_NAMES: &[&str] = &[
     "member.alarm",
 ];
 
-/// Runs all checks of a cluster. Returns the most severe findings first, otherwise in check order.
+/// Runs all doctor checks of a cluster. Returns the most severe findings first, otherwise in check
+/// order.
 pub fn cluster(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
     for check in CHECKS {

@@ -25,7 +25,7 @@ const HOOK_FAILURE_TTL_MS: u64 = 60_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     pub rule: Rule,
-    /// Human-readable description.
+    /// Human-readable description of why the leader acts or waits.
     pub text: String,
     /// Human-readable advice; empty if the condition resolves without action.
     pub hint: String,
@@ -33,7 +33,8 @@ pub struct Explanation {
     pub member: Option<MemberName>,
 }
 
-/// Returns everything that blocks the next step, and the problems of members.
+/// Builds the output of `hactl explain`: everything that blocks the leader's next step, and the
+/// problems of members.
 pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation> {
     // The planner treats a standby cluster as a cluster that awaits adoption.
     let is_standby =
@@ -86,8 +87,8 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
     reasons
 }
 
-/// Whether the finding is about a decision. The planner's findings about members may be stale, so
-/// they are recomputed.
+/// Whether a planner finding is about a decision rather than a member. Findings about members may
+/// be stale, so they are recomputed.
 fn is_about_decision(finding: &Finding) -> bool {
     !matches!(
         finding,

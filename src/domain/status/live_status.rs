@@ -24,8 +24,8 @@ pub const FIRST_REPORT_GRACE: Duration = Duration::from_secs(3);
 /// A standby that acknowledges nothing for this long while its primary writes is not considered
 /// streaming.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a replication connection may be absent. Every change of the synchronous standbys
-/// reconnects all of them.
+/// How long a standby's replication connection may be absent while it still counts as reconnecting.
+/// Every change of the synchronous standbys reconnects all of them.
 pub const DISCONNECT_GRACE: Duration = Duration::from_secs(1);
 /// Time after a promotion during which standbys may still be switching to the new primary.
 pub const NEW_EPOCH_GRACE: Duration = Duration::from_secs(5);
@@ -47,11 +47,11 @@ pub struct LiveStatus<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reachability {
     Reporting,
-    /// No report for this long.
+    /// The leader has received no report from the member for this long.
     Unreachable(Duration),
-    /// No report yet, but the leader was only just elected.
+    /// The member has not reported yet, but the leader was only just elected.
     Awaited,
-    /// This leader has never received a report.
+    /// This leader has never received a report from the member.
     NeverReported,
 }
 
@@ -62,7 +62,7 @@ pub enum PrimaryStatus<'a> {
     None,
     /// This member is primary and renews its lease.
     Open(&'a MemberName),
-    /// This member has not renewed for this long, but its lease may still be valid.
+    /// The primary has not renewed its lease for this long, but the lease may still be valid.
     RenewalOverdue(&'a MemberName, Duration),
     /// No primary: this member's lease has expired.
     LeaseExpired(&'a MemberName, Duration),
@@ -84,7 +84,7 @@ impl<'a> PrimaryStatus<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitStatus<'a> {
     pub config: &'a SyncConfig,
-    /// Number of its members that stream.
+    /// Number of standbys in the synchronous configuration that are streaming.
     pub streaming: usize,
 }
 
@@ -194,7 +194,7 @@ impl<'a> LiveStatus<'a> {
         self.state.open_tenure().filter(|t| matches!(t.stage, TenureStage::Active { .. }))
     }
 
-    /// Returns the view of the open epoch's holder, if its report is current.
+    /// Returns the state that the primary of the open epoch reported, if its report is current.
     pub fn primary_view(&self) -> Option<&'a PrimaryView> {
         let tenure = self.state.open_tenure()?;
         match &self.fresh_report(&tenure.member)?.report.condition {

@@ -17,13 +17,13 @@ pub struct LocalMember {
     pub priority: i32,
     /// Tags that restrict how the member is used.
     pub tags: Tags,
-    /// The report sent to the leader.
+    /// The member's status report, as sent to the Raft leader.
     pub report: MemberReport,
     /// Whether PostgreSQL is stopping, or has stopped without proof that all its processes exited.
     pub stopping: bool,
     /// Whether PostgreSQL answered the last status query.
     pub responsive: bool,
-    /// Epoch in which it was opened for writes as primary, if any.
+    /// Epoch in which the member was opened for writes as primary, if any.
     pub writable_epoch: Option<Epoch>,
     /// Lease of the running server.
     pub lease: Option<HolderLease>,
@@ -65,7 +65,8 @@ pub struct ReplicationConnection {
     pub address: String,
     /// Walsender state, such as `streaming`.
     pub state: String,
-    /// `async`, `potential`, `sync` or `quorum`.
+    /// The connection's `sync_state` in `pg_stat_replication`: `async`, `potential`, `sync` or
+    /// `quorum`.
     pub sync_state: String,
     /// Priority among the synchronous standbys.
     pub sync_priority: i32,

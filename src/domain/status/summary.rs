@@ -14,15 +14,15 @@ pub use sentence::{summarize, summarize_without_leader};
 /// How urgently a cluster needs attention. Greater is worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Accepts writes, and survives the loss of any one node.
+    /// The cluster accepts writes, and survives the loss of any one node.
     Healthy,
-    /// Accepts writes, but one more loss may stop it, or it has a problem.
+    /// The cluster accepts writes, but has a problem or may not survive the loss of one more node.
     Degraded,
     /// A failover, switchover or bootstrap is in progress.
     Changing,
     /// The control plane has no leader, so the status is unknown.
     Unknown,
-    /// Accepts no writes.
+    /// The cluster accepts no writes.
     Stopped,
 }
 

@@ -43,7 +43,7 @@ pub struct NodeView {
     /// The replicated state as applied on this node. On a node without a controller, it holds only
     /// the clusters of the local members, as received by the agent.
     pub state: Arc<ControlState>,
-    /// Raft log index of `state`.
+    /// Raft log index of the replicated state in this snapshot.
     pub index: u64,
     pub leadership: RaftLeadership,
     /// The voters of the Raft group.
@@ -116,7 +116,8 @@ pub struct ClusterView {
 pub struct AgentView {
     /// The last state received from the leader, including the LSNs of the other members.
     pub snapshot: Arc<AgentSnapshot>,
-    /// Time when `told` was received, or `None` if nothing has been received yet.
+    /// Time when the agent last received state from the leader, or `None` if it has received none
+    /// yet.
     pub received_at: Option<BootTime>,
     /// Whether a local member is primary or may be about to become one.
     pub has_primary: bool,
@@ -133,7 +134,7 @@ pub struct AgentSnapshot {
     pub index: u64,
     /// The clusters that have a member on this node, without their histories.
     pub clusters: BTreeMap<ClusterName, Arc<ClusterState>>,
-    /// Requested clusters that have been removed.
+    /// Clusters that the agent asked about but that have been removed.
     pub removed: BTreeSet<ClusterName>,
     /// The leader's view of each cluster's members.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,

@@ -67,8 +67,8 @@ fn winner(bench: &Bench, evidence: &[SealedState], preferred: Option<&MemberName
 proptest! {
     #![proptest_config(cases(128))]
 
-    /// The ranking matches an independent statement of the design, is total, and depends only on
-    /// the evidence and the state, not on the order of the evidence.
+    /// The ranking of failover candidates matches an independent statement of the design, is total,
+    /// and depends only on the evidence and the state, not on the order of the evidence.
     #[test]
     fn candidates_are_totally_ordered(
         list in others(), key in any::<u64>(), priorities in vec(0i32..3, NAMES.len()),
@@ -114,8 +114,9 @@ proptest! {
             || best.as_str() == "a"));
     }
 
-    /// One invalid entry invalidates all the evidence, at any index and even if data loss is
-    /// accepted. Otherwise the read quorum decides, in agreement with a brute-force check.
+    /// One invalid sealed state invalidates all the failover evidence, at any index and even if
+    /// data loss is accepted. Otherwise the read quorum decides, in agreement with a brute-force
+    /// check.
     #[test]
     fn refusals_match_their_cause(
         list in others(), syncs in vec((1u64..3, 0u32..=4, 0u8..128), 1..4),
@@ -234,7 +235,7 @@ enum ModelAction {
     Learn {
         by: usize,
     },
-    /// The primary's walsenders are replaced, so all use the newest configuration.
+    /// The primary's walsenders are replaced, so all use the newest synchronous configuration.
     Refresh {
         by: usize,
     },
@@ -248,7 +249,8 @@ enum ModelAction {
         by: usize,
     },
     RecordPromotion,
-    /// A configuration change begins. With `learn`, the primary learns of it immediately.
+    /// A change of the synchronous configuration begins. With `learn`, the primary learns of it
+    /// immediately.
     Begin {
         w: u32,
         mask: u8,
@@ -353,11 +355,12 @@ struct ClusterModel {
     running: BTreeMap<u64, RunningPrimary>,
     /// Grantee of each epoch, and the configurations in force at the grant.
     grants: BTreeMap<u64, (usize, Vec<SyncConfig>)>,
-    /// WAL of the latest grantee at the time of its grant.
+    /// WAL that the member most recently chosen as primary had when it was chosen.
     chosen: Wal,
     /// Longest acknowledged WAL of each epoch.
     acknowledged: BTreeMap<u64, Wal>,
-    /// Every proposal sent. A grant is paired with the grantee's WAL.
+    /// Every command proposed in the simulation. An epoch grant is paired with the WAL of the
+    /// chosen member.
     sent: Vec<(Change, Wal)>,
     delay: bool,
     /// Whether the last granted epoch became active.
@@ -610,7 +613,7 @@ impl ClusterModel {
         }
     }
 
-    /// Returns the evidence of the members in `mask` that can give any.
+    /// Returns the failover evidence (sealed states) of those members in `mask` that can give any.
     fn evidence(&self, mask: u8, as_if_sealed: bool) -> Vec<SealedState> {
         let next = self.epoch() + 1;
         let one = |who: usize| {
@@ -665,7 +668,8 @@ impl ClusterModel {
         self.propose(change, wal);
     }
 
-    /// Asserts that no subset of the members yields an accepted choice that loses a commit.
+    /// Asserts that no subset of the members gives evidence that lets a failover choose a primary
+    /// that lacks an acknowledged commit.
     fn assert_every_choice_is_safe(&self) {
         let able = bits(self.evidence(127, true).iter().map(|s| &s.member));
         for mask in (0..128u8).filter(|mask| mask & !able == 0) {

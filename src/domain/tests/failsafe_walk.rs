@@ -28,23 +28,28 @@ const PPM: i64 = 200_000;
 const WALKS: u64 = 3_000;
 const STEPS: usize = 300;
 
-/// The rule that a walk omits.
+/// The failsafe rule that a random walk omits, to show that the rule is necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OmittedRule {
     Nothing,
-    /// A grant by expiry needs no sealed peer.
+    /// Deliberate fault: an epoch is granted after lease expiry although no peer is sealed.
     PeerSeal,
-    /// A peer that has promised still reports the end of its WAL.
+    /// Deliberate fault: a failsafe peer that has given its promise still reports the end of its
+    /// WAL.
     Promise,
-    /// A peer abstains for exactly one lease, as if all clocks ran at the same rate.
+    /// Deliberate fault: a failsafe peer abstains from a failover for exactly one lease, as if all
+    /// clocks ran at the same rate.
     ClockFactor,
-    /// A restarted agent takes part in a grant immediately.
+    /// Deliberate fault: a restarted agent takes part in granting an epoch immediately.
     RestartWait,
-    /// One peer may be missing.
+    /// Deliberate fault: failsafe extends the primary's lease although one peer's promise is
+    /// missing.
     EveryPeer,
-    /// The lease is counted from the last reply.
+    /// Deliberate fault: the failsafe lease is counted from the last peer's reply instead of from
+    /// the request.
     SentBefore,
-    /// A peer promises even though it has promised the next epoch.
+    /// Deliberate fault: a peer gives the primary its failsafe promise although it has promised the
+    /// next epoch.
     NextEpochBinds,
 }
 
@@ -208,7 +213,8 @@ impl FailsafeModel {
 
     // ---- the holder ----
 
-    /// Runs the next step of a round of promise requests.
+    /// Runs the next step of a round in which the primary asks its failsafe peers for their
+    /// promises.
     fn request_promises(&mut self) {
         let now = self.now();
         let Some(mut round) = self.round.take() else {
@@ -400,8 +406,8 @@ impl FailsafeModel {
     }
 }
 
-/// Runs one walk. Returns whether there were two holders at once, how often the peers extended the
-/// lease, and whether the next epoch was granted.
+/// Runs one random walk of the failsafe simulation. Returns whether there were two lease holders at
+/// once, how often the peers extended the lease, and whether the next epoch was granted.
 fn walk(without: OmittedRule, seed: u64) -> (bool, u32, bool) {
     let mut world = FailsafeModel::new(without, seed);
     for _ in 0..STEPS {

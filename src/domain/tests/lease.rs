@@ -38,8 +38,8 @@ proptest! {
         prop_assert!(lease.stop_at < lease.kill_at);
     }
 
-    /// The lease start in the ledger is never before a renewal that was, or can still be,
-    /// acknowledged.
+    /// The lease start in the leader's lease ledger is never before a renewal that was, or can
+    /// still be, acknowledged.
     #[test]
     fn lease_start_covers_every_renewal(
         events in proptest::collection::vec((0u8..3, 1u64..3, 0usize..8), 1..60),

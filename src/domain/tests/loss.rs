@@ -170,7 +170,8 @@ fn uncounted_data_starts_for_lossy_failover_and_is_recloned_if_not_chosen() {
     }
 }
 
-/// For example, the start of a primary that was killed during an exclusive backup.
+/// A reinitialization interrupts a stuck start, such as that of a primary that was killed during an
+/// exclusive backup.
 #[test]
 fn reinitialize_interrupts_stuck_start() {
     let mut record = MemberRecord::new(cluster(), m("a"));

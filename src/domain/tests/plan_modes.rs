@@ -21,7 +21,8 @@ pub(crate) struct Scenario {
     primary: String,
     /// The primary's LSN.
     primary_lsn: u64,
-    /// If set, the configurations that the primary has confirmed and does not advance past.
+    /// If set, the simulated primary keeps confirming these synchronous configurations and never a
+    /// newer one.
     stuck_with: Option<Vec<SyncConfig>>,
 }
 

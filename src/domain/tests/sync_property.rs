@@ -50,8 +50,8 @@ pub fn bits<'a>(members: impl IntoIterator<Item = &'a MemberName>) -> u8 {
     members.into_iter().fold(0, |sum, member| sum | bit(member))
 }
 
-/// Builds the valid configuration closest to the arguments. About half of the results use `FIRST`,
-/// which must not affect coverage.
+/// Builds the valid synchronous configuration closest to the arguments. About half of the results
+/// use `FIRST`, which must not affect which members a failover needs.
 pub fn config(epoch: u64, w: u32, members: BTreeSet<MemberName>) -> SyncConfig {
     let w = w.min(members.len() as u32);
     let members = if w == 0 { BTreeSet::new() } else { members };
@@ -82,7 +82,8 @@ pub fn covered_by_brute_force(in_force: &[SyncConfig], evidence: &[SealedState])
     })
 }
 
-/// Returns (minimum W, union of N) for every non-empty subset of the configurations.
+/// Returns the smallest write quorum and the union of the standbys for every non-empty subset of
+/// the synchronous configurations.
 fn mixtures(configs: &[&SyncConfig]) -> Vec<(u32, u8)> {
     let sets = 1..1u32 << configs.len();
     let mixture = |set: u32| {
@@ -123,8 +124,8 @@ fn any_evidence() -> impl Strategy<Value = Vec<SealedState>> {
 proptest! {
     #![proptest_config(cases(256))]
 
-    /// `unsilenced` is empty exactly when no mixture has W unsealed standbys that could acknowledge
-    /// a commit. The read quorum then holds too.
+    /// `unsilenced` is empty exactly when no mixture of synchronous configurations has a write
+    /// quorum of unsealed standbys that could acknowledge a commit. The read quorum then holds too.
     #[test]
     fn ack_blocking_matches_brute_force(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
@@ -225,7 +226,8 @@ fn any_tenure() -> impl Strategy<Value = GeneratedTenure> {
     )
 }
 
-/// Builds a change to the valid configuration of the current epoch that is closest to (`w`, `n`).
+/// Builds a command that changes to the valid synchronous configuration of the current epoch that
+/// is closest to quorum `w` and members `n`.
 fn begin_sync_change(bench: &Bench, w: u32, n: u8) -> Change {
     let state = bench.state();
     let primary = state.tenure.as_ref().map_or(0, |t| bit(&t.member));

@@ -95,8 +95,8 @@ fn disconnected(lsn: u64) -> MemberReport {
     report
 }
 
-/// Feeds fifteen seconds of reports. For each second, the arguments give `b`'s own report and its
-/// LSN as seen by the primary.
+/// Feeds the leader fifteen seconds of reports. For each second, the arguments give standby `b`'s
+/// own report and its LSN as seen by the primary.
 fn compare(
     own: impl Fn(u64) -> MemberReport,
     acknowledged: impl Fn(u64) -> u64,

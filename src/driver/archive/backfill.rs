@@ -33,7 +33,7 @@ pub(crate) struct ArchiveBackfill {
     pub segment_bytes: u64,
     pub user: OsUser,
     pub mode: ArchiveMode,
-    /// Whether the wait for the previous primary's final report has timed out.
+    /// Whether the wait for the previous primary's final WAL archive report has timed out.
     pub skip_previous_primary: bool,
     /// Whether every member clone carries Quorate's backup label. A clone made by an earlier
     /// version looks like the operator's base backup.
@@ -57,8 +57,8 @@ impl ArchiveBackfill {
         Ok(())
     }
 
-    /// Returns the status changes for the history files before timeline `own`. A primary of a
-    /// version that did not queue placeholders has archived none of them.
+    /// Returns the `archive_status` changes for the history files before timeline `own`. A primary
+    /// of a version that did not queue placeholders has archived none of them.
     fn history_statuses(
         &self,
         archive_dir: &ArchiveDir,
@@ -83,9 +83,9 @@ impl ArchiveBackfill {
         Ok(marks)
     }
 
-    /// Marks as done the files that are still pending from this member's time as primary but were
-    /// archived by another primary since. The command might reject them, which would block all
-    /// archiving. The other pending files are recorded as possibly archived.
+    /// Marks as done the WAL files that are still pending from this member's time as primary but
+    /// were archived by another primary since. `archive_command` might reject them, which would
+    /// block all archiving. The other pending files are recorded as possibly archived.
     pub fn reconcile_pending(
         &self,
         record: &mut ArchiveRecord,
@@ -194,8 +194,8 @@ impl ArchiveBackfill {
         record.copies_until = record.copies_until.max(end.unwrap_or_default());
     }
 
-    /// Clears the hole once a base backup has started after it, because recovery no longer needs
-    /// that WAL.
+    /// Clears the recorded gap in the WAL archive once a base backup has started after it, because
+    /// recovery no longer needs that WAL.
     pub fn close_hole(&self, record: &mut ArchiveRecord, epoch: Epoch) -> Result<()> {
         let Some(hole) = record.hole.filter(|_| self.clones_labeled) else { return Ok(()) };
         let Some(history) = self.history(epoch.timeline())? else { return Ok(()) };
@@ -213,8 +213,9 @@ impl ArchiveBackfill {
         Ok(())
     }
 
-    /// Saves a copy of each rejected file before it is marked as archived, because the archive's
-    /// version may be truncated. Placeholders are skipped, since any content will do.
+    /// Saves a copy of each file that `archive_command` rejected before it is marked as archived,
+    /// because the archive's version may be truncated. Placeholders are skipped, since any content
+    /// will do.
     pub fn save_rejected_files(
         &self,
         record: &mut ArchiveRecord,
@@ -329,7 +330,8 @@ impl ArchiveBackfill {
         Ok(alarms)
     }
 
-    /// Returns an alarm about the saved rejected files until the operator removes them.
+    /// Returns an alarm about the saved copies of files that the WAL archive rejected, until the
+    /// operator removes them.
     fn rejected_files_alarm(&self, record: &mut ArchiveRecord) -> Result<Vec<Alarm>> {
         let Some(dir) = &record.refused else { return Ok(Vec::new()) };
         if !files::exists(dir).map_err(error::file)? {
@@ -444,7 +446,8 @@ mod tests {
         ArchiveRecord { known: progress, ..ArchiveRecord::default() }
     }
 
-    /// Runs the backfill and returns the shortened names of the queued files.
+    /// Runs the WAL archive backfill and returns the shortened names of the files queued for
+    /// archiving.
     fn queued_files(backfill: &ArchiveBackfill, record: &mut ArchiveRecord) -> Vec<String> {
         let marks = backfill.queue_missed_files(record, Epoch(6)).unwrap();
         assert_eq!(record.hole, None);
@@ -527,7 +530,7 @@ mod tests {
         assert_eq!(record.segments_of, Epoch(6), "of segments nothing is known");
     }
 
-    /// Removes these segments of epoch 3.
+    /// Removes the given WAL segments of epoch 3 from the test's `pg_wal`.
     fn remove_segments(backfill: &ArchiveBackfill, numbers: std::ops::Range<u64>) {
         for number in numbers {
             let name = Segment { timeline: Timeline(3), number }.file_name(MIB);

@@ -23,9 +23,10 @@ const ARCHIVER_ATTEMPTS: u64 = 3;
 /// at a few polls (one per second) and doubles, for a total of about eight minutes.
 const SEGMENT_REJECTIONS_MAX: u32 = 6;
 const BACKOFF_POLLS: u32 = 15;
-/// Rejection limit for history files. It hardly matters who wrote one, as long as it exists.
+/// Number of rejections by `archive_command` after which a timeline history file counts as
+/// archived. It hardly matters who wrote one, as long as it exists.
 const HISTORY_REJECTIONS_MAX: u32 = 2;
-/// Maximum number of file names in an alarm.
+/// Maximum number of file names in the alarm about WAL segments that the archive rejects.
 const NAMES_MAX: usize = 4;
 
 /// Archiver counters since their last reset.
@@ -33,9 +34,9 @@ const NAMES_MAX: usize = 4;
 pub(crate) struct ArchiverStats {
     /// Number of archived files.
     archived: u64,
-    /// Number of failed attempts.
+    /// Number of failed attempts to archive a WAL file.
     failed: u64,
-    /// File that is currently failing.
+    /// WAL file that the archiver is currently failing to archive.
     failing: Option<String>,
 }
 
@@ -53,21 +54,22 @@ impl ArchiverStats {
     }
 }
 
-/// Retry state of one file.
+/// Retry state of one WAL file that may already be in the archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FileRetry {
-    /// Number of rejections, each consisting of a few attempts.
+    /// Number of times that `archive_command` rejected the file, each consisting of a few attempts.
     refused: u32,
-    /// Archived-file count at the time the file was deferred; `None` while it is queued.
+    /// The archiver's count of archived files when this WAL file was deferred; `None` while it is
+    /// queued.
     aside_at: Option<u64>,
-    /// Number of polls since the file was deferred.
+    /// Number of archiver status polls since the rejected WAL file was deferred.
     #[serde(default)]
     looks: u32,
 }
 
 impl FileRetry {
-    /// Checks whether to retry the file, or to mark it as done, now. Another file must have been
-    /// archived since it was deferred.
+    /// Checks whether a deferred WAL file is due to be retried or marked as archived. Another file
+    /// must have been archived since it was deferred.
     fn is_due(&self, name: &str, archived: u64) -> bool {
         let backoff = match self.refused {
             _ if is_history(name) => 0,
@@ -87,7 +89,8 @@ impl FileRetry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MaybeArchived {
     files: BTreeMap<String, FileRetry>,
-    /// The failing file, and the failure count before it started to fail.
+    /// The WAL file that fails to archive, and the archiver's failure count before it started to
+    /// fail.
     #[serde(skip)]
     failing: Option<(String, u64)>,
     #[serde(skip)]
@@ -107,7 +110,8 @@ impl MaybeArchived {
         self.files.contains_key(name)
     }
 
-    /// Updates the retry state and returns the status changes to apply.
+    /// Updates the retry state of WAL files that may already be archived, and returns the
+    /// `archive_status` changes to apply.
     pub(crate) fn evaluate(
         &mut self,
         archive_dir: &ArchiveDir,
@@ -176,7 +180,7 @@ impl MaybeArchived {
         marks
     }
 
-    /// Returns the number of consecutive failed attempts on the currently failing file.
+    /// Returns the number of consecutive failed attempts to archive the currently failing WAL file.
     fn consecutive_failures(&mut self, stats: &ArchiverStats) -> u64 {
         let before = self.failed.replace(stats.failed).unwrap_or(stats.failed);
         let Some(name) = &stats.failing else {
@@ -260,7 +264,8 @@ mod tests {
             ready.min_by_key(|name| (!is_history(name), name.clone()))
         }
 
-        /// Repeatedly runs the archiver until it is stuck, then polls.
+        /// Repeatedly runs the simulated WAL archiver until it is stuck, then lets the agent poll
+        /// it.
         fn run(&mut self) {
             self.run_polls(60);
         }

@@ -15,7 +15,7 @@ use crate::error::{self, Result};
 
 /// Retained WAL size above which a slot raises an alarm.
 const SLOT_BYTES_MAX: u64 = 4 << 30;
-/// Maximum number of slots that get their own alarm.
+/// Maximum number of replication slots that get their own alarm for retaining too much WAL.
 const SLOTS_MAX: usize = 8;
 
 /// The archiver is failing if its last attempt failed (PostgreSQL manual, section 28.2.12). If it

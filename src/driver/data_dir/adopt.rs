@@ -18,7 +18,7 @@ use crate::data_dir::disk_usage::ScanGuard;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
-/// Oldest supported major version.
+/// Oldest PostgreSQL major version whose data directory can be adopted.
 const MAJOR_MIN: u32 = 13;
 
 impl PgDatabase {

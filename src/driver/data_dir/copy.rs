@@ -31,7 +31,8 @@ use crate::{PgDatabase, blocking};
 /// maximum number of consecutive failed checks.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 const STALLS_MAX: u32 = 3;
-/// Timeout of a clone. A lost source aborts it within seconds.
+/// Timeout for cloning another member's data directory. Losing the source aborts the clone within
+/// seconds.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Time after a clone from the backups during which the next clone uses a member instead.
@@ -41,14 +42,14 @@ const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Directories of a clone outside its data directory.
 struct CopyDirs {
-    /// The source's tablespaces, by OID.
+    /// Tablespace locations of the server being cloned, by OID.
     source_tablespaces: BTreeMap<u32, PathBuf>,
     created: CopyDirsGuard,
 }
 
 impl PgDatabase {
-    /// See [`quorate_agent::driver::StandbyRole::clone_from`]. Prefers the backups, which puts no load
-    /// on other members, and falls back to cloning a member.
+    /// See [`quorate_agent::driver::StandbyRole::clone_from`]. Prefers the backups, which puts no
+    /// load on other members, and falls back to cloning a member.
     pub(crate) async fn clone_from(
         &self,
         duty: &StandbyDuty,
@@ -80,8 +81,8 @@ impl PgDatabase {
         }
     }
 
-    /// Checks whether to try the backups first. They are skipped soon after a clone from them
-    /// (which evidently did not last) and after they timed out.
+    /// Checks whether to clone from the backups before trying a member. The backups are skipped
+    /// soon after a clone from them (which evidently did not last) and after they timed out.
     fn may_use_backups(&self) -> bool {
         let last = self.state.lock_unpoisoned().restored_from_backup_at;
         self.settings.backups.is_some() && last.is_none_or(|at| at.elapsed() > BACKUP_COPY_BACKOFF)
@@ -136,8 +137,8 @@ impl PgDatabase {
         // clone comes from the primary.
         let found = remote.slot(&name, QUERY_TIMEOUT).await.map_err(error::sql)?;
         let create_slot = found.is_none();
-        // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it is, so that the
-        // old data can stream again if the copy fails.
+        // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it
+        // is, so that the old data can stream again if the copy fails.
         let is_optional = duty.reinitialize.is_some();
         let is_usable =
             |slot: &RemoteSlot| !(is_optional || slot.lost || standby.is_some() && slot.active);

@@ -27,7 +27,8 @@ pub(crate) struct ResolvedSettings {
     /// The data directory as configured.
     pub configured_pgdata: PathBuf,
     settings: Settings,
-    /// The settings after the next move. Existing references to the old settings stay valid.
+    /// The member's settings after the next move of its data directory. Existing references to the
+    /// old settings stay valid.
     moved: OnceLock<Box<ResolvedSettings>>,
 }
 

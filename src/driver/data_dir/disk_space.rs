@@ -28,7 +28,8 @@ use crate::{PgDatabase, blocking};
 
 /// Timeout for measuring the primary's data size.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(9);
-/// Cache lifetime of the measured size, which is only reused while waiting for disk space.
+/// Cache lifetime of the primary's measured data size, which is only reused while a clone waits for
+/// disk space.
 const MEASUREMENT_TTL: Duration = Duration::from_secs(60);
 
 /// Measured size of a primary's data.
@@ -44,14 +45,14 @@ pub(crate) struct SourceSize {
 
 /// Bytes that a clone writes to one file system.
 struct DiskDemand {
-    /// A directory on that file system.
+    /// A directory on the file system that the clone writes to.
     path: PathBuf,
     bytes: u64,
 }
 
 impl DiskDemand {
-    /// Returns the required free space, including the reserve that must remain and the WAL written
-    /// meanwhile.
+    /// Returns the free space that a clone needs on one file system, including the reserve that
+    /// must remain and the WAL written meanwhile.
     fn needed(&self) -> u64 {
         let reserve = space(&self.path).map_or(0, |s| s.critical_bytes()) + CRITICAL_BYTES_MIN;
         self.bytes.saturating_add(reserve)
@@ -100,7 +101,8 @@ impl PgDatabase {
         if let Some(size) = cached.filter(is_new) {
             return Ok(size);
         }
-        // The copy needs this list too, so a failure must surface now, while the standby still runs.
+        // The copy needs this list too, so a failure must surface now, while the standby still
+        // runs.
         let remote = self.remote(&duty.address)?;
         let tablespaces = remote.tablespaces(QUERY_TIMEOUT).await.map_err(error::sql)?;
         let (address, at) = (duty.address.clone(), Instant::now());
@@ -118,8 +120,8 @@ impl PgDatabase {
     }
 }
 
-/// Splits a clone by file system, starting with that of the data directory. Also tests that every
-/// directory can be created.
+/// Computes the bytes that a clone writes to each file system, starting with that of the data
+/// directory. Also tests that every directory can be created.
 fn disk_demands(
     layout: &Layout,
     old: Option<&Path>,
@@ -194,7 +196,8 @@ pub(crate) fn wal_disk(
     own.map_or_else(|| layout.wal_disk(), |own| Ok(Some(own.dir)))
 }
 
-/// Moves displaced WAL back to its own disk, unless that disk still lacks the space.
+/// Moves WAL that was relocated into the data directory for lack of space back to the WAL disk,
+/// unless that disk still lacks the space.
 pub(crate) fn move_wal_back(
     layout: &Layout,
     user: &OsUser,

@@ -22,19 +22,19 @@ use tracing::{debug, warn};
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
-/// Interval between scans for anything that would start a competing server. There may be hundreds
-/// of units to read.
+/// Interval between scans for autostart units that would start a competing PostgreSQL server. There
+/// may be hundreds of units to read.
 const AUTOSTART_SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of bytes read from each log file.
+/// Maximum number of bytes read from each server log file when scanning for errors.
 const LOG_BYTES_MAX: u64 = 64 << 10;
 /// Disk-full messages of the C library and PostgreSQL.
 const NO_SPACE: &[&[u8]] = &[b"No space left on device", b"Disk quota exceeded"];
 
-/// Size of each log file at an earlier time.
+/// Size of each server log file at an earlier time, from which newly logged lines are read.
 pub(crate) type LogOffsets = BTreeMap<PathBuf, u64>;
 
-/// Flags of the scans in progress, and their cached results. A hung scan keeps its flag set, so
-/// that no second one starts.
+/// In-progress flags and cached results of the background disk scans. A hung scan keeps its flag
+/// set, so that no second one starts.
 #[derive(Default)]
 pub(crate) struct DiskScanner {
     scanning: AtomicBool,
@@ -50,13 +50,13 @@ pub(crate) struct DiskScanner {
 /// Cached result of the scan for anything that would start a competing server.
 #[derive(Debug, Default)]
 struct AutostartScan {
-    /// Time of the last scan.
+    /// Time of the last scan for autostart units.
     at: Option<Instant>,
-    /// Number of times that the result was invalidated.
+    /// Number of times that the cached result of the autostart scan was invalidated.
     round: u64,
-    /// Step that disables each finding.
+    /// For each PostgreSQL autostart found, the step that disables it.
     steps: Vec<String>,
-    /// Error that left the last scan incomplete, if any.
+    /// Error that left the last autostart scan incomplete, if any.
     error: Option<String>,
 }
 
@@ -65,8 +65,8 @@ impl AutostartScan {
         self.at.is_none_or(|at| at.elapsed() >= AUTOSTART_SCAN_INTERVAL)
     }
 
-    /// Stores the result of a scan that started in `round`. A failed scan keeps the earlier
-    /// findings.
+    /// Stores the result of an autostart scan that started in `round`. A failed scan keeps the
+    /// earlier findings.
     fn store(&mut self, round: u64, found: std::result::Result<Vec<String>, String>) {
         if round != self.round {
             return;
@@ -176,7 +176,8 @@ impl PgDatabase {
         (scan.steps.clone(), scan.error.clone())
     }
 
-    /// Measures the set-aside directories in the background, once per list. This can take minutes.
+    /// Measures the size of the set-aside data directories in the background, once for each list of
+    /// directories. This can take minutes.
     fn measure_set_aside(&self, aside: &[set_aside::SetAsideDir]) {
         if aside.is_empty() {
             return;
@@ -197,7 +198,8 @@ impl PgDatabase {
         }));
     }
 
-    /// Records the sizes of the log files before a start.
+    /// Records the sizes of the server log files before PostgreSQL starts, so that only new lines
+    /// are scanned for errors.
     pub(crate) async fn record_log_offsets(&self) -> Result<()> {
         let dir = self.settings.layout.log_dir.clone();
         let offsets = blocking(move || log_sizes(&dir)).await?;
@@ -246,8 +248,8 @@ fn logged_disk_full(dir: &Path, offsets: &LogOffsets) -> bool {
     })
 }
 
-/// Returns the end of what was appended to each text log since `offsets`, most recently modified file
-/// last.
+/// Returns the end of what was appended to each text log since `offsets`, most recently modified
+/// file last.
 pub(crate) fn new_log_tails(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
     read_new_logs(dir, offsets, |from, to| from.max(to.saturating_sub(LOG_BYTES_MAX)))
 }

@@ -87,7 +87,7 @@ impl PgDatabase {
             .map_err(error::file)
     }
 
-    /// Reads the run state, if one was saved for `guard`.
+    /// Reads the saved state of the PostgreSQL run under `guard`, if there is one.
     pub(crate) async fn read_run(&self, guard: &GuardId) -> Option<RunState> {
         let path = self.settings.run_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await.ok()?.ok()??;

@@ -140,7 +140,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Fails if the running server may have switched to a timeline outside the duty's lineage.
+    /// Fails if the running standby may have switched to a timeline outside the lineage that it is
+    /// assigned to follow.
     async fn ensure_on_lineage(&self, duty: &StandbyDuty) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         let bytes = self.segment_bytes().await?;

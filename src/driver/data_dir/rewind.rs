@@ -43,8 +43,8 @@ impl Default for DataDirChange {
 }
 
 impl DataDirChange {
-    /// Waits for a canceled change to finish. Until then the state of the data directory is
-    /// unknown.
+    /// Waits for a canceled change of the data directory, such as a rewind, to finish. Until then
+    /// the state of the directory is unknown.
     pub(crate) async fn finished(&self) -> Result<()> {
         let mut in_progress = self.0.subscribe();
         let ended =
@@ -59,7 +59,7 @@ impl DataDirChange {
     }
 }
 
-/// Marks the change as finished on drop, whatever its outcome.
+/// Marks a change of the data directory as finished on drop, whatever its outcome.
 pub(crate) struct DataDirChangeGuard(Arc<watch::Sender<bool>>);
 
 impl Drop for DataDirChangeGuard {
@@ -77,8 +77,8 @@ impl PgDatabase {
         self.await_primary(duty, true).await.map(drop)
     }
 
-    /// See [`quorate_agent::driver::StandbyRole::prepare_rewind`]. This also runs in a task: copying
-    /// the WAL runs to completion, and nothing else touches the directory until then.
+    /// See [`quorate_agent::driver::StandbyRole::prepare_rewind`]. This also runs in a task:
+    /// copying the WAL runs to completion, and nothing else touches the directory until then.
     pub(crate) async fn prepare_rewind(&self, duty: &StandbyDuty) -> Result<Option<String>> {
         self.ensure_stopped()?;
         self.rewind_task.finished().await?;
@@ -230,7 +230,7 @@ impl PgDatabase {
     }
 }
 
-/// Moves displaced WAL back to its own disk.
+/// Moves WAL that was relocated into the data directory for lack of space back to the WAL disk.
 async fn restore_wal_disk(layout: &Layout, user: &OsUser) {
     let (layout, user) = (layout.clone(), user.clone());
     let result = blocking(move || disk_space::move_wal_back(&layout, &user)).await;

@@ -35,12 +35,12 @@ const SPAWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for attaching to a guard that may be alive. No lease lasts longer without a renewal, and
 /// an unresponsive guard cannot be armed.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that the guard has to kill its tree before it is killed itself. That also kills the tree,
-/// without waiting for the guard.
+/// Time that the guard has to kill its process tree before the agent kills the guard. That also
+/// kills the tree, without waiting for the guard.
 const KILL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout for proving that all processes of a tree have exited.
 const EXIT_PROOF_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a guard may take to notice an exit that the kernel has already reported.
+/// Time that a guard may take to notice a process exit that the kernel has already reported.
 const GUARD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Clean shutdown timeouts of a standby that keeps making progress, and of a primary.
 const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(50);
@@ -54,8 +54,8 @@ const ASSUMED_EXIT_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct GuardHandle {
     pub client: GuardClient,
     pub fencing: FencingKind,
-    /// Cleared when this tree is reported gone, so that its late events do not affect the next
-    /// tree.
+    /// Whether this is the current process tree. Cleared when the tree is reported gone, so that
+    /// its late events do not affect the next one.
     current: Arc<AtomicBool>,
 }
 
@@ -402,8 +402,8 @@ impl PgDatabase {
         Ok(proof)
     }
 
-    /// Publishes that no tree exists, but only on a change. Otherwise a task that failed after an
-    /// earlier proof would be woken to fail again at once.
+    /// Publishes that no PostgreSQL process tree exists, but only on a change. Otherwise a task
+    /// that failed after an earlier exit proof would be woken to fail again at once.
     fn publish_no_tree(&self) {
         let changed =
             |now: &mut ProcessTree| std::mem::replace(now, ProcessTree::None) != ProcessTree::None;
@@ -433,7 +433,8 @@ impl PgDatabase {
         }
     }
 
-    /// Removes stale lock files and shared memory. Call this only after an exit proof.
+    /// Removes PostgreSQL's stale lock files and shared memory. Call this only after all its
+    /// processes are proven to have exited.
     async fn remove_stale_locks(&self) -> Result<()> {
         let (layout, port) = (self.settings.layout.clone(), self.settings.port);
         let user = self.user.clone();
@@ -463,7 +464,7 @@ impl PgDatabase {
         stop::stop(self, limit).await
     }
 
-    /// Kills the tree and waits for the postmaster to exit.
+    /// Kills the PostgreSQL process tree and waits for the postmaster to exit.
     pub(crate) async fn kill_and_wait(&self) -> Result<()> {
         self.kill().await?;
         if self.exits_within(EXIT_PROOF_TIMEOUT).await {
@@ -487,7 +488,8 @@ impl PgDatabase {
     }
 }
 
-/// Waits until the tree stops running. Returns the reason and whether it was killed.
+/// Waits until the PostgreSQL process tree stops running. Returns the reason and whether it was
+/// killed.
 async fn await_exit(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
     let over = |state: &TreeState| {
         matches!(state, TreeState::PostmasterExited(_) | TreeState::Empty(_) | TreeState::Lost)

@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::server::{PgServer, StepDriver};
 use crate::{PgDatabase, STATEMENT_TIMEOUT};
 
-/// Timeout of the first checkpoint after activation.
+/// Timeout of a new primary's first checkpoint after it opens for writes.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PgDatabase {

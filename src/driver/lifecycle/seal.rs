@@ -40,7 +40,8 @@ impl PgDatabase {
         self.worker_session.put(session);
         let position = sealed?;
         self.state.lock_unpoisoned().process.following = None;
-        // A restart would lose the evidence, so the worker has to record it first. Such a member is not promoted.
+        // A restart would lose the evidence, so the worker has to record it first. Such a member is
+        // not promoted.
         if !self.state.lock_unpoisoned().process.only_sealed && position.unreadable.is_none() {
             self.ensure_no_partial_timeline_switch(position.wal_epoch.timeline()).await?;
         }

@@ -15,26 +15,29 @@ use crate::{PgDatabase, blocking};
 
 /// Time without progress after which a start counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A server is working if its processes use at least one CPU divided by this number. A server that
-/// waits for WAL polls ten times a second, which uses far less.
+/// A starting PostgreSQL server counts as making progress if its processes use at least one CPU
+/// divided by this number. A server that waits for WAL polls ten times a second, which uses far
+/// less.
 const CPU_SHARE_DIVISOR: u64 = 50;
-/// Minimum interval between samples. Over a shorter one, a single tick would be significant.
+/// Minimum interval between CPU usage samples of a starting server. Over a shorter one, a single
+/// clock tick would be significant.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(4);
 /// Time after the last "starting" response for which the server is still assumed to be starting.
 const STARTING_STATUS_TTL: Duration = Duration::from_secs(10);
 /// Length of a kernel clock tick.
 const TICK: Duration = Duration::from_millis(10);
-/// Maximum number of characters reported from a log line.
+/// Maximum number of characters of the server log line that is quoted when reporting a stalled
+/// start.
 const CHARS_MAX: usize = 250;
 
 /// Progress of a server start.
 #[derive(Debug, Default)]
 pub(crate) struct StartProgress {
-    /// Times of the latest and the first "starting" response.
+    /// Times at which PostgreSQL last and first responded that it is still starting up.
     starting_responses: Option<(Instant, Instant)>,
-    /// Last load sample and its time.
+    /// Last sample of the starting server's CPU and disk activity, and its time.
     last_sample: Option<(Instant, ProcessLoad)>,
-    /// Time of the last observed progress.
+    /// Time at which the starting server was last seen making progress.
     progressed_at: Option<Instant>,
 }
 
@@ -48,7 +51,7 @@ struct ProcessLoad {
 }
 
 impl StartProgress {
-    /// Records a "starting" response.
+    /// Records that PostgreSQL responded that it is still starting up.
     pub(crate) fn record_starting(&mut self) {
         let now = Instant::now();
         self.starting_responses =
@@ -61,7 +64,8 @@ impl StartProgress {
         (now.duration_since(last) < STARTING_STATUS_TTL).then(|| now.duration_since(first))
     }
 
-    /// Records a sample. Returns the time since the last progress.
+    /// Records a CPU and disk activity sample of a starting server. Returns the time since it last
+    /// made progress.
     fn record_sample(&mut self, load: ProcessLoad, now: Instant) -> Duration {
         if self.last_sample.is_some_and(|(at, _)| now.duration_since(at) < SAMPLE_INTERVAL) {
             return self.stalled_for(now);
@@ -87,7 +91,7 @@ impl StartProgress {
 }
 
 impl PgDatabase {
-    /// Describes the start if it has stalled.
+    /// Returns a description of the stall if PostgreSQL is starting but makes no progress.
     pub(crate) async fn stuck_start(&self) -> Option<String> {
         let now = Instant::now();
         let elapsed = self.state.lock_unpoisoned().process.starting.elapsed(now);
@@ -130,8 +134,8 @@ fn load(postmaster: i32) -> Option<ProcessLoad> {
 const NOISE: [&str; 3] =
     ["the database system is ", "redirecting log output", "Future log output will appear"];
 
-/// Returns the last relevant log message since `marks`, starting at its severity. If noise fills
-/// the end of the logs, the beginning is searched instead.
+/// Returns the last relevant server log message since `marks`, starting at its severity. If
+/// irrelevant messages fill the end of the logs, the beginning is searched instead.
 fn last_line(dir: &Path, marks: &LogOffsets) -> Option<String> {
     let last = |texts: Vec<String>| {
         let lines = texts.iter().flat_map(|text| text.lines()).filter_map(message);
@@ -141,7 +145,7 @@ fn last_line(dir: &Path, marks: &LogOffsets) -> Option<String> {
     last(new_log_tails(dir, marks)).or_else(|| last(new_log_heads(dir, marks)))
 }
 
-/// Strips the arbitrary prefix from a text log line.
+/// Strips the `log_line_prefix` from a line of the text server log.
 fn message(line: &str) -> Option<&str> {
     let (before, _) = line.split_once(":  ")?;
     let level = before.rfind(|c: char| !c.is_ascii_uppercase()).map_or(0, |at| at + 1);

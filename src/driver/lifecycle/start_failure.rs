@@ -15,12 +15,13 @@ use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
-    /// Records the settings that the server is started with.
+    /// Records the settings that PostgreSQL is started with, so that a failed start can be
+    /// attributed to them.
     pub(crate) fn record_start(&self, settings: ServerSettings) {
         self.state.lock_unpoisoned().settings_validation.record_start(settings);
     }
 
-    /// Returns the last server's fatal error, if it logged one since it was started.
+    /// Returns the fatal error that PostgreSQL logged since it was last started, if any.
     pub(crate) async fn read_fatal_error(&self) -> Result<Option<FatalError>> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = {

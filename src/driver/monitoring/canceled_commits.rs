@@ -1,8 +1,8 @@
 //! Raises an alarm when a commit's wait for synchronous standbys was interrupted.
 //!
-//! Such a commit is visible at once, and a failover can lose it. The proxy prevents that for its own
-//! clients. For direct connections PostgreSQL has no setting against it and keeps no counter, so the
-//! server log is the only evidence.
+//! Such a commit is visible at once, and a failover can lose it. The proxy prevents that for its
+//! own clients. For direct connections PostgreSQL has no setting against it and keeps no counter,
+//! so the server log is the only evidence.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +13,19 @@ use tracing::debug;
 
 use crate::{PgDatabase, blocking};
 
-/// How long the alarm stays raised after the last interrupted wait: long enough for alert rules to fire.
+/// How long the alarm stays raised after a commit's wait for synchronous standbys was last
+/// interrupted: long enough for alert rules to fire.
 const ALARM_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// PostgreSQL's warnings for a cancel request and for `pg_terminate_backend`. `lc_messages` is always `C`.
+/// PostgreSQL's warnings for a cancel request and for `pg_terminate_backend`. `lc_messages` is
+/// always `C`.
 const WARNINGS: [&str; 2] = [
     "canceling wait for synchronous replication due to user request",
     "canceling the wait for synchronous replication and terminating connection",
 ];
 
-/// The position in the server log, and when it last showed an interrupted wait.
+/// Read position in the server log, and when the log last showed a commit whose wait for
+/// synchronous standbys was interrupted.
 #[derive(Debug, Default)]
 pub(crate) struct CanceledCommitState {
     log: Option<ServerLogReader>,
@@ -30,7 +33,8 @@ pub(crate) struct CanceledCommitState {
 }
 
 impl PgDatabase {
-    /// Reads the lines logged since the last call. The first call only finds the end of the log.
+    /// Scans new server log lines for interrupted synchronous commit waits, and returns an alarm if
+    /// one was recent. The first call only finds the end of the log.
     pub(crate) async fn canceled_commits(&self) -> Option<Alarm> {
         let log = self.state.lock_unpoisoned().process.canceled_commits.log.take();
         let mut log =

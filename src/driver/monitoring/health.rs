@@ -22,7 +22,7 @@ use crate::{PgDatabase, SessionSlot};
 
 /// Interval between checks for an overdue checkpoint.
 const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Timeout of the small queries that accompany a probe.
+/// Timeout of the small queries that accompany a PostgreSQL health probe.
 const AUXILIARY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Probe connections and cached state for one run of the server.
@@ -37,7 +37,8 @@ pub(crate) struct HealthProbes {
 struct ProbeCache {
     /// Host PID of the postmaster.
     postmaster: Option<i32>,
-    /// PIDs inside the PID namespace.
+    /// PIDs, inside the PID namespace, of the PostgreSQL processes that health probes watch. This
+    /// one is the persistent connection's backend.
     held: Option<i32>,
     writer: Option<i32>,
     checkpointer: Option<i32>,
@@ -50,7 +51,7 @@ struct ProbeCache {
 }
 
 impl HealthProbes {
-    /// Takes any probe session that is open.
+    /// Takes any open SQL session of the health probes.
     pub(crate) fn take_open(&self) -> Option<SqlSession> {
         self.held.take_open().or_else(|| self.writer.take_open())
     }
@@ -136,8 +137,8 @@ impl PgDatabase {
         HealthProbeResult::Ok { flushed: None }
     }
 
-    /// Finds the WAL device once, while the server is healthy, because the lookup can block on the
-    /// disk.
+    /// Finds the block device that holds the WAL. Runs once, while PostgreSQL is healthy, because
+    /// the lookup can block on the disk.
     async fn find_device(&self) {
         if self.probes.memory.lock_unpoisoned().device.is_none() {
             let wal = self.settings.layout.wal_dir();
@@ -221,7 +222,7 @@ impl PgDatabase {
     }
 }
 
-/// Probes the persistent connection, and records the PID of its backend.
+/// Runs the health probe on the persistent connection, and records the PID of its backend.
 async fn held(
     session: &mut SqlSession,
     probes: &HealthProbes,

@@ -23,7 +23,7 @@ use crate::{PgDatabase, awake};
 /// 28.11).
 const WAL_WAIT_EVENTS: [&str; 2] = ["RecoveryRetrieveRetryInterval", "RecoveryWalStream"];
 
-/// Cached facts about the running server.
+/// Cached results of polling the running PostgreSQL: whether it has responded, and its role.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LastObservation {
     /// Whether the server has ever responded.
@@ -121,13 +121,13 @@ fn is_starting(error: &connection::Error, last: LastObservation) -> bool {
 }
 
 enum RoleStatus {
-    /// Includes the oldest client transaction.
+    /// Status of a primary, with its oldest client transaction.
     Primary(PrimaryStatus, Option<OpenTransaction>),
     Standby(StandbyStatus),
 }
 
 impl RoleStatus {
-    /// Extracts the details that are only displayed.
+    /// Extracts the PostgreSQL status details that are used only for display.
     fn server(&self) -> ServerDetails {
         let (status, oldest) = match self {
             Self::Standby(status) => {
@@ -158,7 +158,8 @@ impl RoleStatus {
     }
 }
 
-/// Queries the status, trying the last known role first because it rarely changes.
+/// Queries PostgreSQL's replication status, trying the last known role first because it rarely
+/// changes.
 async fn query_status(
     session: &mut SqlSession,
     primary: bool,

@@ -29,15 +29,16 @@ use crate::{PgDatabase, blocking};
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRIAL_START_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The state of the checks for one run of PostgreSQL.
+/// State of the failover readiness checks for one run of PostgreSQL.
 #[derive(Default)]
 pub(crate) struct ReadinessCache {
     libdir: Option<PathBuf>,
-    /// The executable and the WAL receiver's library as they were at the first check.
+    /// Fingerprints of the PostgreSQL executable and the WAL receiver's library at the first
+    /// readiness check, to detect their replacement.
     original: BTreeMap<PathBuf, Option<FileFingerprint>>,
     /// Extension libraries that were loaded successfully, and need not be again until they change.
     loaded: BTreeMap<PathBuf, FileFingerprint>,
-    /// The replaced files with which a trial start last succeeded, and when.
+    /// The replaced PostgreSQL binaries with which a test start last succeeded, and when.
     started: Option<(BTreeSet<PathBuf>, Instant)>,
 }
 
@@ -218,7 +219,7 @@ impl PgDatabase {
     }
 }
 
-/// The description of a defect, if one was found.
+/// Result of a failover readiness check: the description of a defect, if one was found.
 type Defect = std::result::Result<Option<String>, connection::Error>;
 
 fn verdict(subject: &str, found: Defect) -> CheckResult {

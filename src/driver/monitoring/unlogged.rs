@@ -12,14 +12,16 @@ use quorate_types::lock::MutexExt;
 use crate::PgDatabase;
 use crate::error::{self, Result};
 
-/// Maximum number of names that are reported.
+/// Maximum number of unlogged table names that are reported.
 const NAMES_MAX: usize = 10;
-/// Maximum number of databases that are scanned in one maintenance round.
+/// Maximum number of databases that are scanned for unlogged tables in one maintenance round.
 const SCANS_MAX: usize = 4;
 const SCAN_TIMEOUT: Duration = Duration::from_millis(500);
-/// A database is scanned this often even if its statistics do not change, as with `track_counts = off`.
+/// Interval at which a database is rescanned for unlogged tables even if its statistics do not
+/// change, as with `track_counts = off`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
-/// The interval between two scans of a database is at least this multiple of the last scan's duration.
+/// The interval between two scans of a database for unlogged tables is at least this multiple of
+/// the last scan's duration.
 const COST_FACTOR: u32 = 100;
 
 const DATABASES: &str = "\
@@ -31,14 +33,15 @@ const TABLES: &str = "\
 SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER () AS total
 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1";
 
-/// The last scan of each database.
+/// The last scan for unlogged tables in each database.
 pub(crate) type Scans = BTreeMap<String, Scan>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Scan {
     at: Instant,
     took: Duration,
-    /// The database's count of changed rows before the scan; `None` if the scan failed.
+    /// The database's count of changed rows before it was scanned for unlogged tables; `None` if
+    /// the scan failed.
     changes: Option<i64>,
     tables: Tables,
 }

@@ -108,16 +108,16 @@ impl PgDatabase {
         }
     }
 
-    /// Records the errors in the current files before new ones are written, so that the new
-    /// settings are not blamed for them.
+    /// Records the errors in the current configuration files before new ones are written, so that
+    /// the new settings are not blamed for them.
     pub(crate) async fn record_existing_file_errors(&self, session: &mut SqlSession) -> Result<()> {
         let found = self.config_file_errors(session).await?;
         self.state.lock_unpoisoned().settings_validation.record_existing_errors(&found);
         Ok(())
     }
 
-    /// Returns PostgreSQL's errors for the current files, without warnings. A rule that cannot
-    /// match, such as a TLS rule while TLS is off, is still accepted.
+    /// Returns PostgreSQL's errors for the current configuration files, without warnings. An access
+    /// rule that cannot match, such as a TLS rule while TLS is off, is still accepted.
     async fn config_file_errors(&self, session: &mut SqlSession) -> Result<Vec<ConfigFileError>> {
         let found = pg_settings::file_errors(session, self.binaries.major()).await;
         let mut found = found.map_err(error::sql)?;

@@ -27,18 +27,18 @@ use quorate_postgres::process::start::{self, ServerRunState};
 use quorate_postgres::sql::connection::{self, Connection};
 use quorate_postgres::sql::session::SqlSession;
 
-/// Equal on all members, because a standby must not have a lower value than its primary (PostgreSQL
-/// manual, section 27.4.3).
+/// Value of `max_wal_senders`. It is equal on all members, because a standby must not have a lower
+/// value than its primary (PostgreSQL manual, section 27.4.3).
 pub(crate) const WAL_SENDERS_MAX: u32 = 32;
 const REPLICATION_SLOTS_MAX: u32 = 32;
 
-/// Free space that exceeds the WAL written in the seconds until a standby has connected to its
-/// primary.
+/// Free space on the WAL disk that counts as ample: more than the WAL written in the seconds until
+/// a standby has connected to its primary.
 const WAL_HEADROOM_BYTES: u64 = 1 << 30;
 
 /// Timeout for resolving a host name. Cached addresses are returned sooner.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Maximum number of addresses tried per host.
+/// Maximum number of resolved IP addresses tried when connecting to another member's host.
 const ADDRESSES_MAX: usize = 4;
 /// Interval between DNS lookups of all other members.
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -89,7 +89,8 @@ impl PgDatabase {
         synchronous(sync, &self.settings.keyring.names).render()
     }
 
-    /// Builds the standby role for `duty`.
+    /// Builds the replication settings with which a standby follows the upstream assigned in
+    /// `duty`.
     pub(crate) async fn standby_role(
         &self,
         duty: &StandbyDuty,
@@ -110,14 +111,15 @@ impl PgDatabase {
         })
     }
 
-    /// Checks whether the WAL disk has too much free space to fill up within seconds.
+    /// Checks whether the WAL disk has enough free space that it cannot fill up within seconds.
     async fn has_wal_headroom(&self) -> bool {
         let wal = self.settings.layout.wal_dir();
         let space = blocking(move || disk::space(&wal)).await;
         space.is_ok_and(|space| space.is_ok_and(|space| space.free_bytes >= WAL_HEADROOM_BYTES))
     }
 
-    /// Rebuilds the role of a reattached standby, which connected to its primary long ago.
+    /// Rebuilds the replication settings of a running standby that the agent has reattached to, and
+    /// that connected to its primary long ago.
     pub(crate) async fn reattached_role(&self, run: &RunRole) -> Option<ReplicationRole> {
         let RunRole::Following { epoch, address } = run else { return None };
         let (host, port) = host_and_port(address).ok()?;
@@ -186,7 +188,7 @@ impl PgDatabase {
         });
     }
 
-    /// Builds the configuration, using only parameters that PostgreSQL accepts.
+    /// Builds PostgreSQL's configuration files, using only parameters that PostgreSQL accepts.
     pub(crate) async fn config_files(
         &self,
         role: ReplicationRole,

@@ -1,4 +1,5 @@
-//! Early warnings: conditions that do no harm yet, but will stop writes, lose rows or fail a copy later.
+//! Early warnings: conditions that do no harm yet, but will stop writes, lose rows or fail a copy
+//! later.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,11 +13,12 @@ use crate::error::{self, Result};
 use crate::maintenance::quoted;
 use crate::{PgDatabase, blocking};
 
-/// A file is created before it gets its owner, so newer ones are not reported.
+/// Minimum age of a data directory file before it is reported as unreadable, because a file is
+/// created before it gets its owner.
 const FILE_AGE_MIN: Duration = Duration::from_secs(2);
 
-/// The database with the highest age beyond its threshold. Autovacuum starts freezing only at `*_freeze_max_age`, so
-/// a lower age is normal.
+/// Query for the database whose transaction ID age is furthest beyond its wraparound warning
+/// threshold. Autovacuum starts freezing only at `*_freeze_max_age`, so a lower age is normal.
 const OLDEST_DATABASE: &str = "\
 SELECT d.datname, a.kind, a.age FROM pg_database d, LATERAL (VALUES
  ('transaction', age(d.datfrozenxid), 'autovacuum_freeze_max_age'),
@@ -45,8 +47,8 @@ pub(crate) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>
     rows.first().map(alarm).transpose().map_err(error::sql)
 }
 
-/// Subscriptions that lose rows at a failover. They are not altered automatically: `off` may be deliberate, and
-/// waiting for standbys slows the apply worker down.
+/// Subscriptions that lose rows at a failover. They are not altered automatically: `off` may be
+/// deliberate, and waiting for standbys slows the apply worker down.
 pub(crate) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Result<Vec<Alarm>> {
     let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {
         let (name, database) = (row.text("subname")?, row.text("datname")?);
@@ -65,7 +67,8 @@ pub(crate) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Resu
 }
 
 impl PgDatabase {
-    /// Warns of a file at the top of the data directory that `pg_basebackup` and `pg_rewind` would fail on.
+    /// Warns of a file at the top of the data directory that `pg_basebackup` and `pg_rewind` would
+    /// fail on.
     pub(crate) async fn unreadable_file(&self) -> Result<Option<Alarm>> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         let found = blocking(move || first_unreadable(&pgdata, user.uid())).await?;

@@ -79,8 +79,8 @@ impl PgDatabase {
         Ok(report.bounded())
     }
 
-    /// Waits until this session has loaded the latest files, because each session tracks pending
-    /// restarts separately.
+    /// Waits until this SQL session has loaded the latest configuration files, because each session
+    /// tracks pending restarts separately.
     async fn await_loaded(&self, session: &mut SqlSession) -> Result<()> {
         let requested_us = self.state.lock_unpoisoned().process.reloaded_us;
         let started = Instant::now();
@@ -157,8 +157,8 @@ impl PgDatabase {
     }
 }
 
-/// Converts a setting that is pending a restart. One changed by ALTER SYSTEM is not in the cluster
-/// configuration, and the server may fail to restart with it.
+/// Converts a setting that is pending a restart to an entry of the settings report. One changed by
+/// ALTER SYSTEM is not in the cluster configuration, and the server may fail to restart with it.
 fn pending(found: pg_settings::PendingChange) -> PendingSetting {
     let pg_settings::PendingChange { name, running, wanted, from_alter_system: by_system } = found;
     let first = match by_system {

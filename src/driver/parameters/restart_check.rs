@@ -19,33 +19,37 @@ use crate::parameters::conf::ConfigFiles;
 use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, blocking};
 
-/// Interval between checks after a success.
+/// Interval between checks that PostgreSQL would start again, after a successful check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// Interval between checks after a failure, so that the operator soon sees a fix take effect.
+/// Interval between checks that PostgreSQL would start again, after a failed check. It is short so
+/// that the operator soon sees a fix take effect.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// Delay before the first check. A server that has just started has shown that it can.
+/// Delay before the first check that PostgreSQL would start again. A server that has just started
+/// has shown that it can.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(30);
 
-/// Timeout of a check. It is less than what remains of a maintenance round that also validated
-/// settings.
+/// Timeout of the check that PostgreSQL would start again. It is less than what remains of a
+/// maintenance round that also validated settings.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for resolving the listen addresses.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Result of the last restart check.
+/// Result of the last check that the running PostgreSQL would start again.
 #[derive(Default)]
 pub(crate) struct RestartCheck {
-    /// Current operator settings, and when they were last checked or first seen.
+    /// The operator's current PostgreSQL settings, and when they were first seen or last checked
+    /// for a successful restart.
     last_check: Option<(ServerSettings, Instant)>,
-    /// Whether a check has completed with those settings.
+    /// Whether the check that PostgreSQL would start again has completed with the current settings.
     checked: bool,
-    /// Error that a start would fail with.
+    /// Error that PostgreSQL would fail with if it were restarted.
     error: Option<String>,
 }
 
 impl RestartCheck {
-    /// Checks whether a restart check is due. Changed settings first get a short delay.
+    /// Returns whether it is time to check that PostgreSQL would start again. Changed settings
+    /// first get a short delay.
     fn is_due(&mut self, settings: &ServerSettings, now: Instant) -> bool {
         let interval = match (self.checked, &self.error) {
             (false, _) => FIRST_CHECK_DELAY,

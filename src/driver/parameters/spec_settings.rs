@@ -20,8 +20,9 @@ use crate::parameters::conf::{ConfigFiles, WAL_SENDERS_MAX, parse_parameters};
 use crate::parameters::validation::{ServerSettings, SettingsRecord, SettingsRejection};
 use crate::{PgDatabase, blocking};
 
-/// Validation timeouts. A maintenance round has less than twice the first. At startup the timeout
-/// is shorter, so that the wait does not cause a failover.
+/// Timeouts for validating the operator's settings with PostgreSQL. A maintenance round lasts less
+/// than twice the regular timeout. The timeout at startup is shorter, so that the wait does not
+/// cause a failover.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 const START_VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -112,8 +113,8 @@ impl PgDatabase {
         })
     }
 
-    /// Returns the parameters on disk, with the rules of `wanted` if they are well formed, and the
-    /// raw file.
+    /// Returns the parameters in `quorate.spec.conf` combined with the access rules of `wanted`, if
+    /// those are well formed, and the file's raw content.
     async fn settings_on_disk(&self, wanted: ServerSettings) -> Result<(ServerSettings, Vec<u8>)> {
         let path = self.settings.layout.pgdata.join("quorate.spec.conf");
         let text = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
@@ -260,7 +261,7 @@ pub(crate) fn may_be_too_low(
 }
 
 impl ConfigFiles {
-    /// Returns the operator's settings in these files.
+    /// Returns the operator's settings contained in this set of PostgreSQL configuration files.
     pub(crate) fn server_settings(&self) -> ServerSettings {
         ServerSettings {
             parameters: self.settings.operator.clone(),
@@ -269,7 +270,7 @@ impl ConfigFiles {
         }
     }
 
-    /// Replaces the operator's settings in these files.
+    /// Replaces the operator's settings in this set of PostgreSQL configuration files.
     pub(crate) fn with_server_settings(mut self, settings: ServerSettings, major: u32) -> Self {
         self.rules.slot_sync = conf::syncs_slots(major, &settings.parameters);
         self.settings.operator = settings.parameters;

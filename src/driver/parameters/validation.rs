@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// Consecutive failed starts with new settings after which the last known-good ones are tried.
 const START_FAILURES_MAX: u32 = 2;
-/// Maximum number of remembered settings that failed to start.
+/// Maximum number of remembered sets of settings with which PostgreSQL failed to start.
 const FAILED_SETTINGS_MAX: usize = 4;
 /// Interval at which settings that were rejected before use are validated again.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(20);
@@ -37,7 +37,8 @@ impl ServerSettings {
         Self { parameters, hba, ident }
     }
 
-    /// Returns the parameter that `message` mentions, or an empty string.
+    /// Returns the configured PostgreSQL parameter that the error `message` mentions, or an empty
+    /// string.
     pub(crate) fn parameter_in(&self, message: &str) -> String {
         let is_separator = |c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c));
         let message = message.to_ascii_lowercase();
@@ -64,7 +65,7 @@ impl KnownGoodSettings {
     }
 }
 
-/// Persistent validation state.
+/// Persistent state of PostgreSQL settings validation, including the last known-good settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SettingsRecord {
     /// Last settings that a running server accepted.
@@ -83,9 +84,9 @@ pub(crate) struct SettingsRecord {
 #[derive(Debug, Clone)]
 struct StartFailure {
     settings: ServerSettings,
-    /// Number of failures since a server last responded.
+    /// Number of failed starts with these settings since PostgreSQL last responded.
     count: u32,
-    /// The last fatal error.
+    /// PostgreSQL's fatal error from the last failed start with these settings.
     message: String,
 }
 
@@ -106,14 +107,14 @@ pub(crate) struct SettingsRejection {
 /// Validation state of the operator's settings.
 #[derive(Default)]
 pub(crate) struct SettingsValidator {
-    /// Persistent state, once loaded.
+    /// Persistent record of the known-good PostgreSQL settings, once loaded.
     pub record: Option<SettingsRecord>,
-    /// Whether the last server was killed. If so it logged no fatal error, and earlier errors are
-    /// not the cause.
+    /// Whether the last PostgreSQL server was killed. If so it logged no fatal error, and earlier
+    /// errors are not why it exited.
     pub killed: bool,
     /// Settings last validated before use, and the rejection, if any.
     validated: Option<(ServerSettings, Option<SettingsRejection>)>,
-    /// Time of that validation.
+    /// Time at which PostgreSQL settings were last validated before use.
     validated_at: Option<Instant>,
     /// Settings whose validation did not complete, and the reason.
     validation_error: Option<(ServerSettings, String)>,
@@ -129,13 +130,12 @@ pub(crate) struct SettingsValidator {
     existing_errors: BTreeSet<String>,
 }
 
-/// Queries.
 impl SettingsValidator {
     fn good(&self) -> Option<&KnownGoodSettings> {
         self.record.as_ref()?.good.as_ref()
     }
 
-    /// Returns other settings that have worked before, best first.
+    /// Returns other PostgreSQL settings that have worked before, as fallbacks, best first.
     pub(crate) fn alternatives<'a, 'w>(
         &'a self,
         wanted: &'w ServerSettings,
@@ -195,10 +195,10 @@ impl SettingsValidator {
     }
 }
 
-/// Validation before use.
+/// Validation of PostgreSQL settings before they are written to the configuration files.
 impl SettingsValidator {
-    /// Checks whether a rejection should be reevaluated. A missing file may have been installed on
-    /// this node since.
+    /// Checks whether rejected PostgreSQL settings should be validated again. A missing file may
+    /// have been installed on this node since.
     pub(crate) fn is_stale(&self, wanted: &ServerSettings, now: Instant) -> bool {
         let refused = self.validated.as_ref().is_some_and(|(j, v)| j == wanted && v.is_some());
         let again = |at| now.saturating_duration_since(at) >= REVALIDATE_INTERVAL;
@@ -250,9 +250,9 @@ impl SettingsValidator {
     }
 }
 
-/// Starts and failed starts.
+/// Tracking of PostgreSQL starts, to attribute failed ones to the settings.
 impl SettingsValidator {
-    /// Records a start with these settings.
+    /// Records that PostgreSQL is being started with these settings.
     pub(crate) fn record_start(&mut self, settings: ServerSettings) {
         (self.started_with, self.killed, self.checked) = (Some(settings), false, None);
     }
@@ -338,15 +338,15 @@ impl SettingsValidator {
     }
 }
 
-/// Checks on the running server.
+/// Verification of reloaded settings on the running PostgreSQL.
 impl SettingsValidator {
     /// Checks whether these settings were verified on the running server.
     pub(crate) fn is_checked(&self, running: &ServerSettings) -> bool {
         self.checked.as_ref().is_some_and(|(of, _)| of == running)
     }
 
-    /// Records the errors in the current files before new ones are written, so that the new
-    /// settings are not blamed for them.
+    /// Records the errors in the current configuration files before new ones are written, so that
+    /// the new settings are not blamed for them.
     pub(crate) fn record_existing_errors(&mut self, found: &[ConfigFileError]) {
         self.existing_errors = found.iter().map(ConfigFileError::text).collect();
     }

@@ -22,20 +22,25 @@ use quorate_types::lock::MutexExt;
 
 use crate::PgDatabase;
 
-/// How long the alarm stays raised after an impostor's last connection was terminated.
+/// How long the alarm about a replication client that impersonates a standby stays raised after its
+/// last connection was terminated.
 const ALARM_TTL: Duration = Duration::from_secs(60);
 
-/// A younger walsender may serve the real member, which has not reported to the leader yet.
+/// Minimum age of a walsender before it is treated as serving a clone of a member. A younger one
+/// may serve the real member, which has not reported to the leader yet.
 const CLONE_AGE_MIN: Duration = Duration::from_secs(4);
 
-/// Suspected and terminated impostors.
+/// Replication clients that are suspected of impersonating a synchronous standby, or were
+/// terminated for it.
 #[derive(Debug, Default)]
 pub(crate) struct ImpostorState {
-    /// PIDs of the walsenders suspected in the last round.
+    /// PIDs of the walsenders whose clients were suspected in the last round of impersonating a
+    /// standby.
     suspects: BTreeSet<i32>,
     /// The members in whose name another server streams, according to the leader.
     pub impersonated: BTreeSet<MemberName>,
-    /// Terminated impostors, by the name that they used.
+    /// Replication clients that were terminated for impersonating a standby, by the name that they
+    /// used.
     terminated: BTreeMap<String, TerminatedImpostor>,
 }
 
@@ -44,7 +49,8 @@ struct TerminatedImpostor {
     last: Instant,
     count: u64,
     client: String,
-    /// Whether it held the member's slot.
+    /// Whether the impersonating client also held the member's replication slot, as a clone of the
+    /// member would.
     cloned: bool,
 }
 
@@ -65,8 +71,9 @@ fn suspects(status: &PrimaryStatus, names: &StandbyNames) -> BTreeMap<i32, Strin
 }
 
 impl PgDatabase {
-    /// Terminates walsenders that were suspected twice in a row, because slots and walsenders are
-    /// not read atomically. Failures are retried in the next round.
+    /// Terminates walsenders whose clients were suspected twice in a row of impersonating a
+    /// standby. Once is not enough, because slots and walsenders are not read atomically. Failures
+    /// are retried in the next round.
     pub(crate) async fn terminate_impostors(
         &self,
         session: &mut SqlSession,
@@ -135,7 +142,8 @@ impl PgDatabase {
         }
     }
 
-    /// Returns alarms for recently terminated impostors.
+    /// Returns alarms for replication clients that were recently terminated for impersonating a
+    /// standby.
     pub(crate) fn impostor_alarms(&self) -> Vec<Alarm> {
         let terminated = &mut self.state.lock_unpoisoned().process.impostors.terminated;
         terminated.retain(|_, e| e.last.elapsed() < ALARM_TTL);

@@ -21,7 +21,7 @@ use crate::{PgDatabase, blocking};
 /// Interval between checks for the operator's own TLS settings.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Timeout of that check. A start and a failover wait for it.
+/// Timeout of the check for the operator's own TLS settings. A start and a failover wait for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for finding the existing certificate when reattaching to a server.
@@ -98,7 +98,8 @@ impl PgDatabase {
         if let Some(cached) = cached {
             return Ok(cached);
         }
-        // Not in the data directory: PostgreSQL refuses one that is being restored, and the answer is cached.
+        // Not in the data directory: PostgreSQL refuses one that is being restored, and the answer
+        // is cached.
         let result = tls::is_supported(&self.binaries, &self.user, Path::new("/")).await;
         let built_in = result.map_err(error::run)?;
         info!(built_in, "whether PostgreSQL can encrypt");

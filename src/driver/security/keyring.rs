@@ -22,7 +22,7 @@ use tracing::info;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
-/// Timeout of a local login.
+/// Timeout for logging in to the local PostgreSQL to test an internal role's password.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// SQLSTATE `invalid_password`.
 const INVALID_PASSWORD: &str = "28P01";
@@ -33,13 +33,14 @@ pub struct RolePasswords(Arc<RwLock<PasswordSets>>);
 
 #[derive(Debug)]
 struct PasswordSets {
-    /// Passwords in use.
+    /// Internal role passwords that this member currently logs in with.
     active: Arc<Credentials>,
-    /// Passwords derived from the current secret.
+    /// Internal role passwords derived from the current node secret.
     target: Arc<Credentials>,
-    /// Passwords derived from the previous secret.
+    /// Internal role passwords derived from the previous node secret.
     previous: Option<Arc<Credentials>>,
-    /// Whether this member, as primary, has set the passwords of the current secret.
+    /// Whether this member, as primary, has set the internal roles' passwords to those of the
+    /// current node secret.
     rotated: bool,
 }
 
@@ -54,7 +55,7 @@ impl RolePasswords {
         })))
     }
 
-    /// Returns the passwords in use.
+    /// Returns the internal role passwords that this member currently logs in with.
     pub fn active(&self) -> Arc<Credentials> {
         self.0.read_unpoisoned().active.clone()
     }
@@ -70,30 +71,34 @@ impl RolePasswords {
         }
     }
 
-    /// Returns the passwords of the current secret, which a primary must set on its roles.
+    /// Returns the passwords derived from the current node secret, which a primary must set on the
+    /// internal roles.
     pub(crate) fn target(&self) -> Arc<Credentials> {
         self.0.read_unpoisoned().target.clone()
     }
 
-    /// Returns the passwords of the previous secret while a primary's roles may still have them.
+    /// Returns the passwords derived from the previous node secret while a primary's internal roles
+    /// may still have them.
     fn previous_if_rotating(&self) -> Option<Arc<Credentials>> {
         let sets = self.0.read_unpoisoned();
         sets.previous.clone().filter(|_| !sets.rotated)
     }
 
-    /// Records that the roles have the passwords of the current secret.
+    /// Records that the internal roles have the passwords derived from the current node secret.
     fn finish_rotation(&self) {
         let mut sets = self.0.write_unpoisoned();
         (sets.active, sets.rotated) = (sets.target.clone(), true);
     }
 
-    /// Returns the passwords of the current secret if they are not in use yet.
+    /// Returns the internal role passwords derived from the current node secret if they are not in
+    /// use yet.
     fn pending(&self) -> Option<Arc<Credentials>> {
         let sets = self.0.read_unpoisoned();
         (!Arc::ptr_eq(&sets.active, &sets.target)).then(|| sets.target.clone())
     }
 
-    /// Switches to the other set of passwords. Returns `false` if there is none.
+    /// Switches between the internal role passwords of the current and the previous node secret.
+    /// Returns `false` if there is no other set.
     fn swap(&self) -> bool {
         let mut sets = self.0.write_unpoisoned();
         let other = match Arc::ptr_eq(&sets.active, &sets.target) {
@@ -112,7 +117,7 @@ impl RolePasswords {
 pub struct Keyring {
     /// Passwords of the internal roles.
     pub logins: RolePasswords,
-    /// Names under which members stream.
+    /// The `application_name` values under which members stream WAL.
     pub names: StandbyNames,
     certificate: Arc<RwLock<Option<Arc<Certificate>>>>,
 }
@@ -122,7 +127,8 @@ impl Keyring {
         Self { logins: RolePasswords::new(credentials), names, certificate: Arc::default() }
     }
 
-    /// Replaces the credentials. Without a certificate, TLS is not enabled automatically.
+    /// Replaces the credentials derived from the node secret. Without a certificate, TLS is not
+    /// enabled automatically.
     pub fn update(
         &self,
         (credentials, previous): (Credentials, Option<Credentials>),
@@ -186,7 +192,8 @@ impl PgDatabase {
         }
     }
 
-    /// Switches to the other set of passwords. Returns `false` if there is none.
+    /// Switches between the internal role passwords of the current and the previous node secret.
+    /// Returns `false` if there is no other set.
     async fn swap_passwords(&self) -> Result<bool> {
         let any = self.settings.keyring.logins.swap();
         if any {

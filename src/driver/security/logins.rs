@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use crate::error::{self, Result};
 use crate::{DriverState, PgDatabase};
 
-/// Interval between login tests, and between retries after a failure.
+/// Interval between test logins as the internal roles, and between retries after a failure.
 const TEST_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between login tests while the primary waits for standbys.
@@ -32,14 +32,15 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for creating the internal database.
 const CREATE_DATABASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// State of the login tests.
+/// State of the periodic test logins as the internal roles that a failover needs.
 #[derive(Default)]
 pub(crate) struct LoginState {
-    /// Time of the last test, and a fingerprint of the passwords at that time.
+    /// Time of the last login test, and a fingerprint of the internal roles' passwords at that
+    /// time.
     last_test: Option<(Instant, String)>,
-    /// Whether a test is in progress.
+    /// Whether a login test of the internal roles is in progress.
     running: bool,
-    /// Problems found by the last test.
+    /// Problems found by the last login test of the internal roles.
     alarms: Vec<Alarm>,
 }
 
@@ -210,7 +211,8 @@ async fn ensure_internal_database(
     repair_roles(&mut session, credentials, major, memory).await
 }
 
-/// Logs in as another member would. A wrong password is reset to the managed one.
+/// Tests an internal role's login as another member would use it. A wrong password is reset to the
+/// managed one.
 async fn try_login(
     target: &LocalTarget,
     credentials: &Credentials,

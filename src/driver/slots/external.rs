@@ -36,12 +36,13 @@ const IDLE_THRESHOLD: Duration = Duration::from_secs(60);
 /// Number of free slots reserved for joining members and their clones.
 const RESERVED_SLOTS: usize = 3;
 
-/// State of the external slots on a standby.
+/// State of a standby's external replication slots, those of backup tools and logical consumers.
 #[derive(Debug, Default)]
 pub(crate) struct ExternalSlotState {
     checked_at: Option<Instant>,
     managed: Option<ManagedSlots>,
-    /// Alarms for slots that exist only here or are not mirrored.
+    /// Alarms for external replication slots that exist only on this standby or are not mirrored
+    /// from the primary.
     alarms: Vec<Alarm>,
     /// Logical slots of the primary that were not synchronized at the last check.
     unsynced: BTreeSet<String>,
@@ -54,9 +55,9 @@ impl ExternalSlotState {
         slots.filter(|(_, o)| **o == SlotOrigin::Copy).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Resets the state after a promotion. The copies are now this member's own slots, and the next
-    /// check records them as such. The old primary's slots are irrelevant once this member is a
-    /// standby again.
+    /// Resets the state of mirrored replication slots after a promotion. The copies are now this
+    /// member's own slots, and the next check records them as such. The old primary's slots are
+    /// irrelevant once this member is a standby again.
     pub(crate) fn reset_after_promotion(&mut self) {
         *self = Self::default();
     }
@@ -74,9 +75,10 @@ struct ManagedSlots {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum SlotOrigin {
-    /// It existed while this member was primary, and no other primary has had it since.
+    /// The replication slot existed while this member was primary, and no other primary has had it
+    /// since.
     Led,
-    /// The primary has it, or had it.
+    /// The replication slot is a copy of one that the primary has or had.
     Copy,
 }
 
@@ -87,29 +89,33 @@ struct MirrorInput<'a> {
     managed: &'a BTreeMap<String, SlotOrigin>,
     replay: Lsn,
     out_of_space: bool,
-    /// Number of slots still available for copies; negative if the copies use too many.
+    /// Number of replication slots still available for mirroring the primary's; negative if the
+    /// copies use too many.
     free_slots: i64,
 }
 
 /// Action to take on an external slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MirrorAction {
-    /// Create it: the primary has it and this standby does not.
+    /// Create the replication slot: the primary has it and this standby does not.
     Create,
-    /// Advance it: the primary's slot has advanced.
+    /// Advance the standby's copy of the replication slot, because the primary's slot has advanced.
     Advance(Lsn),
-    /// Drop the copy: the primary's slot is gone, or this standby lacks disk space or free slots.
+    /// Drop the standby's copy of the replication slot: the primary's slot is gone, or this standby
+    /// lacks disk space or free slots.
     DropCopy,
-    /// Drop it: it blocks synchronization of the primary's slot.
+    /// Drop the standby's replication slot, because it blocks synchronization of the primary's
+    /// slot.
     DropStale,
-    /// Recreate the copy: it has lost its WAL.
+    /// Recreate the standby's copy of the replication slot, because it has lost its WAL.
     Recreate,
-    /// Report that the primary has it, but no slot is free here.
+    /// Report that the primary's replication slot cannot be mirrored, because this standby has no
+    /// free slot.
     NoFreeSlot,
-    /// Report that it is unused and the primary does not have it.
+    /// Report that the standby's replication slot is unused and does not exist on the primary.
     ReportOrphan,
-    /// Report that it is unused and has the name of a slot on the primary, but is not known to be a
-    /// copy.
+    /// Report that the standby's replication slot is unused and has the name of a slot on the
+    /// primary, but is not known to be a copy.
     ReportDuplicate,
 }
 
@@ -176,7 +182,8 @@ fn is_same_consumer(own: &SlotEntry, theirs: &SlotEntry) -> bool {
     own.physical == theirs.physical && (own.physical || theirs.failover)
 }
 
-/// Returns the number of slots available for copies after reserving the member slots in `wanted`.
+/// Returns the number of replication slots available for mirroring the primary's, after reserving
+/// the member slots in `wanted`.
 fn places(max_slots: usize, own: &[SlotEntry], wanted: &BTreeSet<String>) -> i64 {
     let missing = wanted.iter().filter(|name| own.iter().all(|s| s.name != **name)).count();
     let taken = own.len() + missing + RESERVED_SLOTS;
@@ -212,7 +219,8 @@ fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<Clien
 }
 
 impl PgDatabase {
-    /// Lists the slots that belong to clients.
+    /// Lists the replication slots that belong to clients, such as backup tools and logical
+    /// consumers.
     pub(crate) async fn client_slots(
         &self,
         session: &mut SqlSession,
@@ -355,7 +363,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Applies one action. Returns the alarm to raise, if any.
+    /// Applies one planned action to an external replication slot on a standby. Returns the alarm
+    /// to raise, if any.
     async fn apply_mirror_action(
         &self,
         session: &mut SqlSession,

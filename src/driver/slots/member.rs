@@ -20,9 +20,9 @@ const NO_SLOT_LEFT: &str = "53400";
 /// Reason for creating a member's slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotPurpose {
-    /// Routine maintenance.
+    /// The replication slot is created during routine maintenance.
     Maintenance,
-    /// The promotion cannot complete without it.
+    /// The replication slot is needed for a promotion to complete.
     Promotion,
 }
 

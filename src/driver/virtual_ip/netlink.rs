@@ -35,12 +35,12 @@ const IFA_CACHEINFO: u16 = 6;
 pub(crate) struct VirtualIpLink<'a>(pub(crate) &'a VirtualAddress);
 
 impl VirtualIpLink<'_> {
-    /// Adds or refreshes the address with a lifetime of `seconds`.
+    /// Adds the virtual IP to its interface, or refreshes it, with a lifetime of `seconds`.
     pub(crate) fn assign(&self, seconds: u32) -> io::Result<()> {
         self.request(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, seconds)
     }
 
-    /// Removes the address, if this host has it.
+    /// Removes the virtual IP from its interface, if this host has it.
     pub(crate) fn remove(&self) -> io::Result<()> {
         match self.request(RTM_DELADDR, 0, 0) {
             Err(error) if error.raw_os_error() == Some(Errno::EADDRNOTAVAIL as i32) => Ok(()),
@@ -134,7 +134,7 @@ fn arp_frame(address: Ipv4Addr, from: [u8; 6], operation: u8) -> Vec<u8> {
     frame
 }
 
-/// Parses the kernel's acknowledgment of a request.
+/// Parses the kernel's acknowledgment of a netlink request.
 fn parse_ack(reply: &[u8]) -> io::Result<()> {
     let part = |at: usize, length: usize| reply.get(at..at + length);
     let kind = part(4, 2).and_then(|b| b.try_into().ok()).map(u16::from_ne_bytes);

@@ -49,7 +49,7 @@ const C: &str = "cluster";
 const X: &str = "cluster proxy";
 const U: &str = "cluster proxy user database";
 
-/// All metrics, in export order.
+/// All Prometheus metrics, in export order.
 pub const METRICS: &[Metric] = &[
     gauge("patroni_version", P, "Version of Patroni whose interface this is, as a number."),
     gauge("patroni_postgres_running", P, "1 if PostgreSQL runs and answers."),

@@ -18,7 +18,8 @@ pub struct FailoverCounter(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// ID of each cluster's next uncounted event. `None` before the first call.
+    /// For each cluster, the ID of the next history event that the failover counters have not seen.
+    /// `None` before the first count.
     next: Option<BTreeMap<ClusterName, u64>>,
     counts: Counts,
 }
@@ -49,7 +50,8 @@ fn reason_label(reason: CloseReason) -> &'static str {
 }
 
 impl FailoverCounter {
-    /// Counts new events and returns the totals.
+    /// Adds new cluster history events to the failover counters, and returns the totals by cluster
+    /// and reason.
     pub(crate) fn count(&self, control_state: &ControlState) -> Counts {
         let mut inner = self.0.lock_unpoisoned();
         let Inner { next, counts } = &mut *inner;

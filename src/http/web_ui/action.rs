@@ -4,25 +4,26 @@ use serde_json::Value;
 
 use super::WebUiError;
 
-/// Maximum duration of a pause, in minutes (one week).
+/// Maximum duration of a pause of automatic operations requested in the web UI, in minutes (one
+/// week).
 const PAUSE_MINUTES_MAX: u64 = 7 * 24 * 60;
 
-/// The operation that an action requests.
+/// The cluster operation that an operator requests in the web UI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ActionKind {
     /// Switch over to another member.
     Switchover {
-        /// The target. Empty selects the best candidate.
+        /// The member to promote in the switchover. Empty selects the best candidate.
         member: String,
     },
     /// Restart a standby.
     Restart { member: String },
     /// Pause automatic operations.
     Pause {
-        /// Duration in minutes. 0 pauses until resumed.
+        /// How long to pause automatic operations, in minutes. 0 pauses until resumed.
         minutes: u64,
     },
-    /// End a pause.
+    /// Resume automatic operations after a pause.
     Resume,
 }
 
@@ -40,7 +41,7 @@ pub struct UiAction {
 }
 
 impl UiAction {
-    /// Parses a JSON request body.
+    /// Parses a web UI action from a JSON request body.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, WebUiError> {
         let bad = |message: String| {
             let form = r#"{"act":"switchover","cluster":"main","member":"b","epoch":3,"dry_run":true,"id":"1"}"#;

@@ -52,8 +52,8 @@ impl WebUiAuth<'_> {
         self.check_host_and_origin()
     }
 
-    /// Returns the bearer token, if any. Fails if it was sent over a connection that is not
-    /// private.
+    /// Returns the request's bearer token, if any. Fails if it was sent over an unencrypted
+    /// connection from another machine.
     fn bearer_token(&self) -> Result<Option<&str>, WebUiError> {
         let Some(header) = self.request.authorization else { return Ok(None) };
         let token = header.strip_prefix("Bearer ").map(str::trim).filter(|token| !token.is_empty());
@@ -85,7 +85,8 @@ impl WebUiAuth<'_> {
         }
     }
 
-    /// Authorizes a read. Returns the caller's name and role if it sent a token.
+    /// Authorizes a request to read the cluster state. Returns the caller's name and role if it
+    /// sent an API token.
     pub(super) fn authorize_read(&self) -> Result<Option<(String, Role)>, WebUiError> {
         self.check_host_and_origin()?;
         match self.request.authorization.is_some() || self.backend.is_closed() {

@@ -21,7 +21,8 @@ struct EventStream {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Builds an event stream that ends after `left`. The browser then reconnects.
+/// Builds the web UI's stream of server-sent events, which ends after the duration `left`. The
+/// browser then reconnects.
 pub(super) fn body(
     hello: &Value,
     mut states: watch::Receiver<Arc<str>>,
@@ -55,7 +56,7 @@ impl EventStream {
     }
 }
 
-/// Formats one event. `data` is JSON without line breaks.
+/// Formats one server-sent event. `data` is JSON without line breaks.
 fn event(name: &str, data: &str) -> String {
     format!("event: {name}\ndata: {data}\n\n")
 }

@@ -14,14 +14,17 @@ use quorate_pb::internal::v1 as pb;
 use quorate_types::lock::MutexExt as _;
 use tonic::Code;
 
-/// Limit for unacknowledged TCP data: about one renewal attempt, including one retransmission.
+/// How long TCP data sent by the agent may stay unacknowledged before the connection is closed:
+/// about one lease renewal attempt, including one retransmission.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_millis(400);
-/// The corresponding limit for renewals, whose late replies are still useful.
+/// How long TCP data may stay unacknowledged on the latency-tolerant connection for lease renewals,
+/// whose late replies are still useful.
 const SLOW_UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(4);
-/// Renewals with a shorter timeout gain nothing from that limit.
+/// Minimum timeout of a lease renewal that benefits from the latency-tolerant connection
+/// (`SLOW_UNACKNOWLEDGED_TIMEOUT`).
 const SLOW_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// Connections to the other controllers are warmed up every `WARM_UP_EVERY` renewals, first after
-/// `WARM_UP_FIRST`, when a failover has completed.
+/// The agent connects to the other controllers in advance every `WARM_UP_EVERY` lease renewals. It
+/// first does so after `WARM_UP_FIRST` renewals, by which time a failover has completed.
 const WARM_UP_EVERY: u32 = 60;
 const WARM_UP_FIRST: u32 = 6;
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,12 +34,15 @@ const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct GrpcTransport {
     calls: Arc<ChannelPool<Method>>,
-    /// Connections that survive a sudden rise in latency. After a cut they are slow to recover, so each
-    /// carries one renewal at a time, and retries use `calls`.
+    /// Connections for lease renewals that survive a sudden rise in latency. After a network
+    /// partition they are slow to recover, so each carries one renewal at a time, and retries use
+    /// `calls`.
     slow_calls: Arc<ChannelPool<Method>>,
-    /// Addresses with a renewal in flight on `slow_calls`.
+    /// Controller addresses with a lease renewal in flight on the latency-tolerant connection
+    /// (`slow_calls`).
     busy: Arc<Mutex<BTreeSet<String>>>,
-    /// Number of renewals so far.
+    /// Number of lease renewals so far, which schedules the advance connections to other
+    /// controllers.
     renewals: Arc<AtomicU32>,
 }
 
@@ -61,7 +67,7 @@ impl GrpcTransport {
     }
 }
 
-/// Exclusive use of the slow connection to one address.
+/// Reserves the latency-tolerant connection to one controller for a single lease renewal.
 struct Reservation<'a> {
     busy: &'a Mutex<BTreeSet<String>>,
     address: &'a str,
@@ -73,7 +79,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Selects the connection for `method`. Renewals and promise requests each have their own.
+/// Selects the pooled gRPC connection for the RPC `method`. Lease renewals and promise requests
+/// each have their own.
 fn lane(method: Method) -> Method {
     match method {
         Method::Renew | Method::Promise => method,
@@ -121,8 +128,8 @@ impl Transport for GrpcTransport {
         })
     }
 
-    /// Connects in advance, because a new leader could not handshake with a thousand primaries
-    /// before their leases expire.
+    /// Connects to the controllers in advance, because a new Raft leader could not handshake with a
+    /// thousand primaries before their leases expire.
     #[allow(clippy::disallowed_methods, reason = "no simulation has this transport")]
     fn warm_up(&self, controllers: &[String]) {
         if self.renewals.fetch_add(1, Ordering::Relaxed) % WARM_UP_EVERY != WARM_UP_FIRST {

@@ -9,7 +9,7 @@ use quorate_net::ServiceSlot;
 use quorate_pb::internal::v1 as pb;
 use tonic::{Request, Response, Status};
 
-/// Serves agents by gRPC.
+/// The gRPC service that handles requests from agents.
 pub struct GrpcService<R: Consensus, C> {
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
@@ -27,7 +27,8 @@ pub fn server<R: Consensus, C: Clock>(
 }
 
 impl<R: Consensus, C: Clock> GrpcService<R, C> {
-    /// Answers a promise request from the local agent. It needs no controller and does not block.
+    /// Passes another agent's promise request to this node's agent and returns the reply. It needs
+    /// no controller and does not block.
     fn promise(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
         let Some(promises) = &self.promises else {
             return Err(Status::unavailable("this node has no agent"));

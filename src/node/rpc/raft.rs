@@ -17,8 +17,8 @@ use tonic::{Code, Request, Response, Status};
 /// after several heartbeats, so that a busy peer is not redialed repeatedly.
 const REDIAL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Calls peers over gRPC. Each has one cached connection, and a second one for snapshots, which
-/// would delay heartbeats.
+/// Sends Raft messages to other controllers over gRPC. Each peer has one cached connection, and a
+/// second one for snapshots, which would delay heartbeats.
 pub struct GrpcTransport(ChannelPool<bool>);
 
 impl GrpcTransport {
@@ -61,7 +61,7 @@ impl Transport for GrpcTransport {
     }
 }
 
-/// Serves peers by gRPC.
+/// The gRPC service that handles Raft messages from other controllers.
 pub struct GrpcService<RT: AsyncRuntime>(ServiceSlot<RaftService<RT>>);
 
 /// Wraps the Raft service in a gRPC server with message size limits.

@@ -14,9 +14,9 @@ use std::time::SystemTime;
 use quorate_types::lock::MutexExt as _;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Maximum size of the buffer in bytes: days of logs on a quiet node.
+/// Maximum size of the in-memory log buffer in bytes: days of logs on a quiet node.
 pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Memory used by a line in addition to its text.
+/// Memory that a buffered log line uses in addition to its text, in bytes.
 const LINE_OVERHEAD_BYTES: usize = 40;
 
 /// The most recent log lines. Clones share one buffer.
@@ -29,7 +29,7 @@ struct JournalBuffer {
     bytes: usize,
     /// Total number of lines added, including evicted ones.
     count: u64,
-    /// The thread to wake for each new line.
+    /// The thread that saves the log to a file. It is woken for each new line.
     writer: Option<std::thread::Thread>,
 }
 
@@ -37,18 +37,18 @@ struct JournalBuffer {
 pub struct LogLine {
     /// When the line was written, in Unix milliseconds.
     pub at_ms: u64,
-    /// The text, without the newline.
+    /// The text of the log line, without the newline.
     pub text: Arc<str>,
 }
 
 /// Log lines read from the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogPage {
-    /// Oldest first.
+    /// The log lines that were read, oldest first.
     pub lines: Vec<LogLine>,
-    /// Number of the next line, from which a following read continues.
+    /// Sequence number of the next log line, from which a following read continues.
     pub next: u64,
-    /// Whether the result starts with the oldest retained line.
+    /// Whether the returned log lines start with the oldest line still in the buffer.
     pub from_first: bool,
 }
 
@@ -68,7 +68,8 @@ impl Journal {
         LogPage { lines, next: buffer.count, from_first }
     }
 
-    /// Puts the lines of an earlier run before those of this one. It renumbers all lines.
+    /// Inserts the log lines of an earlier daemon run before those of the current run, and
+    /// renumbers all lines.
     pub(super) fn prepend(&self, earlier: Vec<LogLine>) {
         let mut buffer = self.0.lock_unpoisoned();
         for line in earlier.into_iter().rev() {
@@ -82,7 +83,7 @@ impl Journal {
         }
     }
 
-    /// Wakes `writer` whenever a line is added.
+    /// Registers the thread `writer` to be woken whenever a log line is added.
     pub(super) fn notify(&self, writer: std::thread::Thread) {
         self.0.lock_unpoisoned().writer = Some(writer);
     }

@@ -1,7 +1,9 @@
-//! Keeps the daemon's recent log lines across a restart or crash, for `hactl logs` and `hactl report`.
+//! Keeps the daemon's recent log lines across a restart or crash, for `hactl logs` and `hactl
+//! report`.
 //!
-//! A thread of its own writes the file, so a blocked disk never delays the code that logs. Each line is the time in
-//! milliseconds, a space and the text. The file is a convenience: standard error has every line, so I/O errors are ignored.
+//! A thread of its own writes the file, so a blocked disk never delays the code that logs. Each
+//! line is the time in milliseconds, a space and the text. The file is a convenience: standard
+//! error has every line, so I/O errors are ignored.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -14,7 +16,8 @@ use std::time::Duration;
 
 use super::journal::{BYTES_MAX, Journal, LogLine};
 
-/// The file is rewritten from memory when it has grown beyond this size.
+/// The daemon's saved log file is rewritten from the in-memory buffer when it has grown beyond this
+/// many bytes.
 const FILE_BYTES_MAX: u64 = 2 * BYTES_MAX as u64;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -27,7 +30,8 @@ pub struct JournalFile {
 }
 
 impl JournalFile {
-    /// Loads the lines of earlier runs into `journal`, and starts to write. Call it before the journal has readers.
+    /// Loads the lines of earlier runs into `journal`, and starts to write. Call it before the
+    /// journal has readers.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -72,7 +76,8 @@ fn load(path: &Path) -> Vec<LogLine> {
     String::from_utf8_lossy(&bytes).split_inclusive('\n').filter_map(parse).collect()
 }
 
-/// Appends the new lines, or replaces the file. Takes and returns the open file with the number of the next line.
+/// Saves the in-memory log to `path`, by appending new lines or replacing the file. Takes and
+/// returns the open file with the sequence number of the next line to write.
 fn save(path: &Path, journal: &Journal, open: Option<(File, u64)>) -> io::Result<(File, u64)> {
     let append = |mut file: File, from: u64| -> io::Result<(File, u64)> {
         let page = journal.read(from, 0, usize::MAX);

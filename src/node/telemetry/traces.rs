@@ -22,13 +22,14 @@ const PORT: u16 = 4318;
 /// OTLP path for traces.
 const PATH: &str = "/v1/traces";
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Read limit for a response; enough for its status line.
+/// Maximum number of bytes read from the OTLP collector's HTTP response; enough for its status
+/// line.
 const RESPONSE_BYTES_MAX: usize = 1024;
 
 /// Address of an OTLP collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Collector {
-    /// `host:port`.
+    /// Address of the OTLP collector, as `host:port`.
     address: String,
     path: String,
 }

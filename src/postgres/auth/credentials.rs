@@ -46,7 +46,7 @@ impl fmt::Debug for Password {
 }
 
 impl Password {
-    /// Returns `None` unless `text` is a single line of 1 to 512 bytes.
+    /// Wraps `text` as a password. Returns `None` unless it is a single line of 1 to 512 bytes.
     pub fn new(text: impl Into<String>) -> Option<Self> {
         let text = text.into();
         let fits = (1..=PASSWORD_BYTES_MAX).contains(&text.len());
@@ -95,7 +95,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Validates the user name.
+    /// Pairs a PostgreSQL user name with its password. Fails if the name is invalid.
     pub fn new(user: impl Into<String>, password: Password) -> Result<Self, Error> {
         let name = user.into();
         let plain = name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'));
@@ -123,14 +123,15 @@ impl Login {
     }
 }
 
-/// The three users that we connect as.
+/// The three PostgreSQL users that Quorate connects as (superuser, replication and rewind), with
+/// their passwords.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// For our own session on this machine.
+    /// The superuser login, for Quorate's own session on the local server.
     pub superuser: Login,
-    /// For walreceivers and base backups.
+    /// The replication login, for walreceivers and base backups.
     pub replication: Login,
-    /// For `pg_rewind`.
+    /// The login that `pg_rewind` uses.
     pub rewind: Login,
 }
 
@@ -138,19 +139,19 @@ pub struct Credentials {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoginSource {
     pub user: String,
-    /// Must contain one line and have mode 0600.
+    /// File with the user's password. It must contain one line and have mode 0600.
     pub password_file: PathBuf,
 }
 
 impl LoginSource {
-    /// Reads the password file.
+    /// Reads the user's password from its file and returns the login.
     pub fn load(&self) -> Result<Login, Error> {
         Login::new(self.user.clone(), Password::load(&self.password_file)?)
     }
 }
 
 impl Credentials {
-    /// Reads all three password files.
+    /// Loads the superuser, replication and rewind logins from their password files.
     pub fn load(
         superuser: &LoginSource,
         replication: &LoginSource,
@@ -176,7 +177,8 @@ impl Credentials {
         Ok(files::write_if_changed(path, content.as_bytes(), 0o600, owner)?)
     }
 
-    /// Writes the password file with mode 0600 for `user`. Returns whether it changed.
+    /// Writes the libpq password file with the replication and rewind logins, with mode 0600 and
+    /// owned by `user`. Returns whether it changed.
     pub fn write_passfile(&self, path: &Path, user: &OsUser) -> Result<bool, Error> {
         Ok(files::write_if_changed(path, self.passfile().as_bytes(), 0o600, user)?)
     }

@@ -12,8 +12,8 @@ use crate::sql::connection::{Error, Row};
 use crate::sql::session::SqlSession;
 
 /// Functions that the rewind user must be able to execute: those that `pg_rewind` needs (PostgreSQL
-/// manual, "pg_rewind", Notes) and those that [`crate::sql::remote`] calls. Most are granted to PUBLIC
-/// by default, but that can be revoked.
+/// manual, "pg_rewind", Notes) and those that [`crate::sql::remote`] calls. Most are granted to
+/// PUBLIC by default, but that can be revoked.
 const REWIND_FUNCTIONS: [&str; 18] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -35,7 +35,7 @@ const REWIND_FUNCTIONS: [&str; 18] = [
     "set_config(text, text, boolean)",
 ];
 
-/// Number of leading entries in `FUNCTIONS` that are superuser-only by default.
+/// Number of leading entries in `REWIND_FUNCTIONS` that only a superuser may execute by default.
 const RESTRICTED_FUNCTION_COUNT: usize = 4;
 
 /// The definition of an internal role.
@@ -43,7 +43,7 @@ struct InternalRole<'a> {
     name: &'a str,
     /// Role attribute, such as `REPLICATION`.
     attribute: &'static str,
-    /// `None` for one that has no password.
+    /// The role's user name and password. `None` for a role that has no password.
     login: Option<&'a Login>,
 }
 
@@ -127,13 +127,13 @@ fn grant_connect(user: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleProblem {
     pub role: String,
-    /// The problem, phrased to follow the role's name.
+    /// Description of what is wrong with the role, phrased to follow the role's name in a message.
     pub description: String,
     /// SQL that fixes the problem. It can contain a SCRAM verifier, so it must never be shown.
     pub fix_sql: String,
 }
 
-/// State of the database that our roles log in to.
+/// State of the database that Quorate's internal roles log in to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoginDatabaseState {
     Open,
@@ -188,12 +188,12 @@ pub fn reopen_login_database(state: &LoginDatabaseState, credentials: &Credentia
     all
 }
 
-/// Connection `options` for our roles. `local_preload_libraries` is cleared here and not on the role, because
-/// `pg_dumpall` writes invalid SQL for a stored empty list.
+/// Connection `options` for our roles. `local_preload_libraries` is cleared here and not on the
+/// role, because `pg_dumpall` writes invalid SQL for a stored empty list.
 pub const CONNECTION_OPTIONS: &str = "-c local_preload_libraries=";
 
-/// Whether `session_preload_libraries` is set for sessions of our roles. This session overrides it, so
-/// `current_setting` cannot tell.
+/// Query for whether `session_preload_libraries` is set for sessions of Quorate's internal roles.
+/// The querying session overrides the setting, so `current_setting` cannot tell.
 const PRELOADS_SQL: &str = "\
 SELECT EXISTS (SELECT FROM pg_db_role_setting s, unnest(s.setconfig) AS c(text)
   WHERE s.setrole = 0 AND c.text LIKE 'session_preload_libraries=_%'
@@ -201,13 +201,15 @@ SELECT EXISTS (SELECT FROM pg_db_role_setting s, unnest(s.setconfig) AS c(text)
  OR EXISTS (SELECT FROM pg_show_all_file_settings()
   WHERE lower(name) = 'session_preload_libraries' AND setting <> '') AS preloads";
 
-/// Role settings that override those of the database and the server, so that no library or trigger can fail a login
-/// and no timeout can interrupt a copy or a rewind. Every value must survive `pg_dumpall`.
+/// Role settings that override those of the database and the server, so that no library or trigger
+/// can fail a login and no timeout can interrupt a copy or a rewind. Every value must survive
+/// `pg_dumpall`.
 fn role_settings(major: u32, preloads: bool) -> Vec<(&'static str, &'static str)> {
     let mut all = vec![("role", "none")];
     if preloads {
-        // Only a superuser may clear this in its connection options, and an empty list cannot be dumped. plpgsql is
-        // always installed, but can fail to load between a minor update and the restart, so it is not the default.
+        // Only a superuser may clear this in its connection options, and an empty list cannot be
+        // dumped. plpgsql is always installed, but can fail to load between a minor update and the
+        // restart, so it is not the default.
         all.push(("session_preload_libraries", "plpgsql"));
     }
     if major >= 14 {
@@ -267,7 +269,8 @@ pub async fn find_problems(
     Ok(found)
 }
 
-/// Problem text for a role that was dropped, or that is new in this version.
+/// Problem description for an internal role that does not exist, because it was dropped or is new
+/// in this Quorate version.
 pub const ROLE_MISSING: &str = "is not there";
 
 /// Returns the query for a role's attributes, privileges and settings.

@@ -23,30 +23,32 @@ const TEMPLATE_DATABASE: &str = "template1";
 /// Maximum number of other databases remembered as fallbacks in case the default ones are dropped.
 const DATABASES_MAX: usize = 4;
 
-/// The role to log in as.
+/// The PostgreSQL role that the agent logs in as on the local server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LoginRole {
-    /// Our own passwordless role.
+    /// The passwordless role `quorate_agent`.
     Agent,
-    /// The target's superuser, with its password.
+    /// The configured superuser, with its password.
     Login,
 }
 
-/// A role and database to try.
+/// A combination of role and database with which the agent tries to log in to PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LoginMethod {
     pub role: LoginRole,
     pub dbname: String,
 }
 
-/// The available login methods and a cache of what worked. Clones share the cache.
+/// The roles and databases that the agent tries when logging in to PostgreSQL, and a cache of which
+/// worked. Clones share the cache.
 #[derive(Debug, Clone, Default)]
 pub struct LoginFallback {
     /// Major version of the server, which determines the available settings; 0 if unknown.
     major: u32,
-    /// `None` if only the target's own login and database are tried.
+    /// The last working role and the known fallback databases. `None` if only the connection's
+    /// configured login and database are tried.
     cache: Option<Arc<Mutex<LoginCache>>>,
-    /// Whether only the target's database is acceptable.
+    /// Whether the login must use the requested database instead of falling back to another.
     one_database: bool,
 }
 
@@ -57,7 +59,7 @@ struct LoginCache {
     databases: Vec<String>,
 }
 
-/// The part of a login method that the server rejected.
+/// The part of a login attempt, such as the role or the database, that PostgreSQL rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RejectedPart {
     Role,
@@ -77,17 +79,18 @@ pub(crate) fn rejected_part(code: &str) -> Option<RejectedPart> {
 }
 
 impl LoginFallback {
-    /// Enables all login methods for a server of this major version.
+    /// Creates a login strategy that tries all fallback roles and databases, for a PostgreSQL
+    /// server of this major version.
     pub fn new(major: u32) -> Self {
         Self { major, cache: Some(Arc::default()), one_database: false }
     }
 
-    /// Returns a clone for a server of another major version.
+    /// Returns a copy of this login strategy for a PostgreSQL server of another major version.
     pub fn with_major(&self, major: u32) -> Self {
         Self { major, ..self.clone() }
     }
 
-    /// Returns a clone that does not fall back to other databases.
+    /// Returns a copy of this login strategy that does not fall back to other databases.
     pub fn single_database(&self) -> Self {
         Self { one_database: true, ..self.clone() }
     }
@@ -109,7 +112,8 @@ impl LoginFallback {
         self.cache.as_ref().map(|cache| cache.lock_unpoisoned())
     }
 
-    /// Remembers databases that accept connections.
+    /// Remembers databases that accept connections, as login fallbacks in case the default ones are
+    /// dropped.
     pub fn record_databases(&self, names: impl IntoIterator<Item = String>) {
         if let Some(mut cache) = self.cache() {
             let names =
@@ -126,7 +130,8 @@ impl LoginFallback {
 }
 
 impl LocalTarget {
-    /// Returns all login methods in the order in which they are tried.
+    /// Returns the combinations of role and database to log in with, in the order in which they are
+    /// tried.
     pub(crate) fn login_methods(&self) -> Vec<LoginMethod> {
         let Some(cache) = self.fallback.cache() else {
             return vec![LoginMethod { role: LoginRole::Login, dbname: self.dbname.clone() }];

@@ -1,12 +1,12 @@
 //! Renders PostgreSQL configuration files from Quorate's managed settings and the operator's
 //! settings.
 //!
-//! Rendering is pure and never panics; [`crate::process::start::install`] writes the files. From lowest to
-//! highest precedence (manual, section 20.1), they are: `postgresql.base.conf` (written by `initdb`
-//! or the operator), `quorate.spec.conf` (the operator's cluster-wide settings), `quorate.conf`
-//! (managed settings), `quorate.floor.conf` (see [`crate::process::start::raise_to_floor`]), and
-//! `postgresql.auto.conf` (ALTER SYSTEM). Managed settings must therefore be removed from the last
-//! one.
+//! Rendering is pure and never panics; [`crate::process::start::install`] writes the files. From
+//! lowest to highest precedence (manual, section 20.1), they are: `postgresql.base.conf` (written
+//! by `initdb` or the operator), `quorate.spec.conf` (the operator's cluster-wide settings),
+//! `quorate.conf` (managed settings), `quorate.floor.conf` (see
+//! [`crate::process::start::raise_to_floor`]), and `postgresql.auto.conf` (ALTER SYSTEM). Managed
+//! settings must therefore be removed from the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +26,8 @@ pub const MANAGED_FILE: &str = "quorate.conf";
 /// File of a standby's replication identity: see [`crate::config::replication_conf`].
 pub const REPLICATION_FILE: &str = "quorate.replication.conf";
 
-/// File of the settings that had to be raised for a start ([`crate::process::start::raise_to_floor`]).
+/// Configuration file for the settings that Quorate had to raise so that PostgreSQL could start
+/// ([`crate::process::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
 /// `wal_retrieve_retry_interval` of a sealed standby, in milliseconds. The startup process sleeps
@@ -53,9 +54,9 @@ pub enum Error {
     /// The number of synchronous standbys does not fit the member list.
     #[error("{wanted} of {have} members cannot confirm a commit")]
     Quorum {
-        /// Number of acknowledgments required.
+        /// Number of synchronous standbys that must acknowledge a commit.
         wanted: u32,
-        /// Number of distinct members.
+        /// Number of distinct members listed as synchronous standbys.
         have: usize,
     },
 }
@@ -100,7 +101,7 @@ pub fn is_tunable(name: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Standby {
     pub member: MemberName,
-    /// The `application_name` under which it streams: see `super::names`.
+    /// The `application_name` under which the standby streams WAL.
     pub name: String,
 }
 
@@ -118,18 +119,20 @@ pub enum SyncStandbyNames {
     /// No synchronous standbys. This immediately releases all waiting commits, so it must be chosen
     /// deliberately.
     Empty,
-    /// Quorum-based: any `count` of the members.
+    /// Quorum-based synchronous replication: commits wait for any `count` of the members.
     Any { count: u32, members: Vec<Standby> },
-    /// Priority-based: the first `count` connected members.
+    /// Priority-based synchronous replication: commits wait for the first `count` connected
+    /// members.
     First {
         count: u32,
-        /// In order of priority.
+        /// The synchronous standbys, in order of priority.
         members: Vec<Standby>,
     },
 }
 
 impl SyncStandbyNames {
-    /// Checks that the members are distinct and that `count` is between 1 and their number.
+    /// Checks that the synchronous standbys are distinct and that the required `count` is between 1
+    /// and their number.
     pub fn check(&self) -> Result<(), Error> {
         let (count, members) = match self {
             Self::Empty => return Ok(()),
@@ -142,7 +145,7 @@ impl SyncStandbyNames {
         Ok(())
     }
 
-    /// Renders the setting's value.
+    /// Renders the value of `synchronous_standby_names`.
     pub fn render(&self) -> String {
         let list = |members: &[Standby]| {
             let quoted: Vec<_> = members.iter().map(|m| format!("\"{}\"", m.name)).collect();
@@ -161,20 +164,21 @@ impl SyncStandbyNames {
 pub enum ReplicationRole {
     /// A standby that receives no WAL from any source.
     Sealed {
-        /// The epoch that it waits for. It no longer accepts WAL of older epochs.
+        /// The epoch that the sealed standby waits for. The standby no longer accepts WAL of older
+        /// epochs.
         promised: Epoch,
     },
     /// A sealed standby whose LSN has been read and that has not been needed since. It polls for
     /// WAL rarely, because each poll writes a line to the server log.
     SealedIdle {
-        /// The epoch that it waits for.
+        /// The epoch that the sealed standby waits for.
         promised: Epoch,
     },
     /// A streaming standby.
     Standby {
-        /// The epoch that it follows.
+        /// The epoch of the primary that the standby follows.
         epoch: Epoch,
-        /// The host of the primary, or of the standby that it streams from.
+        /// Host that the standby streams from: the primary or an upstream standby.
         host: String,
         /// Last known addresses of `host`, so that connecting does not wait for a name that no
         /// longer resolves. Empty if they are unknown or `host` is an address.
@@ -182,14 +186,14 @@ pub enum ReplicationRole {
         port: u16,
         /// This member's replication slot on the upstream server.
         slot: String,
-        /// The name under which it streams (`application_name`).
+        /// The `application_name` under which the standby streams WAL.
         name: String,
-        /// Whether it has yet to connect to its primary. It then retries as often as a sealed
-        /// standby, so a promotion is acknowledged sooner. Later, fast retries would be wasted on a
-        /// primary that is down.
+        /// Whether the standby has yet to connect to its primary. It then retries as often as a
+        /// sealed standby, so a promotion is acknowledged sooner. Later, fast retries would be
+        /// wasted on a primary that is down.
         fast_retry: bool,
-        /// Whether its WAL volume has spare space. Checked only during fast retries, and `false`
-        /// afterward.
+        /// Whether the standby's WAL volume has spare space. Checked only until the standby first
+        /// connects to its primary, and `false` afterward.
         has_wal_space: bool,
         /// Apply delay in milliseconds (PostgreSQL manual, section 20.5.5,
         /// `recovery_min_apply_delay`). With 0, the operator's own setting applies.
@@ -204,7 +208,7 @@ pub enum ReplicationRole {
 }
 
 impl ReplicationRole {
-    /// The epoch that the role belongs to.
+    /// Returns the epoch for which this replication role is configured.
     pub fn epoch(&self) -> Epoch {
         match self {
             Self::Sealed { promised } | Self::SealedIdle { promised } => *promised,
@@ -242,7 +246,7 @@ pub struct ManagedSettings {
     pub log_dir: PathBuf,
     /// Password file for the walreceiver.
     pub passfile: PathBuf,
-    /// The user of the walreceiver.
+    /// The PostgreSQL user that the walreceiver connects as.
     pub replication_user: String,
     /// Extra libpq parameters for connections to other members, such as `sslmode`.
     pub connection: BTreeMap<String, String>,
@@ -350,10 +354,12 @@ const LOG_ROTATION: [(&str, &str); 4] = [
     ("log_truncate_on_rotation", "on"),
 ];
 
-/// A rewind needs WAL back to the last checkpoint before the divergence.
+/// Default `wal_keep_size`, because `pg_rewind` needs WAL back to the last checkpoint before the
+/// divergence.
 const WAL_KEEP_SIZE: (&str, &str) = ("wal_keep_size", "256MB");
 
-/// Removes the defaults that [`render_operator`] adds from values that were read back.
+/// Removes the default settings that [`render_operator`] adds from `values`, which were read back
+/// from configuration files.
 pub(crate) fn remove_defaults(values: &mut BTreeMap<String, String>) {
     for group in [&LOG_ROTATION[..], &[WAL_KEEP_SIZE], &[("synchronous_commit", "on")]] {
         if group.iter().all(|(name, value)| values.get(*name).is_some_and(|found| found == value)) {

@@ -25,14 +25,17 @@ use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser, Output};
 use crate::process::start::Error;
 
-/// Timeout for reading a configuration.
+/// Timeout for `postgres -C` to parse the configuration files.
 const READ_CONFIG_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a dry start. It is short because the check is optional.
+/// Timeout for a dry start, which tests with `postgres -C` whether the server would start. It is
+/// short because the test is optional.
 const DRY_START_TIMEOUT: Duration = Duration::from_secs(4);
-/// The first version with a setting that is computed at a start after libraries and TLS.
+/// The first PostgreSQL major version in which `postgres -C` can test startup, including library
+/// loading and TLS setup.
 const DRY_START_MAJOR: u32 = 15;
 const COMPUTED_SETTING: &str = "shared_memory_size";
-/// Error texts that indicate a problem with the host rather than the settings.
+/// PostgreSQL startup error texts that indicate a problem with the host rather than with the
+/// settings being validated.
 const HOST_ERRORS: &[&str] = &[
     "control file",
     "lock file",
@@ -45,9 +48,9 @@ const HOST_ERRORS: &[&str] = &[
     "data directory",
     "could not access the server configuration file",
 ];
-/// Name prefix of the scratch directories.
+/// Name prefix of the temporary data directories in which PostgreSQL's startup is tested.
 const SCRATCH_PREFIX: &str = "dry-start-";
-/// Name of the temporary configuration file under test.
+/// Name of the temporary configuration file that holds the settings being validated.
 const CHECK_FILE: &str = "quorate.check.conf";
 
 /// Asks PostgreSQL whether it would accept the operator's settings and start with them, without
@@ -250,8 +253,8 @@ async fn run_dry_start(
     }
 }
 
-/// Directory names of the attempts in progress. The worker and the readiness checks start attempts
-/// independently, and must not sweep each other's directory.
+/// Names of the scratch directories of the dry starts in progress. The worker and the readiness
+/// checks run dry starts independently, and must not remove each other's directory.
 static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Protects a directory from [`remove_stale_scratch_dirs`] until it is dropped.
@@ -277,7 +280,8 @@ fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes scratch directories left by this member's abandoned attempts.
+/// Removes the scratch directories that this member's abandoned dry starts (startup tests) left
+/// behind.
 fn remove_stale_scratch_dirs(parent: &Path, prefix: &str) -> io::Result<()> {
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
@@ -294,7 +298,8 @@ fn remove_stale_scratch_dirs(parent: &Path, prefix: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates the scratch directory in `parent`. Returns its path and that of the configuration file.
+/// Creates a scratch data directory in `parent`, in which PostgreSQL's startup can be tested
+/// without locking the real one. Returns its path and that of the configuration file to test.
 fn create_scratch_dir(
     parent: &Path,
     prefix: &OsStr,
@@ -316,8 +321,8 @@ fn create_scratch_dir(
     config.map(|config| (dir, config))
 }
 
-/// Symlinks everything in the data directory except the lock file, and returns the configuration
-/// file's path.
+/// Fills a scratch directory for a startup test with symlinks to everything in the data directory
+/// except the lock file. Returns the path of the configuration file to test.
 fn populate_scratch_dir(
     dir: &Path,
     pgdata: &Path,

@@ -9,14 +9,14 @@ use quorate_domain::spec::hba;
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
 
-/// An invalid rule, map line or peer address.
+/// Error for an invalid `pg_hba.conf` rule, `pg_ident.conf` line or member address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {why}")]
 pub struct Error {
     /// Identifies the invalid entry. A rule's text is not shown, because its options can contain a
     /// password.
     pub what: String,
-    /// The problem, phrased as a clause.
+    /// Why the entry is invalid, phrased as a clause of the error message.
     pub why: &'static str,
 }
 
@@ -27,7 +27,7 @@ pub struct HbaConfig {
     pub agent_os_user: String,
     /// The superuser with a password. It connects through the Unix socket.
     pub superuser: String,
-    /// The user of walreceivers and base backups.
+    /// The PostgreSQL user that walreceivers and base backups connect as.
     pub replication: String,
     /// The user of `pg_rewind`.
     pub rewind: String,
@@ -37,7 +37,8 @@ pub struct HbaConfig {
     pub peers_tls: bool,
     /// Whether standbys synchronize logical slots from the primary, which needs a database login.
     pub slot_sync: bool,
-    /// The operator's rules, one per entry. If empty, all users may connect with a password.
+    /// The operator's `pg_hba.conf` rules, one per entry. If empty, all users may connect with a
+    /// password.
     pub operator: Vec<String>,
     /// The operator's lines for `pg_ident.conf`.
     pub ident: Vec<String>,

@@ -10,21 +10,22 @@ use quorate_domain::spec::preload_libraries::{preload_settings, split_library_li
 
 use crate::process::binaries::Binaries;
 
-/// A library that is in `$libdir` in every version.
+/// A library that every PostgreSQL version installs in `$libdir`, used to recognize that directory.
 const LIBDIR_MARKER: &str = "libpqwalreceiver.so";
 /// File name suffix of a library. PostgreSQL on Linux uses no other.
 const SUFFIX: &str = ".so";
-/// Maximum total size of the listed names, because every report includes them.
+/// Maximum total size in bytes of the list of installed library names, because every member status
+/// report includes it.
 const LISTED_BYTES_MAX: usize = 8 * 1024;
 
 /// A library that is named in a setting but not installed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingLibrary {
-    /// The setting that names it.
+    /// The preload setting that names the missing library.
     pub setting: String,
     /// The library name as written in the setting.
     pub library: String,
-    /// The directories that were searched.
+    /// The directories that were searched for the missing library.
     pub searched_dirs: Vec<PathBuf>,
 }
 
@@ -53,7 +54,8 @@ pub fn find_libdir(binaries: &Binaries) -> Option<PathBuf> {
         .find(|dir| dir.join(LIBDIR_MARKER).is_file())
 }
 
-/// Whether any of these settings names a library.
+/// Whether any preload setting in `parameters`, such as `shared_preload_libraries`, names a
+/// library.
 pub fn has_preloads(parameters: &BTreeMap<String, String>) -> bool {
     preload_settings(parameters).next().is_some()
 }

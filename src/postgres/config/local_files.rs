@@ -23,7 +23,7 @@ const FILE_SETTINGS: [&str; 7] = [
     "ssl_dh_params_file",
     "krb_server_keyfile",
 ];
-/// Configuration files that can contain those settings.
+/// PostgreSQL configuration files that can name host-specific files, such as certificates and keys.
 const CONFIG_FILES: [&str; 3] =
     ["postgresql.base.conf", "quorate.spec.conf", "postgresql.auto.conf"];
 /// Host-specific configuration files. They may be why PostgreSQL fails to start.
@@ -31,7 +31,8 @@ const LOCAL_CONFIG_FILES: [&str; 3] =
     ["postgresql.auto.conf", "postgresql.base.conf", "postgresql.conf.edited"];
 /// File name extensions of certificates, keys and similar files.
 const EXTENSIONS: [&str; 9] = ["crt", "key", "pem", "crl", "csr", "der", "p12", "pfx", "keytab"];
-/// Maximum search depth below the data directory, and maximum file size.
+/// Maximum directory depth and maximum file size in the search for host-specific files below the
+/// data directory.
 const DEPTH_MAX: usize = 3;
 const BYTES_MAX: u64 = 1 << 20;
 
@@ -103,7 +104,8 @@ pub fn copy_between(
     copy(from, to, || list(from, with_settings), user)
 }
 
-/// Durably copies the files that [`save`] saved in `saved` over those in `to`.
+/// Durably restores the host-specific files that [`save`] stored in `saved` into the data directory
+/// `to`, overwriting its versions.
 pub fn restore(saved: &Path, to: &Path, with_settings: bool, user: &OsUser) -> Result<(), Error> {
     let all = || {
         let (mut found, mut todo) = (BTreeSet::new(), vec![PathBuf::new()]);
@@ -177,7 +179,8 @@ pub fn copy_into_new(
     Ok(())
 }
 
-/// Removes the saved files once the data directory has them.
+/// Removes the saved copies of the host-specific files, once they have been restored to the data
+/// directory.
 pub fn remove_saved(layout: &Layout) -> Result<(), Error> {
     external_dirs::remove_any(&layout.local_files_dir())
 }

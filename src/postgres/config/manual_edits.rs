@@ -1,7 +1,7 @@
 //! Detects configuration that was edited by hand, bypassing the control plane.
 //!
-//! Compares the files in a data directory with what [`crate::process::start::install`] would write, and
-//! saves the edited content before it is overwritten.
+//! Compares the files in a data directory with what [`crate::process::start::install`] would write,
+//! and saves the edited content before it is overwritten.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,8 @@ pub const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
 const NOT_SUPPORTED: &str = "0A000";
 /// Suffix of the saved copy of a file that was edited by hand.
 const EDITED_SUFFIX: &str = ".edited";
-/// The setting that is never repaired as a side effect: see [`ManualEdits::synchronous`].
+/// Name of the one setting whose manual edit is never reverted as a side effect of another change:
+/// see [`ManualEdits::synchronous`].
 const SYNC_STANDBY_NAMES: &str = "synchronous_standby_names";
 
 /// Differences between the configuration on disk and what we wrote.
@@ -29,7 +30,7 @@ pub struct ManualEdits {
     pub files: Vec<&'static str>,
     /// Managed settings that were overridden with ALTER SYSTEM or by editing its file.
     pub overridden: BTreeSet<String>,
-    /// Whether `synchronous_standby_names` is affected.
+    /// Whether a manual edit affects `synchronous_standby_names`.
     pub synchronous: bool,
 }
 
@@ -108,8 +109,8 @@ pub enum ResetOverridesError {
     File(#[from] files::Error),
 }
 
-/// Saves a copy next to each file that is about to be overwritten, replacing any earlier copy. Only
-/// the PostgreSQL OS user can read the copies.
+/// Saves a copy next to each manually edited configuration file before it is overwritten, replacing
+/// any earlier copy. Only the PostgreSQL OS user can read the copies.
 pub fn save_edited_files(
     layout: &Layout,
     user: &OsUser,
@@ -213,7 +214,8 @@ mod tests {
         install();
         assert_eq!(fs::read_to_string(file("postgresql.base.conf")).unwrap(), "");
 
-        // The replication identity is in the data directory only for a server that an older release started.
+        // The replication identity is in the data directory only for a server that an older release
+        // started.
         let role = conf::ReplicationRole::Standby {
             epoch: Epoch(2),
             host: "db2".into(),

@@ -9,16 +9,16 @@ use quorate_domain::spec::preload_libraries::split_library_list;
 use crate::sql::connection::{Error, Row};
 use crate::sql::session::SqlSession;
 
-/// Maximum number of errors read per query.
+/// Maximum number of configuration file errors read from the server per query.
 const ERRORS_MAX: usize = 50;
 
 /// A setting whose change needs a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingChange {
     pub name: String,
-    /// The active value.
+    /// The value of the setting that the running server uses.
     pub running: String,
-    /// The value in the configuration files.
+    /// The setting's value in the configuration files, which takes effect at the next restart.
     pub wanted: String,
     /// Whether the new value comes from `ALTER SYSTEM`.
     pub from_alter_system: bool,
@@ -30,7 +30,7 @@ pub struct ActiveSettings {
     pub pending: Vec<PendingChange>,
     /// Libraries of `shared_preload_libraries`.
     pub preloaded: Vec<String>,
-    /// `dynamic_library_path`.
+    /// The running server's `dynamic_library_path`.
     pub library_path: String,
     /// Whether `ssl` is on.
     pub ssl_enabled: bool,
@@ -39,7 +39,8 @@ pub struct ActiveSettings {
 /// An error in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigFileError {
-    /// The setting's name; `hba` or `ident` for an access rule; empty for the file as a whole.
+    /// Name of the setting that has the error; `hba` or `ident` for an access rule; empty for an
+    /// error in the file as a whole.
     pub setting: String,
     /// PostgreSQL's error message.
     pub error: String,
@@ -51,8 +52,8 @@ impl ConfigFileError {
         format!("{}: {}", self.setting, self.error)
     }
 
-    /// Whether the server loads the file anyway. That applies to an access rule that can never
-    /// match because TLS or GSSAPI is off or not compiled in.
+    /// Whether PostgreSQL loads the configuration file despite this error. That applies to an
+    /// access rule that can never match because TLS or GSSAPI is off or not compiled in.
     pub fn is_warning(&self) -> bool {
         self.setting == "hba" && self.error.contains("record cannot match because")
     }
@@ -62,15 +63,15 @@ impl ConfigFileError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PgSettingsRow {
     pub name: String,
-    /// `bool`, `integer`, `real`, `string` or `enum`.
+    /// The setting's type: `bool`, `integer`, `real`, `string` or `enum`.
     pub kind: String,
     /// When a change takes effect, such as `postmaster`.
     pub context: String,
-    /// The unit; empty for none.
+    /// The setting's unit, as in `pg_settings.unit`; empty if it has none.
     pub unit: String,
-    /// Minimum value; empty if there is none.
+    /// The setting's minimum value; empty if there is none.
     pub min: String,
-    /// Maximum value; empty if there is none.
+    /// The setting's maximum value; empty if there is none.
     pub max: String,
     /// Allowed values of an enum setting.
     pub enum_values: Vec<String>,

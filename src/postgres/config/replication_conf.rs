@@ -1,12 +1,16 @@
-//! Keeps a member's replication identity (`primary_conninfo`, `primary_slot_name`) out of its data directory.
+//! Keeps a member's replication identity (`primary_conninfo`, `primary_slot_name`) out of its data
+//! directory.
 //!
-//! A copy of the data directory that had the identity would take the member's slot and acknowledge commits in its name. An
-//! absolute include would not help, because a copy on the same machine could follow it.
+//! A copy of the data directory that had the identity would take the member's slot and acknowledge
+//! commits in its name. An absolute include would not help, because a copy on the same machine
+//! could follow it.
 //!
-//! `quorate.conf` therefore includes [`FILE`] by a relative name, which PostgreSQL resolves next to the including file. The file
-//! in the data directory is empty. The member's server starts with a `config_file` in the run directory, which reads
-//! `quorate.conf` a second time through a link there, and so finds the file with the identity. An older release that takes
-//! over the running server rewrites `quorate.conf` without the include, so a stale identity never overrides its settings.
+//! `quorate.conf` therefore includes [`FILE`] by a relative name, which PostgreSQL resolves next to
+//! the including file. The file in the data directory is empty. The member's server starts with a
+//! `config_file` in the run directory, which reads `quorate.conf` a second time through a link
+//! there, and so finds the file with the identity. An older release that takes over the running
+//! server rewrites `quorate.conf` without the include, so a stale identity never overrides its
+//! settings.
 
 use std::path::PathBuf;
 
@@ -16,15 +20,18 @@ use crate::files;
 use crate::process::os_user::OsUser;
 use crate::process::start::{Error, ServerRunState};
 
-/// The command line of the last server that started on a data directory.
+/// The file in which PostgreSQL records the command line of the last server started on a data
+/// directory.
 const COMMAND_LINE: &str = "postmaster.opts";
 
-/// The `config_file` of the member's server.
+/// Returns the path, in the run directory, that the member's PostgreSQL server uses as its
+/// `config_file`.
 pub fn config_file(layout: &Layout) -> PathBuf {
     layout.run_dir.join("postgresql.conf")
 }
 
-/// Whether the running server was started by an older release. It reads only its data directory until it restarts.
+/// Whether the running PostgreSQL server was started by an older Quorate release. Such a server
+/// reads configuration only from its data directory until it restarts.
 fn reads_data_directory_only(layout: &Layout) -> Result<bool, Error> {
     let Some(command) = files::read_if_exists(&layout.pgdata.join(COMMAND_LINE))? else {
         return Ok(false);
@@ -34,8 +41,9 @@ fn reads_data_directory_only(layout: &Layout) -> Result<bool, Error> {
     Ok(command.ends_with('\n') && !command.contains(&*config_file(layout).to_string_lossy()))
 }
 
-/// Renders the files. Only a standby reads the identity, so a seal or a promotion does not wait for
-/// those writes.
+/// Renders the configuration files that supply a member's `primary_conninfo` and
+/// `primary_slot_name`. Only a standby reads these settings, so a seal or a promotion does not wait
+/// for them to be written.
 fn render(
     layout: &Layout,
     settings: &conf::ManagedSettings,
@@ -67,7 +75,8 @@ fn is_linked(layout: &Layout) -> bool {
     target.is_ok_and(|target| target == layout.pgdata.join(MANAGED_FILE))
 }
 
-/// Writes the files, before the `quorate.conf` that includes them. Returns whether any changed.
+/// Writes the configuration files that supply a member's `primary_conninfo` and
+/// `primary_slot_name`, before the `quorate.conf` that includes them. Returns whether any changed.
 pub(crate) fn install(
     layout: &Layout,
     user: &OsUser,
@@ -93,7 +102,7 @@ pub(crate) fn install(
     Ok(changed)
 }
 
-/// Whether the files are as [`install`] writes them.
+/// Whether the replication configuration files on disk match what [`install`] would write.
 pub(crate) fn is_installed(
     layout: &Layout,
     settings: &conf::ManagedSettings,

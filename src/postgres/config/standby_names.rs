@@ -17,8 +17,8 @@ use quorate_types::{ClusterName, MemberName};
 use crate::config::conf::Standby;
 use crate::sql::status::Walsender;
 
-/// Length of the private suffix. PostgreSQL truncates names at 63 bytes, and a member name has at
-/// most 40.
+/// Length of the secret-derived suffix of a standby's `application_name`. PostgreSQL truncates
+/// names at 63 bytes, and a member name has at most 40.
 const SUFFIX_DIGITS: usize = 22;
 
 /// Derives the `application_name` of each member of a cluster. Clones share the secret.
@@ -35,18 +35,20 @@ impl fmt::Debug for StandbyNames {
 }
 
 impl StandbyNames {
-    /// Creates the names for `cluster` from `secret` (see `Secret::standby_names_secret`).
+    /// Creates the generator of standby `application_name` values for `cluster`, derived from
+    /// `secret` (see `Secret::standby_names_secret`).
     pub fn new(secret: Secret, cluster: ClusterName) -> Self {
         Self { secret: Arc::new(RwLock::new(secret)), cluster }
     }
 
-    /// Replaces the secret. A node that was given a later control plane secret learns only from its
-    /// peers which secret the names derive from.
+    /// Replaces the secret from which the standbys' `application_name` values are derived. A node
+    /// that was given a later control plane secret learns only from its peers which secret to use.
     pub fn set_secret(&self, secret: &Secret) {
         secret.clone_into(&mut self.secret.write_unpoisoned());
     }
 
-    /// Returns the private or plain `application_name` of `member`.
+    /// Returns the `application_name` of `member`: its name, with a secret-derived suffix if
+    /// `private` is set.
     pub fn application_name(&self, member: &MemberName, private: bool) -> String {
         if !private {
             return member.to_string();
@@ -62,7 +64,8 @@ impl StandbyNames {
         Standby { member: member.clone(), name: self.application_name(member, private) }
     }
 
-    /// Returns the member with this private or plain name.
+    /// Returns the member that has this `application_name`, with or without the secret-derived
+    /// suffix.
     pub fn member(&self, name: &str) -> Option<MemberName> {
         let plain = name.split('.').next().unwrap_or_default();
         let member = MemberName::new(plain).ok()?;

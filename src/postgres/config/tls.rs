@@ -47,7 +47,7 @@ pub struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Returns the standard paths in `dir`.
+    /// Returns the standard paths of the server's TLS certificate and private key in `dir`.
     pub fn in_dir(dir: &Path) -> Self {
         Self { certificate: dir.join("server.crt"), key: dir.join("server.key") }
     }
@@ -87,8 +87,9 @@ pub fn is_operator_setting(name: &str) -> bool {
     OPERATOR_TLS_SETTINGS.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
-/// Removes the TLS parameters if they name the certificate that Quorate issued to one member. Earlier versions adopted
-/// these from backups, so a cluster configuration can contain them. Returns whether they did.
+/// Removes the TLS parameters if they name the certificate that Quorate issued to one member.
+/// Earlier versions adopted these from backups, so a cluster configuration can contain them.
+/// Returns whether they did.
 pub(crate) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -> bool {
     let is_members = |name: &str, file: &str| {
         let path = values.get(name).map(Path::new).filter(|path| path.ends_with(file));

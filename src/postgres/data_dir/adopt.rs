@@ -34,7 +34,8 @@ const WALDUMP_TIMEOUT: Duration = Duration::from_secs(10);
 const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum nesting depth of included files, as in PostgreSQL.
 const DEPTH_MAX: usize = 10;
-/// Maximum number of files, and their maximum total size, in one configuration.
+/// Maximum number and maximum total size of the configuration files read when adopting an existing
+/// server.
 const FILES_MAX: usize = 1000;
 const BYTES_MAX: usize = 16 << 20;
 /// `max_replication_slots` of every member, unless the operator asks for more.
@@ -56,7 +57,7 @@ pub enum Error {
     Conf { path: PathBuf, why: String },
     #[error(transparent)]
     Run(#[from] os_user::Error),
-    /// The server's signal file could not be set.
+    /// PostgreSQL's signal file could not be set in the data directory being adopted.
     #[error(transparent)]
     Start(#[from] Box<start::Error>),
     #[error(transparent)]
@@ -66,13 +67,13 @@ pub enum Error {
 /// Paths of a server's configuration files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigPaths {
-    /// `postgresql.conf`.
+    /// Path of `postgresql.conf`.
     pub main: PathBuf,
-    /// `pg_hba.conf`.
+    /// Path of `pg_hba.conf`.
     pub hba: PathBuf,
-    /// `pg_ident.conf`.
+    /// Path of `pg_ident.conf`.
     pub ident: PathBuf,
-    /// Human-readable problems found while locating the files.
+    /// Human-readable problems found while locating the server's configuration files.
     pub problems: Vec<String>,
 }
 
@@ -92,8 +93,8 @@ pub struct AdoptedConfig {
 }
 
 impl AdoptedConfig {
-    /// Drops rules that match those we generate for these users. They occur in data that Quorate
-    /// managed before.
+    /// Drops imported `pg_hba.conf` rules that match those Quorate generates for the given users.
+    /// They occur in a data directory that Quorate managed before.
     pub fn skip_generated_rules(&mut self, superuser: &str, replication: &str, rewind: &str) {
         let (skipped, ours) = (&mut self.skipped, "which Quorate writes by itself");
         self.hba.retain(|line| {
@@ -226,7 +227,8 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
     paths
 }
 
-/// Reads the configuration. Values of settings that Quorate manages are ignored.
+/// Reads the existing configuration of a PostgreSQL server that is being adopted. Values of
+/// settings that Quorate manages are ignored.
 pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> {
     let mut all = ParsedSettings::default();
     all.read(&paths.main)?;
@@ -320,7 +322,8 @@ fn without_repmgr(list: &str) -> Option<String> {
     (others.len() < names.len()).then(|| others.join(","))
 }
 
-/// Checks whether a setting can be imported. The error is the reason why not.
+/// Checks whether a setting of an adopted server can be imported into the cluster configuration.
+/// The error is the reason why not.
 fn check_importable(name: &str, value: &str) -> Result<(), String> {
     let off = ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str());
     match name {
@@ -356,11 +359,12 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
 #[derive(Debug, Default)]
 pub(crate) struct ParsedSettings {
     pub values: BTreeMap<String, String>,
-    /// Whether a member's generated file was included. Its values describe that member and are not in `values`.
+    /// Whether the configuration includes a file that Quorate generated for a member. That file's
+    /// settings are specific to the member and are left out of `values`.
     is_generated: bool,
     /// Paths and contents of the included files.
     included: Vec<(PathBuf, Vec<u8>)>,
-    /// Number of files and of bytes read so far.
+    /// Number of configuration files and of bytes read so far, for enforcing the limits.
     read: (usize, usize),
 }
 
@@ -528,7 +532,8 @@ pub async fn create_roles(
 
 /// Number of replication slots or of replication origins in a data directory, whichever is higher.
 fn slots_in_use(pgdata: &Path) -> u64 {
-    /// Size of `ReplicationStateOnDisk`.
+    /// Size in bytes of one replication origin (`ReplicationStateOnDisk`) in PostgreSQL's
+    /// `replorigin_checkpoint` file.
     const ORIGIN_BYTES: u64 = 16;
     let slots = std::fs::read_dir(pgdata.join("pg_replslot")).map_or(0, |dir| dir.count() as u64);
     let origins = std::fs::metadata(pgdata.join("pg_logical/replorigin_checkpoint"));
@@ -556,7 +561,8 @@ fn single_user_settings(
     }
     all.insert("max_replication_slots", slots);
     all.insert("wal_log_hints", if control.wal_log_hints { "on" } else { "off" }.to_owned());
-    // With the defaults it would refuse logical slots, delete the commit timestamps, and recycle WAL that is not archived.
+    // With the defaults it would refuse logical slots, delete the commit timestamps, and recycle
+    // WAL that is not archived.
     for name in ["wal_level", "track_commit_timestamp", "archive_mode", "wal_keep_size"] {
         all.extend(parameters.get(name).map(|value| (name, value.clone())));
     }

@@ -20,13 +20,13 @@ use crate::data_dir::layout::Layout;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
 
-/// Maximum number of attempts to clear a failed copy's directories, and the delay before each
-/// attempt.
+/// Maximum number of attempts to empty the external WAL and tablespace directories of a failed
+/// clone, and the delay before each attempt.
 const CLEANUP_ATTEMPTS: u32 = 20;
 const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Guards the external directories of a copy. Unless the copy is finished, dropping the guard
-/// removes their contents.
+/// Guards the external WAL and tablespace directories that a clone of a data directory writes to.
+/// Unless the clone is finished, dropping the guard removes their contents.
 #[derive(Debug)]
 pub struct CopyDirsGuard {
     user: OsUser,
@@ -37,9 +37,9 @@ pub struct CopyDirsGuard {
 }
 
 impl CopyDirsGuard {
-    /// Creates the directories on the same disks as those of the data directory `old`, and a WAL
-    /// directory to replace `wal`. A tablespace that `old` lacks gets the same path as on the
-    /// source.
+    /// Creates a clone's external WAL and tablespace directories on the same disks as those of the
+    /// data directory `old`, and a WAL directory to replace `wal`. A tablespace that `old` lacks
+    /// gets the same path as on the source.
     pub fn new(
         old: Option<&Path>,
         wal: Option<&Path>,
@@ -65,12 +65,14 @@ impl CopyDirsGuard {
         spaces.chain(self.wal.take()).collect()
     }
 
-    /// Disarms the guard: the directories now belong to a finished copy.
+    /// Disarms the cleanup guard: the external WAL and tablespace directories now belong to a
+    /// finished clone.
     pub fn finish(mut self) {
         drop(self.take_dirs());
     }
 
-    /// Releases the directories before anything was written to them.
+    /// Releases a clone's external WAL and tablespace directories before anything was written to
+    /// them.
     pub fn release(mut self) {
         for dir in self.take_dirs() {
             remove_if_unused(&dir, &self.user);
@@ -78,14 +80,15 @@ impl CopyDirsGuard {
     }
 }
 
-/// The record of the directories that an unfinished copy writes to. The copy gets its symlinks to
-/// them only at the end.
+/// Maintains the on-disk list of the external WAL and tablespace directories that an unfinished
+/// clone writes to. The clone gets its symlinks to them only at the end.
 impl Layout {
     fn copy_dirs_file(&self) -> PathBuf {
         self.sibling(".made")
     }
 
-    /// Durably records the directories before the copy starts.
+    /// Durably records the external WAL and tablespace directories before a clone starts, so that
+    /// they can be cleaned up after a crash.
     pub(crate) fn record_copy_dirs(&self, dirs: &[&Path], user: &OsUser) -> Result<(), Error> {
         if dirs.is_empty() {
             return self.forget_copy_dirs();
@@ -94,13 +97,14 @@ impl Layout {
         files::write_atomic(&self.copy_dirs_file(), &text, 0o600, user)
     }
 
-    /// Removes the record once the copy has its symlinks.
+    /// Removes the on-disk list of a clone's external directories, once the new data directory has
+    /// its symlinks to them.
     pub(crate) fn forget_copy_dirs(&self) -> Result<(), Error> {
         files::remove_if_exists(&self.copy_dirs_file()).map(drop)
     }
 
-    /// Removes an interrupted copy's leftovers from the recorded directories, except those in
-    /// `shared`.
+    /// Removes an interrupted clone's leftovers from its recorded WAL and tablespace directories,
+    /// except those in `shared`.
     pub(crate) fn clear_copy_dirs(
         &self,
         shared: &BTreeSet<PathBuf>,

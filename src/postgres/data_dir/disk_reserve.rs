@@ -15,20 +15,23 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
 
-/// File name of a directory's reserve.
+/// Name of the filler file that reserves disk space in a directory, and is removed when the disk is
+/// full.
 const RESERVE_FILE: &str = "quorate.reserve";
-/// Size of the reserve. Enough for any of our files that is replaced in that directory.
+/// Size of the filler file that reserves space for a full disk. Enough for any file that Quorate
+/// replaces in the same directory.
 const RESERVE_BYTES: usize = 64 << 10;
-/// Minimum size of a file with a spare, so that blocks are allocated for any content it may ever
-/// hold.
+/// Minimum size of a file that must stay writable on a full disk, so that blocks are preallocated
+/// for any content it may ever hold.
 const SPARE_BYTES_MIN: usize = 16 << 10;
 
-/// Removes the reserve of `dir` to free its space. Returns whether there was one.
+/// Removes the filler file in `dir` to free the disk space that it reserves. Returns whether there
+/// was one.
 pub(crate) fn release(dir: &Path) -> bool {
     fs::remove_file(dir.join(RESERVE_FILE)).is_ok()
 }
 
-/// Creates the reserve of `dir` if it is missing.
+/// Creates the filler file that reserves disk space in `dir`, if it is missing.
 ///
 /// # Errors
 /// There is not enough disk space, or the directory is unusable.
@@ -40,7 +43,8 @@ pub fn ensure(dir: &Path, user: &OsUser) -> Result<(), Error> {
     files::write_atomic(&path, &vec![0; RESERVE_BYTES], 0o600, user)
 }
 
-/// Returns the path of the spare for `path`.
+/// Returns the path of the preallocated spare file through which `path` is rewritten even on a full
+/// disk.
 fn spare_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".twin");

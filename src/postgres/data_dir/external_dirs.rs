@@ -23,8 +23,8 @@ use crate::data_dir::volume;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
 
-/// Marks the directories that we create: the prefix of a subdirectory's name, or part of a
-/// sibling's suffix.
+/// Marks the external WAL and tablespace directories that Quorate creates, which are named
+/// `quorate-<time>` or `<directory>.quorate-<time>`.
 const NAME_MARKER: &str = "quorate-";
 /// Length of a timestamp such as `20260131T235959Z`.
 const TIMESTAMP_BYTES: usize = 16;
@@ -37,7 +37,7 @@ const CATALOG_OFFSET: u64 = 12;
 pub struct ExternalDir {
     /// Tablespace OID; `None` for `pg_wal`.
     pub tablespace: Option<u32>,
-    /// Target of the symlink.
+    /// The directory that the `pg_wal` or tablespace symlink points to.
     pub dir: PathBuf,
 }
 
@@ -77,7 +77,8 @@ fn is_link(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Returns the directory that `dir` substitutes for if we created it, and otherwise `dir` itself.
+/// Returns the original WAL or tablespace directory for which Quorate created `dir` as a
+/// timestamped substitute, or `dir` itself if it is not a substitute.
 fn original_dir(dir: &Path) -> PathBuf {
     let stamped = |rest: &str| rest.len() == TIMESTAMP_BYTES && rest.ends_with('Z');
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
@@ -90,7 +91,8 @@ fn original_dir(dir: &Path) -> PathBuf {
     }
 }
 
-/// Directories that are being cleared. Anything written to them now would also be removed.
+/// External WAL and tablespace directories whose contents are being deleted. Anything written to
+/// them now would also be removed.
 static BEING_CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 pub(crate) fn being_cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
@@ -177,8 +179,8 @@ pub fn remove_if_unused(dir: &Path, user: &OsUser) {
     }
 }
 
-/// Lists the entries of an external directory that belong to `pgdata`. Other servers may have their
-/// own entries there.
+/// Lists the entries of an external WAL or tablespace directory that belong to the data directory
+/// `pgdata`. Other servers may have their own entries there.
 fn owned_entries(pgdata: &Path, external: &ExternalDir) -> Result<Vec<PathBuf>, Error> {
     if external.tablespace.is_some() {
         // If the version directory is unknown, no entry is known to belong to `pgdata`.
@@ -212,7 +214,7 @@ pub fn is_segment(name: &OsStr) -> bool {
     split_name(name).is_some_and(|(stem, extension)| is_hex(stem, 24) && fits(extension))
 }
 
-/// Splits a name at its first dot.
+/// Splits a file name at its first dot.
 fn split_name(name: &OsStr) -> Option<(&str, &str)> {
     let name = name.to_str()?;
     // The suffix of our temporary files.
@@ -264,7 +266,8 @@ pub fn tree_bytes(path: &Path) -> u64 {
     total
 }
 
-/// Removes the external files of `pgdata`, except in the directories in `shared`.
+/// Removes the WAL and tablespace files that `pgdata` keeps outside the data directory, except in
+/// the directories in `shared`.
 pub fn remove(pgdata: &Path, shared: &BTreeSet<PathBuf>, user: &OsUser) -> Result<(), Error> {
     for external in find_all(pgdata)? {
         if shared.contains(&external.dir) {

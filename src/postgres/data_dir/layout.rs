@@ -2,9 +2,9 @@
 //! directories.
 //!
 //! Also sets their modes and owners, and manages the marker of an incomplete change. A data
-//! directory is replaced by renaming siblings (see [`super::set_aside`]), so they must be on the same
-//! file system. A symlink is therefore resolved once, and at a mount point new data goes into the
-//! subdirectory `pgdata`. Data that another installation left directly in the mount point stays
+//! directory is replaced by renaming siblings (see [`super::set_aside`]), so they must be on the
+//! same file system. A symlink is therefore resolved once, and at a mount point new data goes into
+//! the subdirectory `pgdata`. Data that another installation left directly in the mount point stays
 //! there until it is replaced.
 
 use std::io;
@@ -19,14 +19,15 @@ use crate::process::os_user::OsUser;
 
 /// Name of the data directory inside a mount point, and the name prefix of its siblings.
 const MOUNT_SUBDIR: &str = "pgdata";
-/// Suffix of the file that records the original WAL disk.
+/// Suffix of the file that records where the WAL was stored before it was moved for lack of disk
+/// space.
 const WAL_DISK_SUFFIX: &str = ".wal-disk";
 
 /// Maximum length of the socket directory's path: Linux allows 107 bytes for the whole address, and
 /// PostgreSQL appends `/.s.PGSQL.<port>`.
 const SOCKET_DIR_BYTES_MAX: usize = 90;
 
-/// Errors from validating or preparing the paths.
+/// Errors from validating or creating the directories of a PostgreSQL instance.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -40,7 +41,7 @@ pub enum Error {
     /// Paths must be absolute and have a last component.
     #[error("{} is not a usable path: it must be absolute and name a directory", path.display())]
     Path { path: PathBuf },
-    /// The socket's address would not fit.
+    /// The socket directory's path is too long for a Unix socket address.
     #[error(
         "the socket directory {} is too long: at most {SOCKET_DIR_BYTES_MAX} bytes", path.display()
     )]
@@ -64,7 +65,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Validates the paths without touching the file system.
+    /// Creates the directory layout of a PostgreSQL instance, validating the paths without touching
+    /// the file system.
     pub fn new(
         pgdata: PathBuf,
         socket_dir: PathBuf,
@@ -83,7 +85,8 @@ impl Layout {
         Ok(Self { pgdata, socket_dir, run_dir, log_dir, mount: None })
     }
 
-    /// Returns a copy with the data directory path as the operator configured it.
+    /// Returns a copy of this layout with `pgdata`, the path that the operator configured, as its
+    /// data directory.
     pub fn with_pgdata(&self, pgdata: &Path) -> Self {
         Self { pgdata: pgdata.to_owned(), mount: None, ..self.clone() }
     }
@@ -97,8 +100,8 @@ impl Layout {
         Ok(Self { mount: self.mount.clone(), ..moved })
     }
 
-    /// Returns the layout for new data. A mount point cannot be replaced, so new data goes into a
-    /// subdirectory of it.
+    /// Returns the directory layout for creating a new data directory. A mount point cannot be
+    /// replaced, so the new data directory is a subdirectory of it.
     pub fn for_new_data(&self) -> Result<Self, Error> {
         if self.mount.is_some() || !volume::is_mount_point(&self.pgdata)? {
             return Ok(self.clone());
@@ -107,8 +110,9 @@ impl Layout {
         Ok(Self { pgdata, mount, ..self.clone() })
     }
 
-    /// Returns the layout for the existing data. At a mount point, that is the subdirectory, unless
-    /// another installation put its data directly in the mount point.
+    /// Returns the directory layout of the existing data directory. If the configured path is a
+    /// mount point, the data is in its subdirectory `pgdata`, unless another installation put it
+    /// directly in the mount point.
     pub fn for_existing_data(&self) -> Result<Self, Error> {
         let new = self.for_new_data()?;
         if new == *self || files::exists(&self.pgdata.join("PG_VERSION"))? {
@@ -205,7 +209,8 @@ impl Layout {
         Ok(attribute.map_err(|e| files::Error::new("read the mark of", &self.pgdata, e))?)
     }
 
-    /// Durably removes the marker. The data directory must be synced first.
+    /// Durably removes the marker that flags the data directory as incomplete. The data directory
+    /// must be synced first.
     pub fn clear_incomplete(&self) -> Result<(), Error> {
         xattr::clear(&self.pgdata)
             .map_err(|e| files::Error::new("take the mark from", &self.pgdata, e))?;
@@ -239,7 +244,8 @@ impl Layout {
         Ok(text.map(|text| PathBuf::from(std::ffi::OsString::from_vec(text))))
     }
 
-    /// Durably records the original WAL directory.
+    /// Durably records the original WAL directory, so that WAL moved off that disk for lack of
+    /// space can be moved back.
     pub fn record_wal_disk(&self, dir: &Path, user: &OsUser) -> Result<(), files::Error> {
         files::write_atomic(&self.sibling(WAL_DISK_SUFFIX), dir.as_os_str().as_bytes(), 0o600, user)
     }

@@ -28,7 +28,8 @@ pub struct ExternalDirs {
     pub tablespaces: BTreeMap<u32, PathBuf>,
 }
 
-/// Returns the reason recorded when the old data is set aside.
+/// Returns the reason, part of its new name, under which a data directory replaced by a restore is
+/// set aside.
 fn aside_reason(operation: u64) -> String {
     format!("before_restore_{operation}")
 }
@@ -78,7 +79,8 @@ impl Layout {
         Ok(files::write_atomic(&self.restored_dir().join(MARKER_FILE), b"", 0o600, user)?)
     }
 
-    /// Checks whether complete restored data exists.
+    /// Checks whether a completed restore is waiting next to the data directory, in
+    /// `<pgdata>.restored`.
     pub fn has_restored(&self) -> Result<bool, Error> {
         let dir = self.restored_dir();
         // A restarted restore removes `pg_control` first.

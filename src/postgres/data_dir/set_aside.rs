@@ -22,11 +22,13 @@ pub const REFUSED_BY_ARCHIVE: &str = "refused_by_archive";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetAsideDir {
     pub path: PathBuf,
-    /// Time at which it was set aside, such as `20260131T235959Z`. Sorts chronologically.
+    /// Time at which the directory was set aside, such as `20260131T235959Z`. Sorts
+    /// chronologically.
     pub timestamp: String,
-    /// Reason for setting it aside, such as `diverged`.
+    /// Reason why the directory was set aside, such as `diverged`.
     pub reason: String,
-    /// Size in bytes, including its external directories.
+    /// Size of the set-aside directory in bytes, including its external WAL and tablespace
+    /// directories.
     pub bytes: u64,
 }
 
@@ -60,7 +62,8 @@ impl Layout {
         Ok(Some(to))
     }
 
-    /// Returns an unused path for something to be set aside.
+    /// Returns an unused path, `<pgdata>.aside-<UTC time>-<reason>`, under which a replaced
+    /// directory can be kept.
     pub fn aside_path(&self, at: WallMillis, reason: &str) -> Result<PathBuf, Error> {
         let mut reason: String =
             reason.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
@@ -229,7 +232,7 @@ fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), Error> {
 }
 
 impl SetAsideDir {
-    /// Returns the time at which it was set aside, in Unix milliseconds, or 0 if the timestamp is
+    /// Returns when the directory was set aside, in Unix milliseconds, or 0 if its timestamp is
     /// invalid.
     pub fn at_unix_ms(&self) -> u64 {
         let number = |range: std::ops::Range<usize>| -> Option<u64> {

@@ -1,12 +1,12 @@
 //! Turns the configuration in a restored data directory into that of a standalone server.
 //!
-//! A base backup contains the files that Quorate wrote for the member it was taken from: its addresses, paths,
-//! certificate and synchronous standbys. [`convert`] replaces them, so that plain `pg_ctl start` gives a server that
-//! listens only on a socket in its own directory, and neither archives nor connects anywhere. Nothing in the result
-//! names the directory, so it can be moved.
+//! A base backup contains the files that Quorate wrote for the member it was taken from: its
+//! addresses, paths, certificate and synchronous standbys. [`convert`] replaces them, so that plain
+//! `pg_ctl start` gives a server that listens only on a socket in its own directory, and neither
+//! archives nor connects anywhere. Nothing in the result names the directory, so it can be moved.
 //!
-//! All overrides are in `quorate.conf`, which adoption ignores and the agent overwrites. The operator's parameters and
-//! rules stay in the other files, where adoption finds them.
+//! All overrides are in `quorate.conf`, which adoption ignores and the agent overwrites. The
+//! operator's parameters and rules stay in the other files, where adoption finds them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
 use crate::tools::controldata::FLOOR_SETTINGS;
 
-/// The port in the name of the socket.
+/// Port number in the name of the standalone server's Unix socket.
 pub const PORT: &str = "5432";
 /// The superuser of every cluster.
 pub const SUPERUSER: &str = "postgres";
@@ -34,9 +34,10 @@ const SPEC: &str = "quorate.spec.conf";
 const AUTO: &str = "postgresql.auto.conf";
 const HBA: &str = "pg_hba.conf";
 const IDENT: &str = "pg_ident.conf";
-/// Records where a restore has paused.
+/// File in a restored data directory that records where recovery has paused.
 pub const PAUSED_FILE: &str = "quorate.paused";
-/// Files that describe an earlier server. `pg_ctl restart` would take its command line from the first.
+/// Files that describe an earlier server. `pg_ctl restart` would take its command line from the
+/// first.
 const OBSOLETE: [&str; 6] = [
     "postmaster.opts",
     conf::REPLICATION_FILE,
@@ -48,7 +49,8 @@ const OBSOLETE: [&str; 6] = [
 
 const INTRO: &str = "# Overrides for a restored server. They are not adopted into a cluster.\n";
 const SET_SECTION: &str = "# Given with --set:\n";
-/// Lets root and the server's user connect without the lost cluster's password.
+/// `pg_hba.conf` rule that lets root and PostgreSQL's OS user connect to restored data without the
+/// lost cluster's password.
 pub(crate) const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_restored";
 /// Start of the lines of `pg_ident.conf` for [`HBA_RULE`].
 pub(crate) const IDENT_MAP: &str = "quorate_restored ";
@@ -89,10 +91,12 @@ const OVERRIDES: [(&str, &str); 24] = [
     ("password_encryption", "scram-sha-256"),
     ("default_transaction_read_only", "off"),
 ];
-/// Overrides of parameters that some major versions lack. They are written only where a file sets the parameter.
+/// Overrides of parameters that some major versions lack. They are written only where a file sets
+/// the parameter.
 const OVERRIDES_IF_SET: [(&str, &str); 2] =
     [("archive_library", ""), ("min_dynamic_shared_memory", "0")];
-/// Parameters that the data depends on. They are kept from the member's own files.
+/// PostgreSQL parameters that restored data depends on. They keep their values from the backed-up
+/// member's configuration files.
 const PRESERVED_SETTINGS: [&str; 7] = [
     "wal_level",
     "max_replication_slots",
@@ -103,18 +107,19 @@ const PRESERVED_SETTINGS: [&str; 7] = [
     "max_locks_per_transaction",
 ];
 
-/// Errors from converting a directory or validating a parameter.
+/// Errors from converting a restored data directory to a standalone server, or from validating a
+/// `--set` parameter.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The argument of `--set` cannot be used.
     #[error("--set {name}: {why}")]
     Setting {
-        /// The parameter. Its value may be a secret.
+        /// Name of the rejected parameter. Its value may be a secret.
         name: String,
-        /// The problem and its fix.
+        /// Why the `--set` argument was rejected, and how to fix it.
         why: &'static str,
     },
-    /// PostgreSQL refuses a name or a value.
+    /// PostgreSQL rejects the name or value of a configuration parameter.
     #[error("--set: {0}")]
     Refused(String),
     /// Included files form a cycle, or are too many.
@@ -169,7 +174,8 @@ impl SetOverrides {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Has PostgreSQL check the names and values. Needs no data directory.
+    /// Has PostgreSQL validate the names and values of the `--set` parameters. Needs no data
+    /// directory.
     pub async fn check(&self, binaries: &Binaries, user: &OsUser) -> Result<(), Error> {
         if self.0.is_empty() {
             return Ok(());
@@ -226,17 +232,19 @@ impl ConfigFiles for DataDirFiles<'_> {
     }
 }
 
-/// Top-level files with their new content, or `None` to remove them. An interrupted conversion loses no parameter if
-/// they are written in this order.
+/// Top-level files with their new content, or `None` to remove them. An interrupted conversion
+/// loses no parameter if they are written in this order.
 pub type FileChanges = Vec<(&'static str, Option<Vec<u8>>)>;
 
-/// Computes the standalone configuration for a server that runs as `os_user`. Converting its result changes nothing.
+/// Computes the standalone configuration for a server that runs as `os_user`. Converting its result
+/// changes nothing.
 pub fn convert(files: &impl ConfigFiles, os_user: &str) -> Result<FileChanges, Error> {
     Ok(plan(files, os_user, None, &[])?.0)
 }
 
-/// Converts a stopped data directory, with the rights of its user. With `None` it keeps the `--set` values of an earlier
-/// call. Returns the included files that the backup does not have.
+/// Converts a stopped, restored data directory to a standalone configuration, with the file
+/// permissions of its OS user. With `None` it keeps the `--set` values of an earlier call. Returns
+/// the included configuration files that the backup lacks.
 pub fn detach(
     data: &Path,
     user: &OsUser,
@@ -245,13 +253,14 @@ pub fn detach(
     apply(data, user, set, &[])
 }
 
-/// Like [`detach`], after a replay: `required` has the parameters without which the data would not start.
+/// Like [`detach`], after a replay: `required` has the parameters without which the data would not
+/// start.
 pub fn finish(data: &Path, user: &OsUser, required: &[(&str, String)]) -> Result<(), Error> {
     apply(data, user, None, required).map(drop)
 }
 
-/// Removes the source member from a copy that becomes another member. The operator's own files stay as `pg_basebackup`
-/// would leave them.
+/// Removes the source member's generated configuration from a data directory copy that becomes
+/// another member. The operator's own files stay as `pg_basebackup` would leave them.
 pub fn prepare_member_copy(data: &Path, user: &OsUser) -> Result<(), Error> {
     files::as_user(user, data, || {
         let mut changes = convert(&DataDirFiles(data), user.name())?;
@@ -316,7 +325,8 @@ fn plan(
     );
     own.extend(required.iter().map(|(name, value)| (*name, value.as_str())));
 
-    // ALTER SYSTEM would win over the overrides. At the end of the cluster's parameters it still wins at an adoption.
+    // ALTER SYSTEM would win over the overrides. At the end of the cluster's parameters it still
+    // wins at an adoption.
     let mut kept = Vec::new();
     for line in lines(&auto) {
         let name = parameter_name(line);
@@ -353,9 +363,11 @@ fn plan(
     Ok((changes, inliner.missing))
 }
 
-/// Replaces include directives by the included text, and drops the parameters that describe a member.
+/// Replaces include directives by the included text, and drops the parameters that describe a
+/// member.
 ///
-/// An included file may not exist on the next machine, and a later line cannot reset `data_directory` or `hba_file`.
+/// An included file may not exist on the next machine, and a later line cannot reset
+/// `data_directory` or `hba_file`.
 struct Inliner<'a, F> {
     files: &'a F,
     /// The data directory of the member that was backed up.
@@ -423,7 +435,7 @@ fn describes_member(name: &str) -> bool {
     (conf::is_managed(name) && !conf::is_tunable(name)) || name == "stats_temp_directory"
 }
 
-/// Lines as bytes, because a configuration file may be in any encoding.
+/// Splits a configuration file into lines of bytes, because it may be in any encoding.
 fn lines(content: &[u8]) -> impl Iterator<Item = &[u8]> {
     content.split_inclusive(|byte| *byte == b'\n')
 }
@@ -461,7 +473,8 @@ fn render<'a>(text: &mut String, settings: impl Iterator<Item = (&'a str, &'a st
     }
 }
 
-/// Puts `first` before all other rules of `pg_hba.conf` or `pg_ident.conf`, and removes the generated ones.
+/// Puts `first` before all other rules of `pg_hba.conf` or `pg_ident.conf`, and removes the
+/// generated ones.
 fn replace_rules(content: &[u8], first: &[String], is_generated: impl Fn(&str) -> bool) -> Vec<u8> {
     let (mut text, rest) = match content.strip_prefix(HEADER.as_bytes()) {
         Some(rest) => (Vec::from(HEADER), rest),

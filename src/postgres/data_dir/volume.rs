@@ -26,7 +26,7 @@ pub struct Volume {
     pub id: u64,
     /// Mount source, such as `/dev/sda1` or `server:/export`.
     pub source: String,
-    /// The path within that file system.
+    /// Path of the directory within its file system.
     pub path: PathBuf,
 }
 
@@ -135,7 +135,6 @@ struct Mount {
     id: u64,
     /// Root of the mount within its file system.
     root: PathBuf,
-    /// Mount point.
     point: PathBuf,
     source: PathBuf,
 }

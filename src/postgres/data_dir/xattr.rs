@@ -10,14 +10,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 const ATTRIBUTE_NAME: &CStr = c"user.quorate.incomplete";
-/// Maximum length of the marker text. Longer text is truncated.
+/// Maximum length in bytes of the reason stored in the attribute that marks a data directory as
+/// incomplete. Longer text is truncated.
 const BYTES_MAX: usize = 200;
 
 fn c_path(dir: &Path) -> io::Result<CString> {
     CString::new(dir.as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
-/// Sets the marker.
+/// Marks a data directory as incomplete by storing `reason` in an extended attribute.
 ///
 /// # Errors
 /// The directory is missing or belongs to another user, or its file system has no extended
@@ -32,8 +33,8 @@ pub fn set(dir: &Path, reason: &str) -> io::Result<()> {
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Returns the marker, or `None` if it is not set, the directory is missing, or extended attributes
-/// are unsupported.
+/// Returns why a data directory is marked as incomplete, or `None` if it is not marked, the
+/// directory is missing, or extended attributes are unsupported.
 ///
 /// # Errors
 /// The attribute cannot be read.
@@ -57,7 +58,7 @@ pub fn get(dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Removes the marker if it is set.
+/// Removes the extended attribute that marks a data directory as incomplete, if it is set.
 ///
 /// # Errors
 /// The attribute cannot be removed.

@@ -20,7 +20,8 @@ use crate::process::os_user::{self, Command, OsUser};
 
 /// Timeout for `systemctl mask`, which waits for systemd to reload all units.
 const MASK_TIMEOUT: Duration = Duration::from_secs(30);
-/// File name of the undo script in the directory of the saved configuration.
+/// File name of the script that re-enables PostgreSQL's autostart. It is stored with the saved
+/// original configuration.
 pub const UNDO_SCRIPT: &str = "undo.sh";
 
 /// Errors from disabling autostart.
@@ -32,22 +33,23 @@ pub enum Error {
     Mask {
         unit: String,
         source: os_user::Error,
-        /// Description of what was already disabled and how to undo it; empty if nothing was.
+        /// The autostart mechanisms that were disabled before the failure, and how to undo that;
+        /// empty if none were.
         done: String,
     },
-    /// A precheck found something that cannot be disabled. Nothing was changed.
+    /// A precheck found an autostart mechanism that cannot be disabled. Nothing was changed.
     #[error("{why}")]
     Blocked {
-        /// The reason and a hint.
+        /// Why autostart cannot be disabled, with a hint.
         why: String,
     },
     /// The autostart configuration could not be determined.
     #[error("what else would start a server on the data cannot be found out: {why}")]
     Undetermined { why: String },
-    /// The step reported success but had no effect.
+    /// Disabling an autostart mechanism reported success but had no effect.
     #[error("{step} did not help: it would still be started; do it by hand")]
     StillEnabled {
-        /// The step that had no effect.
+        /// The attempt to disable autostart that had no effect.
         step: String,
     },
     #[error(transparent)]
@@ -59,11 +61,11 @@ pub enum Error {
 pub struct HostServices {
     /// Debian's directory of cluster configurations.
     pub debian: PathBuf,
-    /// Directory of runtime units. It exists only while systemd runs.
+    /// Directory of systemd's runtime units. It exists only while systemd runs.
     pub runtime_units: PathBuf,
-    /// Directory of the operator's units and masks.
+    /// Directory of the operator's systemd units and masks.
     pub local_units: PathBuf,
-    /// Directories of units installed by packages.
+    /// Directories of systemd units installed by packages.
     pub vendor_units: Vec<PathBuf>,
     pub systemctl: PathBuf,
 }
@@ -87,9 +89,9 @@ impl Default for HostServices {
 /// A cluster created by Debian's `pg_createcluster`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DebianCluster {
-    /// Configuration directory.
+    /// Configuration directory of the Debian cluster.
     pub dir: PathBuf,
-    /// Major version, as it appears in paths.
+    /// PostgreSQL major version, as it appears in Debian's paths.
     pub version: String,
     pub name: String,
 }
@@ -104,23 +106,24 @@ impl DebianCluster {
 /// A mechanism that would start a server on the data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Autostart {
-    /// Debian's `start.conf` allows starting it.
+    /// Debian's `start.conf` allows starting PostgreSQL on the data directory.
     StartConf {
-        /// Path of the file, which may not exist.
+        /// Path of `start.conf`, which may not exist.
         path: PathBuf,
-        /// The mode in the file, if it exists.
+        /// The start mode in `start.conf`, such as `auto`, if the file exists.
         mode: Option<&'static str>,
     },
     /// A systemd unit that is not masked.
     Unit {
         name: String,
-        /// Path of the unit file, if it is where the mask would go.
+        /// Path of the systemd unit file, if it occupies the path at which `systemctl mask` would
+        /// create its symlink.
         local: Option<PathBuf>,
     },
 }
 
 impl Autostart {
-    /// Describes how to disable it, for the operator.
+    /// Tells the operator how to disable this autostart mechanism.
     pub fn disable_hint(&self) -> String {
         match self {
             Self::StartConf { path, .. } => format!("write `disabled` into {}", path.display()),
@@ -128,7 +131,7 @@ impl Autostart {
         }
     }
 
-    /// Describes what was disabled and how to undo it. Empty if nothing was.
+    /// Describes which autostart mechanisms were disabled and how to undo that. Empty if none were.
     fn describe_changes(done: &[&Self], script: &Path) -> String {
         if done.is_empty() {
             return String::new();
@@ -137,7 +140,7 @@ impl Autostart {
         format!("{}; to undo it: sh {}", done.join(", "), script.display())
     }
 
-    /// Describes the disabled state, for the operator.
+    /// Describes this autostart mechanism in its disabled state, for the operator.
     fn describe_disabled(&self) -> String {
         match self {
             Self::StartConf { path, .. } => format!("{} says `disabled`", path.display()),
@@ -147,8 +150,8 @@ impl Autostart {
 }
 
 impl HostServices {
-    /// Returns the reason and a hint if neither `us` nor the PostgreSQL OS user can disable
-    /// `starter`.
+    /// Returns the reason and a hint if neither our OS user (`us`) nor PostgreSQL's can disable the
+    /// autostart mechanism `starter`.
     pub fn disable_blocker(
         &self,
         starter: &Autostart,
@@ -334,8 +337,8 @@ impl HostServices {
         Ok(Some(Autostart::describe_changes(&done, &script)))
     }
 
-    /// Checks that everything can be disabled, writes the undo script, and updates the `start.conf`
-    /// files.
+    /// Checks that every autostart mechanism can be disabled, writes the undo script, and updates
+    /// the `start.conf` files.
     fn prepare_disable(
         &self,
         autostarts: &[Autostart],

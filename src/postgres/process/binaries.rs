@@ -16,7 +16,7 @@ pub const MAJOR_MIN: u32 = 13;
 /// Newest supported major version.
 pub const MAJOR_MAX: u32 = 19;
 
-/// Programs that every member needs.
+/// PostgreSQL programs that must be installed on every member.
 const REQUIRED_PROGRAMS: [&str; 5] =
     ["postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_controldata"];
 
@@ -25,7 +25,7 @@ const DEBIAN_INSTALL_ROOT: &str = "/usr/lib/postgresql";
 
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Errors from locating a usable installation.
+/// Errors from locating a usable PostgreSQL installation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
@@ -35,16 +35,16 @@ pub enum Error {
     Missing {
         dir: PathBuf,
         program: &'static str,
-        /// Version in the package name, such as "15".
+        /// PostgreSQL version in the name of the package to install, such as "15".
         package: String,
     },
-    /// No directory is configured and the search found none.
+    /// No directory of PostgreSQL binaries is configured, and the search found none.
     #[error(
         "PostgreSQL's programs were found neither in /usr/lib/postgresql/*/bin nor in PATH; \
          install the Debian package postgresql-{package} or set their directory"
     )]
     NotFound {
-        /// Version in the package name.
+        /// PostgreSQL version in the name of the package to install.
         package: String,
     },
     /// The output of `postgres --version` cannot be parsed.
@@ -96,11 +96,13 @@ impl Version {
 }
 
 /// A validated PostgreSQL installation. If no directory is configured, it switches to the data
-/// directory's major version once the data exists ([`Binaries::match_data_version`]). Clones switch together.
+/// directory's major version once the data exists ([`Binaries::match_data_version`]). Clones switch
+/// together.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     selected: Arc<RwLock<SelectedBinaries>>,
-    /// Root of the side-by-side installations; `None` if a directory is configured.
+    /// Parent directory of the PostgreSQL versions installed side by side; `None` if a directory of
+    /// binaries is configured.
     install_root: Option<PathBuf>,
 }
 
@@ -225,7 +227,7 @@ pub fn data_major_version(pgdata: &Path) -> Option<u32> {
     str::from_utf8(&content).ok()?.trim().parse().ok()
 }
 
-/// Returns the directories to search, in order of preference.
+/// Returns the directories to search for PostgreSQL binaries, in order of preference.
 fn candidates(install_root: &Path, major: Option<u32>) -> Vec<PathBuf> {
     let mut found: Vec<u32> = std::fs::read_dir(install_root)
         .into_iter()

@@ -47,7 +47,7 @@ const CONNECTION_MESSAGES: [&str; 9] = [
     "could not connect to the primary server",
     "could not receive data from WAL stream",
 ];
-/// Messages that indicate a problem with the host. Used when no SQLSTATE was logged.
+/// Server log messages that indicate a problem with the host. Used when no SQLSTATE was logged.
 const HOST_FAULT_MESSAGES: [&str; 6] = [
     "No space left on device",
     "Disk quota exceeded",
@@ -69,7 +69,8 @@ pub struct FatalError {
     pub code: String,
     /// The backend type, such as `startup`, or empty if it was not logged.
     pub process: String,
-    /// Whether the entry carries this member's log marker.
+    /// Whether the log entry carries the marker that distinguishes this member's lines from those
+    /// of other servers.
     pub has_marker: bool,
 }
 
@@ -92,8 +93,8 @@ impl FatalError {
         }
     }
 
-    /// Checks whether the cause is the host or another server, and thus neither the data nor the
-    /// settings.
+    /// Checks whether a fatal error was caused by the host or another server, and thus by neither
+    /// the data nor the settings.
     pub fn is_host_fault(&self) -> bool {
         match self.code.as_str() {
             // Class 53 is "insufficient resources": disk space, memory or file descriptors.

@@ -32,7 +32,7 @@ pub enum Error {
     #[error("running as user {current:?}, PostgreSQL cannot be run as {wanted:?}")]
     NotRoot {
         current: String,
-        /// The configured user.
+        /// The OS user that PostgreSQL is configured to run as.
         wanted: String,
     },
     #[error("cannot look up operating system users: {0}")]
@@ -137,7 +137,7 @@ impl OsUser {
         self.gid
     }
 
-    /// Returns all group IDs.
+    /// Returns the IDs of all groups of this OS user.
     pub fn groups(&self) -> &[u32] {
         &self.groups
     }
@@ -169,8 +169,9 @@ impl OsUser {
         })
     }
 
-    /// Like [`OsUser::run_as`], but on the calling thread, which is cheap enough to use for each file.
-    /// `work` must not start threads or tasks, because they would keep this user's permissions.
+    /// Like [`OsUser::run_as`], but on the calling thread, which is cheap enough to use for each
+    /// file. `work` must not start threads or tasks, because they would keep this user's
+    /// permissions.
     ///
     /// # Errors
     /// The permissions cannot be assumed. `work` has not run.
@@ -276,13 +277,13 @@ impl Drop for RestoreFileRights {
 /// Exit status and output of a program.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// Whether it exited with status 0.
+    /// Whether the program exited with status 0.
     pub success: bool,
     /// Exit status as text.
     pub status: String,
-    /// The last 256 KiB of its standard output.
+    /// The last 256 KiB of the program's standard output.
     pub stdout: String,
-    /// The last 256 KiB of its standard error.
+    /// The last 256 KiB of the program's standard error.
     pub stderr: String,
 }
 
@@ -350,7 +351,6 @@ impl Command {
         self
     }
 
-    /// Adds arguments.
     #[must_use]
     pub fn args<I: IntoIterator<Item = S>, S: AsRef<OsStr>>(mut self, args: I) -> Self {
         self.args.extend(args.into_iter().map(|a| a.as_ref().to_owned()));
@@ -480,7 +480,8 @@ impl Command {
 /// Lowers the CPU and I/O priority of this thread and of the programs that it starts.
 pub fn lower_thread_priority() {
     const NICE: libc::c_int = 10;
-    /// `IOPRIO_CLASS_BE` at its lowest priority. The next constant is `IOPRIO_WHO_PROCESS`.
+    /// The lowest I/O priority of Linux's best-effort class, `IOPRIO_CLASS_BE`. The next constant
+    /// is `IOPRIO_WHO_PROCESS`.
     const LOWEST_IO_PRIORITY: libc::c_int = 2 << 13 | 7;
     const IOPRIO_WHO_PROCESS: libc::c_int = 1;
     // SAFETY: both calls take only integers; 0 means this thread. A failure changes nothing.
@@ -552,7 +553,7 @@ fn become_user(
     unsafe { command.pre_exec(prepare) };
 }
 
-/// Turns a failed run into an error.
+/// Turns a program's unsuccessful exit status into an error.
 pub fn check_exit_status(program: &str, output: Output) -> Result<Output, Error> {
     if output.success {
         return Ok(output);

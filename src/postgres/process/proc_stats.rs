@@ -112,7 +112,7 @@ impl BlockDevice {
         Ok((device.major != 0).then_some(device))
     }
 
-    /// Returns the number of writes completed since boot. Never blocks.
+    /// Returns the number of writes that this block device has completed since boot. Never blocks.
     pub fn completed_writes(self) -> Option<u64> {
         let BlockDevice { major, minor } = self;
         let text = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;

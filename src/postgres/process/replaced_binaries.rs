@@ -1,9 +1,9 @@
 //! Detects files that were replaced on disk under a running server.
 //!
-//! Linux marks a mapped file whose name was unlinked with "(deleted)" in `/proc/PID/maps`. A new backend
-//! inherits the postmaster's mappings and may read its own, whichever user and PID namespace we have.
-//! The WAL receiver's library is loaded on demand and is not among them, so it is compared by its
-//! metadata.
+//! Linux marks a mapped file whose name was unlinked with "(deleted)" in `/proc/PID/maps`. A new
+//! backend inherits the postmaster's mappings and may read its own, whichever user and PID
+//! namespace we have. The WAL receiver's library is loaded on demand and is not among them, so it
+//! is compared by its metadata.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -12,19 +12,20 @@ use std::time::UNIX_EPOCH;
 
 use quorate_types::calendar::days_since_1970;
 
-/// Maximum number of bytes read from one file per call.
+/// Maximum number of bytes read from one server log file per call.
 const BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Chunk size for reading backward from the end.
+/// Chunk size in bytes for reading a server log file backward from its end.
 const CHUNK_BYTES: u64 = 64 * 1024;
-/// Maximum length of a line in bytes. Longer lines are truncated.
+/// Maximum length of a server log line in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 * 1024;
-/// A timestamp must be within this many bytes of the start of a line.
+/// Number of bytes at the start of a server log line that are searched for a timestamp.
 const HEAD_BYTES: usize = 200;
 /// Time zone offsets are multiples of a quarter hour.
 const QUARTER_HOUR_MS: i64 = 15 * 60 * 1000;
-/// Maximum number of lines returned by each call after the first.
+/// Maximum number of new lines returned per read while following the server log.
 const FOLLOW_LINES_MAX: usize = 10_000;
-/// If a server logs in two formats, both files are modified within this window.
+/// Maximum difference between the modification times of two files that hold the same server log in
+/// different formats.
 const SAME_LOG_WINDOW_MS: u64 = 60_000;
 
 /// A server log line.
@@ -32,17 +33,17 @@ const SAME_LOG_WINDOW_MS: u64 = 60_000;
 pub struct ServerLogLine {
     /// Time of the line in Unix milliseconds; 0 if unknown.
     pub at_ms: u64,
-    /// Text without the line terminator.
+    /// Text of the log line, without the line terminator.
     pub text: String,
 }
 
-/// Reads the logs in one directory.
+/// Tails and follows the PostgreSQL server log files in one directory.
 #[derive(Debug, Clone)]
 pub struct ServerLogReader {
     dir: PathBuf,
     since_ms: u64,
     lines: usize,
-    /// Read position in each file; `None` before the first read.
+    /// Read position in each server log file; `None` before the first read.
     read: Option<BTreeMap<PathBuf, FilePosition>>,
 }
 
@@ -100,8 +101,8 @@ impl ServerLogReader {
         Ok(all)
     }
 
-    /// Returns the time of the oldest line that would be returned, or 0 while more lines are
-    /// needed.
+    /// Returns the time of the oldest line in the requested log tail, or 0 while `found` has too
+    /// few lines.
     fn cutoff_ms(&self, found: &[ServerLogLine]) -> u64 {
         if found.len() < self.lines {
             return 0;
@@ -249,8 +250,8 @@ struct LogTimestamp {
 }
 
 impl LogTimestamp {
-    /// Returns the UTC offset. If it is not stated, infers it by assuming that this line was
-    /// written at `written_ms`.
+    /// Returns the UTC offset of a log timestamp. If the line states none, infers it by assuming
+    /// that the line was written at `written_ms`.
     fn ahead_ms(self, written_ms: u64) -> i64 {
         let written = i64::try_from(written_ms).unwrap_or(i64::MAX);
         let difference = self.local_ms.saturating_sub(written);
@@ -258,7 +259,7 @@ impl LogTimestamp {
         self.ahead_ms.unwrap_or(quarters * QUARTER_HOUR_MS)
     }
 
-    /// Converts to UTC, using the given offset if the line states none.
+    /// Converts a log timestamp to UTC, using the given offset if the line states none.
     fn utc(self, ahead_ms: i64) -> u64 {
         u64::try_from(self.local_ms - self.ahead_ms.unwrap_or(ahead_ms)).unwrap_or(0)
     }

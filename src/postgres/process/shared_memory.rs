@@ -21,10 +21,12 @@ const SEGMENT_LINE: usize = 6;
 const SEGMENT_MAGIC: u32 = 679_834_894;
 const SEGMENT_BYTES_MIN: usize = 28;
 const HANDLE_OFFSET: usize = 24;
-/// `PG_DYNSHMEM_CONTROL_MAGIC`.
+/// Magic number of PostgreSQL's dynamic shared memory control segment
+/// (`PG_DYNSHMEM_CONTROL_MAGIC`).
 const CONTROL_MAGIC: u32 = 0x9a50_3d32;
 const CONTROL_HEADER_BYTES: usize = 16;
-/// Size of a control segment entry. Its first two fields are the handle and the reference count.
+/// Size in bytes of an entry in PostgreSQL's dynamic shared memory control segment. Its first two
+/// fields are the handle and the reference count.
 const CONTROL_ENTRY_BYTES: usize = 40;
 
 /// Releases the shared memory of the dead server on `pgdata`. Call it only after the process tree
@@ -48,7 +50,8 @@ fn segment_path(handle: u32) -> PathBuf {
     Path::new(SHM_DIR).join(format!("PostgreSQL.{handle}"))
 }
 
-/// Parses the handles in use from a control segment. Returns none for invalid input.
+/// Parses the handles in use from PostgreSQL's dynamic shared memory control segment. Returns none
+/// for invalid input.
 fn parse_handles(list: &[u8]) -> Vec<u32> {
     let number = |at: usize| {
         let bytes = list.get(at..at.checked_add(4)?)?;
@@ -74,7 +77,7 @@ fn parse_handles(list: &[u8]) -> Vec<u32> {
 /// A System V segment with no attached process.
 struct SysvSegment {
     id: libc::c_int,
-    /// Handle of the control segment.
+    /// Handle of PostgreSQL's dynamic shared memory control segment.
     handle: u32,
 }
 
@@ -92,7 +95,8 @@ impl SysvSegment {
         if at as isize == -1 {
             return None;
         }
-        // SAFETY: the segment has at least this many bytes, and stays attached until they are copied.
+        // SAFETY: the segment has at least this many bytes, and stays attached until they are
+        // copied.
         let bytes: [u8; SEGMENT_BYTES_MIN] = unsafe { std::ptr::read_unaligned(at.cast()) };
         // SAFETY: it was attached above, and nothing refers to it anymore.
         unsafe { libc::shmdt(at) };

@@ -52,7 +52,7 @@ pub enum Error {
     #[error("{} cannot be started: {reason}, and did not finish", pgdata.display())]
     Incomplete {
         pgdata: PathBuf,
-        /// The operation that did not finish.
+        /// The interrupted operation on the data directory, such as a rewind.
         reason: String,
     },
     #[error("{} has mode {mode:04o}; PostgreSQL wants 0700 or 0750", pgdata.display())]
@@ -69,7 +69,7 @@ pub enum Error {
     },
     #[error("PostgreSQL refuses the settings: {message}")]
     Settings { message: String },
-    /// Validation of the settings was inconclusive.
+    /// It could not be determined whether PostgreSQL accepts the settings.
     #[error("whether PostgreSQL takes the settings is not known: {reason}")]
     Unknown { reason: String },
     #[error(transparent)]
@@ -93,11 +93,11 @@ pub enum Error {
 pub struct StartSpec {
     pub program: PathBuf,
     pub args: Vec<OsString>,
-    /// The complete environment.
+    /// All environment variables of the PostgreSQL server process.
     pub env: BTreeMap<OsString, OsString>,
     /// User to switch to when started by root. `None` keeps the current user.
     pub user: Option<UserIds>,
-    /// Working directory.
+    /// Working directory of the PostgreSQL server process.
     pub dir: PathBuf,
     /// File to which stdout and stderr are appended until the server's own logging starts.
     pub log_file: PathBuf,
@@ -108,9 +108,8 @@ pub struct StartSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserIds {
     pub uid: u32,
-    /// Primary group.
     pub gid: u32,
-    /// All groups.
+    /// IDs of all groups that the PostgreSQL server runs with.
     pub groups: Vec<u32>,
 }
 
@@ -179,13 +178,14 @@ pub fn set_signal_file(layout: &Layout, user: &OsUser, signal: SignalFile) -> Re
     Ok(changed)
 }
 
-/// Result of [`install`].
+/// Result of writing PostgreSQL's configuration files with [`install`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InstallOutcome {
-    /// Whether a file changed, so that a running server must reload.
+    /// Whether a configuration file changed, so that a running server must reload.
     pub changed: bool,
     /// Managed settings that were overridden with `ALTER SYSTEM`. They are removed from the file
-    /// only if the server is stopped. Otherwise use [`crate::sql::session::SqlSession::reset_system_setting`].
+    /// only if the server is stopped. Otherwise use
+    /// [`crate::sql::session::SqlSession::reset_system_setting`].
     pub overridden: BTreeSet<String>,
 }
 

@@ -1,9 +1,9 @@
 //! A SQL connection to the local PostgreSQL server.
 //!
 //! Connects through the Unix socket as a superuser. Settings are pinned, so that per-database or
-//! per-role settings cannot change the meaning of our statements or lock us out. [`crate::auth::login_fallback`]
-//! chooses the role and database. Every call has a timeout. A connection that timed out is dropped,
-//! because the response may still arrive.
+//! per-role settings cannot change the meaning of our statements or lock us out.
+//! [`crate::auth::login_fallback`] chooses the role and database. Every call has a timeout. A
+//! connection that timed out is dropped, because the response may still arrive.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -35,7 +35,7 @@ const STATEMENT_TIMEOUT_MS: u32 = 10_000;
 /// Time that a dropped connection gets to close cleanly.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of buffered notices.
+/// Maximum number of PostgreSQL notices buffered per SQL connection.
 const NOTICES_MAX: usize = 64;
 
 /// Errors from connecting or running a query.
@@ -69,7 +69,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the statement hit a limit of the server (SQLSTATE 54000), such as the transaction ID wraparound stop.
+    /// Whether the statement hit a limit of the server (SQLSTATE 54000), such as the transaction ID
+    /// wraparound stop.
     pub fn is_limit_exceeded(&self) -> bool {
         matches!(self, Self::Server { code, .. } if code == SqlState::PROGRAM_LIMIT_EXCEEDED.code())
     }
@@ -120,14 +121,14 @@ pub struct LocalTarget {
     pub login: Login,
     /// Database name; `postgres` unless the query concerns another database.
     pub dbname: String,
-    /// Fallback roles and databases.
+    /// Roles and databases to try if the usual login to the local server fails.
     pub fallback: LoginFallback,
 }
 
-/// The purpose of a session.
+/// The purpose of a SQL session: Quorate's own work, or probing client logins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SessionPurpose {
-    /// Quorate's own work, which must succeed even if client sessions fail.
+    /// A session for Quorate's own work, which must succeed even if client sessions fail.
     Internal,
     /// A probe of whether ordinary clients can connect.
     ClientProbe,
@@ -206,8 +207,8 @@ pub struct ConnectionTask {
 impl Drop for ConnectionTask {
     fn drop(&mut self) {
         match tokio::runtime::Handle::try_current() {
-            // With its client gone, the task sends Terminate and shuts TLS down. Otherwise the server logs
-            // "Connection reset by peer".
+            // With its client gone, the task sends Terminate and shuts TLS down. Otherwise the
+            // server logs "Connection reset by peer".
             Ok(runtime) if *self.in_flight.get_mut() == 0 => {
                 let task = self.task.clone();
                 runtime.spawn(async move {
@@ -351,8 +352,9 @@ impl Connection {
         Ok(messages.into_iter().filter_map(row).collect())
     }
 
-    /// Returns the SQL that executes the query, with `PREPARE` on first use. If that SQL fails, the
-    /// connection must not be reused, because it is unknown which statements are prepared.
+    /// Returns the SQL that executes a prepared query, with `PREPARE` on first use. If that SQL
+    /// fails, the connection must not be reused, because it is unknown which statements are
+    /// prepared.
     pub(crate) fn prepared_sql(&self, query: &PreparedQuery) -> String {
         let mut prepared = self.prepared.lock_unpoisoned();
         let statement = |(name, sql): &(&'static str, &'static str)| match prepared.insert(name) {

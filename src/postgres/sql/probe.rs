@@ -12,12 +12,13 @@ use quorate_types::Lsn;
 use crate::sql::connection::{Connection, Error, LocalTarget, Row};
 use crate::sql::session::SqlSession;
 
-/// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it and by [`MESSAGE`].
+/// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it
+/// and by [`MESSAGE`].
 pub const MESSAGE_PREFIX: &str = "quorate";
-/// Content of that message.
+/// Content of the logical WAL message that the write probe emits.
 pub const MESSAGE: &str = "probe";
 
-/// The result of a probe.
+/// The result of a health probe of the local PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeOutcome {
     Ok,
@@ -37,7 +38,7 @@ fn is_local_failure(code: &str) -> bool {
     ["53", "58", "XX"].iter().any(|class| code.starts_with(class))
 }
 
-/// Returns a hint for a SQLSTATE, or an empty string.
+/// Returns a troubleshooting hint for the SQLSTATE of a failed health probe, or an empty string.
 fn hint(code: &str) -> &'static str {
     match code {
         "58P01" => {
@@ -147,7 +148,8 @@ pub async fn write(session: &mut SqlSession, timeout: Duration) -> ProbeOutcome 
          ELSE pg_logical_emit_message(true, '{MESSAGE_PREFIX}', '{MESSAGE}') END"
     );
     match session.query_with_timeout(&sql, timeout).await {
-        // The wraparound stop: the disk is still probed, and clients' writes are reported as refused.
+        // The wraparound stop: the disk is still probed, and clients' writes are reported as
+        // refused.
         Err(stop) if stop.is_limit_exceeded() => session
             .emit_without_xid(MESSAGE, timeout)
             .await

@@ -16,17 +16,22 @@ use crate::sql::connection::Error;
 use crate::sql::session::SqlSession;
 use crate::tools::basebackup::SourceServer;
 
-/// Name of the file that the write check creates. `pg_basebackup` and `pg_rewind` skip this prefix.
+/// Name of the file that the readiness check creates to test that PostgreSQL can write.
+/// `pg_basebackup` and `pg_rewind` skip this prefix.
 pub const WRITE_CHECK_FILE: &str = "pgsql_tmp.quorate";
-/// `application_name` of the replication check. No member can have it as its name.
+/// `application_name` of the replication connection that tests failover readiness. No member can
+/// have it as its name.
 const APPLICATION_NAME: &str = "quorate readiness";
-/// Longer than the `connect_timeout` of a [`SourceServer`].
+/// Timeout for the test of a replication connection to another member. Longer than the
+/// `connect_timeout` of a [`SourceServer`].
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(7);
-/// Long enough for two retransmissions of a lost SYN.
+/// Timeout for the TCP handshake that tests for a firewall. Long enough for two retransmissions of
+/// a lost SYN.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A `datconnlimit` of -2 marks a database that is being dropped. MULE_INTERNAL has no conversion to
-/// the UTF8 of our sessions.
+/// Query for the databases that the readiness checks connect to. Skips those being dropped
+/// (`datconnlimit` is -2) and those in MULE_INTERNAL, which has no conversion to the UTF8 of our
+/// sessions.
 const DATABASES: &str = "\
 SELECT datname FROM pg_database
 WHERE datallowconn AND datconnlimit <> -2 AND pg_encoding_to_char(encoding) <> 'MULE_INTERNAL'";
@@ -35,7 +40,8 @@ const DEFAULT_COLLATION: &str = "\
 SELECT datcollversion AS recorded, pg_database_collation_actual_version(oid) AS actual
 FROM pg_database WHERE datname = current_database() AND datcollversion IS NOT NULL";
 
-/// `initdb` imports hundreds of collations. Only those that an object depends on matter.
+/// Query for the recorded and actual versions of the collations that an object depends on. The
+/// hundreds of others that `initdb` imports do not matter.
 const USED_COLLATIONS: &str = "\
 SELECT collname, collversion AS recorded, pg_collation_actual_version(oid) AS actual
 FROM pg_collation WHERE collprovider <> 'd' AND oid IN
@@ -71,7 +77,8 @@ pub async fn databases(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     rows.iter().map(|row| Ok(row.text("datname")?.to_owned())).collect()
 }
 
-/// Has the server write a page to `path`, with its own permissions and quota. The caller removes it.
+/// Tests that PostgreSQL can write, with its own permissions and quota, by having it write a page
+/// to `path`. The caller removes the file.
 pub async fn write_file(session: &mut SqlSession, path: &Path) -> Result<(), Error> {
     let path = quote::literal(&path.to_string_lossy());
     session.query(&format!("COPY (SELECT repeat('x', 8191)) TO {path}")).await.map(drop)
@@ -118,7 +125,8 @@ pub async fn missing_extension(session: &mut SqlSession) -> Result<Option<String
     Ok(None)
 }
 
-/// Extension versions are free text: only dotted numbers can be compared.
+/// Checks whether extension `version` is older than `other`. Versions are free text, so only dotted
+/// numbers can be compared.
 fn is_older(version: &str, other: &str) -> bool {
     let numbers = |text: &str| -> Option<Vec<u64>> {
         text.split('.').map(|part| part.parse().ok()).collect()
@@ -126,7 +134,7 @@ fn is_older(version: &str, other: &str) -> bool {
     numbers(version).zip(numbers(other)).is_some_and(|(version, other)| version < other)
 }
 
-/// A library that functions of a database are defined in.
+/// A shared library that implements C functions of a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Library {
     /// Library name from `pg_proc.probin`.
@@ -136,7 +144,7 @@ pub struct Library {
 }
 
 impl Library {
-    /// Returns the file that PostgreSQL would load. Blocks on disk I/O.
+    /// Returns the file that PostgreSQL would load for this shared library. Blocks on disk I/O.
     pub fn file(&self, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
         let find =
             |name: &str| crate::config::libraries::find(name, &self.search_path, libdir, pgdata);
@@ -188,8 +196,8 @@ pub async fn connect_for_replication(
     }
 }
 
-/// Whether a TCP handshake with the peer gets no answer. The kernel answers however slow PostgreSQL is,
-/// so this tells a firewall from an overloaded server.
+/// Whether a TCP handshake with the peer gets no answer. The kernel answers however slow PostgreSQL
+/// is, so this tells a firewall from an overloaded server.
 pub async fn drops_connections(peer: &SourceServer) -> bool {
     // Without a known address, the wait could be for the resolver.
     let hosts = peer.connection.get("hostaddr").unwrap_or(&peer.host);

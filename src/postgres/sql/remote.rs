@@ -30,18 +30,18 @@ pub struct RemoteServer {
     /// Host name or IP address.
     pub host: String,
     pub port: u16,
-    /// The rewind user.
+    /// Credentials of the database role that `pg_rewind` uses.
     pub login: Login,
     /// Whether TLS is required. Otherwise, it is used if both sides support it.
     pub encrypted: bool,
 }
 
-/// A member's slot on another member.
+/// State of a member's replication slot on another member's server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteSlot {
-    /// Whether a walsender holds it.
+    /// Whether a walsender is using the replication slot.
     pub active: bool,
-    /// Whether WAL that it needs is gone (`wal_status` is `lost`).
+    /// Whether WAL that the replication slot needs has been removed (`wal_status` is `lost`).
     pub lost: bool,
 }
 

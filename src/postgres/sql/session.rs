@@ -20,7 +20,8 @@ const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 
 const WAL_WRITER_TIMEOUT: Duration = Duration::from_millis(600);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A persistent session. It is not shared, so that one task's statement never waits for another's.
+/// A persistent, reconnecting SQL session with the local server. It is not shared, so that one
+/// task's statement never waits for another's.
 pub struct SqlSession {
     target: LocalTarget,
     connection: Option<Connection>,
@@ -43,7 +44,7 @@ impl SqlSession {
         &self.target
     }
 
-    /// Returns the default timeout for each call.
+    /// Returns the session's default timeout for SQL statements.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -53,7 +54,7 @@ impl SqlSession {
         self.connection = None;
     }
 
-    /// Whether the next call finds an open connection.
+    /// Whether the session has an open connection, so that the next statement need not reconnect.
     pub fn is_open(&self) -> bool {
         self.connection.as_ref().is_some_and(|c| !c.is_closed())
     }
@@ -84,7 +85,7 @@ impl SqlSession {
         result
     }
 
-    /// Runs the SQL that the closure builds for the connection.
+    /// Runs the SQL that a closure builds for the session's current connection.
     async fn run(
         &mut self,
         build_sql: impl Fn(&Connection) -> String,
@@ -317,7 +318,9 @@ impl SqlSession {
         }
     }
 
-    /// The barrier at the wraparound stop. Like a commit, it returns only after its record is flushed.
+    /// Writes a barrier record to the WAL without a transaction ID, for a server that has stopped
+    /// assigning them to prevent wraparound. Like a commit, it returns only after the record is
+    /// flushed.
     async fn emit_barrier_without_xid(&mut self) -> Result<Lsn, Error> {
         let end = self.emit_without_xid("barrier", self.timeout).await?;
         let started = Instant::now();
@@ -330,7 +333,8 @@ impl SqlSession {
                 waited if waited < WAL_WRITER_TIMEOUT => {
                     tokio::time::sleep(FLUSH_POLL_INTERVAL).await
                 }
-                // A segment switch flushes without a transaction ID, but wastes the rest of the segment.
+                // A segment switch flushes without a transaction ID, but wastes the rest of the
+                // segment.
                 waited if waited < WAL_WRITER_TIMEOUT + self.timeout => {
                     self.query("SELECT pg_switch_wal()").await?;
                 }
@@ -339,8 +343,9 @@ impl SqlSession {
         }
     }
 
-    /// Writes a non-transactional logical message, which needs no transaction ID, and returns its end LSN.
-    /// PostgreSQL 17 and later flush it at once. Earlier versions leave that to the WAL writer.
+    /// Writes a non-transactional logical message, which needs no transaction ID, and returns its
+    /// end LSN. PostgreSQL 17 and later flush it at once. Earlier versions leave that to the WAL
+    /// writer.
     pub(crate) async fn emit_without_xid(
         &mut self,
         content: &str,

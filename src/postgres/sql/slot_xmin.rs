@@ -20,9 +20,10 @@ use crate::auth::credentials::Login;
 use crate::sql::connection::{Error, LocalTarget};
 use crate::sql::session::SqlSession;
 
-/// `application_name` of the connection. It is not a valid member name.
+/// `application_name` of the replication connection that clears a slot's `xmin`. It is not a valid
+/// member name.
 const APPLICATION_NAME: &str = "quorate release";
-/// Version 3.0 of the protocol.
+/// Version 3.0 of the PostgreSQL wire protocol.
 const PROTOCOL_VERSION: u32 = 196_608;
 /// Maximum size of a server message. Only small ones, such as errors, are expected.
 const MESSAGE_BYTES_MAX: u32 = 1 << 20;
@@ -158,7 +159,7 @@ impl ReplicationConnection {
         }
     }
 
-    /// Acquires the slot and starts streaming.
+    /// Acquires a physical replication slot and starts streaming WAL from it.
     async fn start_replication(&mut self, slot: &str, from: Lsn) -> Result<(), Error> {
         let mut body = Vec::new();
         // Up to PostgreSQL 14, a standby streams only after IDENTIFY_SYSTEM.

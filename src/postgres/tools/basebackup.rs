@@ -32,12 +32,12 @@ const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 /// Errors from cloning a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The source belongs to another cluster.
+    /// The server being cloned has another system identifier than this cluster.
     #[error("the source has system identifier {found}, but this cluster's is {expected}")]
     SystemIdMismatch { found: SystemId, expected: SystemId },
     #[error("pg_basebackup did not print where its copy begins and ends: {output}")]
     MissingLsns { output: String },
-    /// The copy was not installed as the data directory.
+    /// The base backup was not installed as the data directory.
     #[error("the copy was not put into its place: {0}")]
     Unfinished(String),
     #[error(transparent)]
@@ -93,11 +93,11 @@ impl SourceServer {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CopyProgress {
     pub bytes_done: u64,
-    /// Estimated total size. The estimate can grow during the copy.
+    /// Estimated total size of the base backup in bytes. The estimate can grow during the copy.
     pub bytes_total: u64,
 }
 
-/// Parameters of a copy.
+/// Parameters for cloning a data directory with `pg_basebackup`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyJob {
     pub source: SourceServer,
@@ -106,7 +106,7 @@ pub struct CopyJob {
     /// Replication slot that retains the WAL the copy needs. Without one, PostgreSQL uses a
     /// temporary slot, and WAL written between the copy and the first start may be removed.
     pub slot: Option<String>,
-    /// Whether to create the slot on the source.
+    /// Whether to create the replication slot on the server being cloned.
     pub create_slot: bool,
     /// Tablespace mapping: pairs of source directory and local directory.
     pub tablespaces: Vec<(PathBuf, PathBuf)>,
@@ -119,7 +119,7 @@ pub struct CopyJob {
     /// same output.
     pub custom_command: Option<CustomCommand>,
     pub timeout: Duration,
-    /// Timestamp for the name of the set-aside directory.
+    /// Timestamp for the name under which the replaced data directory is set aside.
     pub at: WallMillis,
     /// Reason for replacing the old directory, used in its set-aside name.
     pub reason: String,
@@ -129,18 +129,20 @@ pub struct CopyJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CustomCommand {
     pub program: PathBuf,
-    /// Arguments, including the path of the new data directory.
+    /// Arguments of the program that replaces `pg_basebackup`, including the path of the new data
+    /// directory.
     pub arguments: Vec<OsString>,
 }
 
-/// Result of a completed and installed copy.
+/// Result of a base backup that was completed and installed as the data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyResult {
     /// The source's timeline when the copy started.
     pub timeline: Timeline,
-    /// Start LSN of the copy's WAL.
+    /// LSN at which the base backup's WAL starts.
     pub start: Lsn,
-    /// LSN at which the copy becomes consistent. The caller gets a later LSN from the primary.
+    /// LSN at which the base backup becomes consistent. The caller gets a later LSN from the
+    /// primary.
     pub end: Lsn,
     pub control: ControlData,
     /// Path to which the old data directory was set aside.
@@ -148,8 +150,8 @@ pub struct CopyResult {
 }
 
 /// Copies the source and replaces `layout.pgdata`, whose server must be proven stopped. The copy
-/// has the source's settings, so call [`crate::process::start::install`] before starting it. A failed copy
-/// is removed, since it may have failed by filling the disk.
+/// has the source's settings, so call [`crate::process::start::install`] before starting it. A
+/// failed copy is removed, since it may have failed by filling the disk.
 pub async fn copy(
     binaries: &Binaries,
     user: &OsUser,
@@ -268,8 +270,8 @@ fn basebackup_command(binaries: &Binaries, user: &OsUser, new: &Path, job: &Copy
     command
 }
 
-/// Installs a finished copy as the data directory, unless the caller has canceled, which `caller`
-/// detects.
+/// Installs a finished base backup as the data directory, unless `caller` shows that the clone was
+/// canceled.
 fn install(
     layout: &Layout,
     job: &CopyJob,
@@ -289,8 +291,8 @@ fn install(
     Ok(old_data_dir)
 }
 
-/// Summarizes the output of a failed run, without progress lines. Errors come first, because alarms
-/// are truncated to a few hundred bytes.
+/// Summarizes the output of a failed `pg_basebackup`, without progress lines. Errors come first,
+/// because alarms are truncated to a few hundred bytes.
 fn diagnostics(stderr: &str) -> String {
     let lines =
         stderr.split(['\r', '\n']).map(|line| line.trim().trim_start_matches("pg_basebackup: "));

@@ -18,12 +18,12 @@ const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
 /// Errors from inspecting a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An output line is missing or malformed.
+    /// A line of `pg_controldata` output is missing or malformed.
     #[error("pg_controldata printed no usable line {field:?} (found {found:?})")]
     Field {
-        /// Label of the line.
+        /// Label of the missing or malformed line of `pg_controldata` output.
         field: &'static str,
-        /// The value, if the line is present.
+        /// The malformed value that `pg_controldata` printed, or `None` if the line is missing.
         found: Option<String>,
     },
     /// The checksum of `pg_control` is wrong.
@@ -38,13 +38,13 @@ pub enum Error {
 /// The database cluster state in `pg_control`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DbState {
-    /// Never started.
+    /// The database cluster has never been started.
     StartingUp,
     /// Stopped cleanly as a primary.
     ShutDown,
     /// Stopped cleanly as a standby.
     ShutDownInRecovery,
-    /// Killed during shutdown.
+    /// PostgreSQL was killed during shutdown.
     ShuttingDown,
     /// In crash recovery, or killed during it.
     InCrashRecovery,
@@ -102,7 +102,7 @@ pub struct ControlData {
     pub backup_end_required: bool,
     /// Whether hint bits are logged.
     pub wal_log_hints: bool,
-    /// 0 without page checksums.
+    /// Data page checksum version; 0 if checksums are disabled.
     pub checksum_version: u32,
     /// WAL segment size in bytes.
     pub segment_bytes: u64,
@@ -212,8 +212,9 @@ pub async fn read(binaries: &Binaries, user: &OsUser, pgdata: &Path) -> Result<C
     parse_output(&output.stdout, &output.stderr)
 }
 
-/// Parses the output unless it contains a warning, after which no value can be trusted. Warnings go
-/// to stdout up to PostgreSQL 16 and to stderr since 17. The exit status is 0 either way.
+/// Parses the output of `pg_controldata` unless it contains a warning, after which no value can be
+/// trusted. Warnings go to stdout up to PostgreSQL 16 and to stderr since 17. The exit status is 0
+/// either way.
 fn parse_output(stdout: &str, stderr: &str) -> Result<ControlData, Error> {
     match stderr.lines().find(|line| line.to_ascii_lowercase().contains("warning:")) {
         Some(line) => Err(Error::Corrupt { warning: line.trim().to_owned() }),
@@ -224,7 +225,7 @@ fn parse_output(stdout: &str, stderr: &str) -> Result<ControlData, Error> {
 /// Offset of the state in `pg_control`, after the system identifier and two version numbers. It is
 /// the same in every version (PostgreSQL's `ControlFileData`).
 const STATE_OFFSET: u64 = 16;
-/// `DB_SHUTDOWNED`.
+/// Value of the state in `pg_control` for a cleanly stopped primary (`DB_SHUTDOWNED`).
 const STATE_SHUT_DOWN: u32 = 1;
 
 /// Checks whether `pg_control` shows a cleanly stopped primary, with its shutdown checkpoint
@@ -244,21 +245,23 @@ pub fn is_shut_down(pgdata: &Path) -> Result<bool, files::Error> {
 pub enum DataDirectory {
     Absent,
     Empty,
-    /// Not a data directory. Nothing may be created or removed here.
+    /// The path holds something other than a PostgreSQL data directory. Nothing may be created or
+    /// removed there.
     Foreign {
-        /// The reason why it is not a data directory.
+        /// Why the path is not a PostgreSQL data directory.
         why: String,
     },
     /// A data directory of another major version.
     OtherVersion {
-        /// Content of its `PG_VERSION`.
+        /// Content of the data directory's `PG_VERSION` file.
         found: String,
     },
     /// A data directory of the expected major version.
     Present(ControlData),
 }
 
-/// Classifies the contents of `pgdata`.
+/// Determines whether `pgdata` holds a data directory of the expected major version, or something
+/// else.
 pub async fn inspect(
     binaries: &Binaries,
     user: &OsUser,

@@ -25,20 +25,20 @@ const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Errors from creating a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The path is already in use.
+    /// The path for the new data directory is already in use.
     #[error("{} holds something already ({what}); nothing is made over it", pgdata.display())]
     Occupied {
         pgdata: PathBuf,
-        /// Description of the existing content.
+        /// Description of what already exists at the path for the new data directory.
         what: String,
     },
-    /// A set-aside data directory exists.
+    /// A set-aside data directory exists, so this member had data before.
     #[error(
         "{} was kept aside, so this member had data; \
          move or remove it before a new cluster is made here", aside.display()
     )]
     SetAsideDataExists { aside: PathBuf },
-    /// A statement failed in single-user mode.
+    /// A statement that creates Quorate's roles failed in single-user mode.
     #[error("the users could not be made: {message}")]
     Users {
         /// PostgreSQL's error message.
@@ -74,9 +74,9 @@ impl Default for Options {
 }
 
 /// Creates a data directory at `layout.pgdata` on timeline 1, with page checksums, the superuser
-/// and our roles. Does not start the server. Before starting it, call [`crate::process::start::install`]
-/// with the same `settings`: those that a standby must not set lower are recorded in the new
-/// directory.
+/// and our roles. Does not start the server. Before starting it, call
+/// [`crate::process::start::install`] with the same `settings`: those that a standby must not set
+/// lower are recorded in the new directory.
 pub async fn create(
     binaries: &Binaries,
     user: &OsUser,

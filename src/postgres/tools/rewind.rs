@@ -31,8 +31,8 @@ use crate::wal::{Segment, timeline_history};
 /// Reason reported for a canceled rewind.
 const CANCELED: &str = "it is not asked for any more";
 
-/// Errors from the steps around a rewind. A failure reported by PostgreSQL is an [`PgRewindOutcome`]
-/// instead.
+/// Errors from the steps around a rewind. A failure reported by PostgreSQL is an
+/// [`PgRewindOutcome`] instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The program could not be run to completion. The directory stays marked as incomplete.
@@ -53,7 +53,7 @@ pub enum Error {
 /// Parameters of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RewindJob {
-    /// The primary. The connection uses the database `postgres`.
+    /// The primary to rewind from. The connection uses the database `postgres`.
     pub source: SourceServer,
     /// The cluster's system identifier.
     pub system_id: SystemId,
@@ -63,11 +63,12 @@ pub struct RewindJob {
     /// The timelines in the primary's history, ending with its current one. The rewind removes WAL
     /// of other timelines and history files of later ones, because future epochs may use those IDs.
     pub lineage: BTreeSet<Timeline>,
-    /// Whether the data is unusable as it is, so that its own crash recovery loses nothing.
+    /// Whether the data directory is unusable without a rewind, so that running crash recovery on
+    /// it loses nothing.
     pub foreign: bool,
     /// Timeout for crash recovery and for the rewind, each.
     pub timeout: Duration,
-    /// Timestamp for the name of the saved WAL directory.
+    /// Timestamp for the name of the directory in which WAL is saved before the rewind.
     pub at: WallMillis,
 }
 
@@ -77,11 +78,11 @@ pub enum PgRewindOutcome {
     /// The directory matches the source as of a checkpoint before the divergence. All settings must
     /// be rewritten and slots recreated.
     Rewound {
-        /// LSN of the divergence.
+        /// LSN at which the data directory diverged from the primary.
         diverged_at: Lsn,
-        /// Timeline of the divergence.
+        /// Timeline on which the data directory diverged from the primary.
         timeline: Timeline,
-        /// Directory of the saved WAL, if there was any.
+        /// Directory with the WAL that was saved before the rewind, if there was any.
         saved: Option<PathBuf>,
     },
     /// `pg_rewind` saw no divergence and changed nothing.
@@ -91,7 +92,8 @@ pub enum PgRewindOutcome {
     /// The rewind failed or is impossible.
     Failed {
         reason: String,
-        /// Whether the directory was modified. If so, it stays marked as incomplete.
+        /// Whether the failed rewind modified the data directory. If so, it stays marked as
+        /// incomplete.
         modified: bool,
     },
 }
@@ -113,7 +115,8 @@ pub async fn rewind(
 pub struct PreparedRewind {
     clean: bool,
     segment_bytes: u64,
-    /// Directory of the saved WAL, if it could already be saved and there was any.
+    /// Directory with the WAL that only this member has, if it could already be saved and there was
+    /// any.
     saved: Option<PathBuf>,
 }
 
@@ -227,7 +230,8 @@ pub async fn execute(
     Ok(outcome)
 }
 
-/// Handles a failure to mark the directory, because the disk is full or failing.
+/// Handles a rewind that cannot start because the data directory cannot be marked as incomplete on
+/// a full or failing disk.
 fn not_started(layout: &Layout, error: &impl std::fmt::Display) -> Result<PgRewindOutcome, Error> {
     layout.clear_incomplete()?;
     Ok(PgRewindOutcome::NotStarted { reason: error.to_string() })
@@ -318,7 +322,8 @@ fn parse_outcome(output: &Output, saved: Option<PathBuf>) -> PgRewindOutcome {
     }
 }
 
-/// Finds `servers diverged at WAL location 0/3000060 on timeline 1`.
+/// Extracts the LSN and timeline from `pg_rewind`'s message `servers diverged at WAL location
+/// 0/3000060 on timeline 1`.
 pub fn parse_divergence(text: &str) -> Option<(Lsn, Timeline)> {
     let rest = text.split_once("diverged at WAL location ")?.1.lines().next()?;
     let (lsn, timeline) = rest.split_once(" on timeline ")?;

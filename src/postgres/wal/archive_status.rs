@@ -48,9 +48,9 @@ pub struct ArchiveDir {
 /// Segments from before a primary's own timeline that it still has to archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveBacklog {
-    /// Segments present in `pg_wal`.
+    /// The WAL segments still to be archived that are present in `pg_wal`.
     pub segments: Vec<Segment>,
-    /// First and last segment missing from `pg_wal`.
+    /// First and last of the WAL segments that still need archiving but are missing from `pg_wal`.
     pub missing: Option<(Segment, Segment)>,
 }
 
@@ -187,8 +187,8 @@ impl ArchiveDir {
         from.max(Lsn(waiting.unwrap_or(first).saturating_mul(self.segment_bytes)))
     }
 
-    /// Returns the history files with timelines strictly between `from` and `own`, with their
-    /// status.
+    /// Returns the timeline history files strictly between timelines `from` and `own`, with their
+    /// archive status.
     pub fn histories(
         &self,
         from: Timeline,

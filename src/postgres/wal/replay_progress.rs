@@ -15,14 +15,15 @@ use crate::sql::status::StandbyStatus;
 /// A sample of the startup process and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplaySample {
-    /// `None` if the process has exited.
+    /// Counters of PostgreSQL's startup process; `None` if it has exited.
     pub process: Option<ProcessSample>,
     /// Number of writes that the disk has completed, if available.
     pub disk_writes: Option<u64>,
 }
 
 impl ReplaySample {
-    /// Checks whether there was progress between this sample and a later one.
+    /// Checks whether WAL replay made progress between this sample of the startup process and a
+    /// later one.
     pub fn is_progressing(&self, later: &ReplaySample) -> bool {
         let (Some(before), Some(after)) = (self.process, later.process) else { return false };
         let disk_progressed = self.disk_writes.is_some() && self.disk_writes != later.disk_writes;

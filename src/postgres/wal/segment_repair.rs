@@ -89,7 +89,8 @@ impl SegmentFile {
         }
     }
 
-    /// Checks whether everything written to this file is also in `parent`.
+    /// Checks whether everything written to this WAL segment is also in the parent timeline's
+    /// segment, `parent`.
     fn is_contained_in(&self, parent: Option<&Self>, bytes: u64) -> Result<bool, Error> {
         for offset in (0..bytes).step_by(PAGE_BYTES as usize) {
             let page = self.read_page(offset)?;
@@ -158,7 +159,8 @@ mod tests {
         bytes
     }
 
-    /// Runs the repair and returns timeline 2's file, or `None` if it was removed.
+    /// Repairs the first WAL segment of timeline 2 and returns its content, or `None` if the repair
+    /// removed it.
     fn repaired(parent: Option<&[u8]>, file: &[u8], own: u32, history: bool) -> Option<Vec<u8>> {
         let dir = tempfile::tempdir().unwrap();
         let path = |timeline| dir.path().join(format!("0000000{timeline}0000000000000003"));

@@ -20,32 +20,34 @@ use quorate_types::{Lsn, Timeline};
 use crate::files;
 use crate::wal::{self, FIRST_HEADER_BYTES, PAGE_BYTES};
 
-/// `SizeOfXLogShortPHD`.
+/// Size in bytes of a short WAL page header (`SizeOfXLogShortPHD`).
 const PAGE_HEADER_BYTES: u64 = 24;
-/// `SizeOfXLogRecord`.
+/// Size in bytes of a WAL record header (`SizeOfXLogRecord`).
 const RECORD_HEADER_BYTES: usize = 24;
-/// `XLP_FIRST_IS_CONTRECORD`.
+/// Flag of a WAL page that begins with the continuation of a record (`XLP_FIRST_IS_CONTRECORD`).
 const CONTINUES_RECORD: u16 = 1;
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
-/// Number of consecutive unwritten pages after which the search continues in the next segment.
+/// Number of consecutive unwritten pages after which the search for intact WAL records moves to the
+/// next segment.
 const UNWRITTEN_PAGES_MAX: u32 = 8;
-/// Number of consecutive unwritten segment files after which the search stops.
+/// Number of consecutive unwritten segment files after which the search for intact WAL records
+/// stops.
 const UNWRITTEN_SEGMENTS_MAX: u32 = 4;
 
 /// Evidence that complete WAL records follow the end of replay.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WalDamage {
-    /// The WAL receiver has flushed at least one more complete record.
+    /// The WAL receiver has flushed at least one complete record beyond the end of replay.
     #[error("WAL was flushed up to {0}")]
     Flushed(Lsn),
-    /// An intact record follows the unreadable one.
+    /// An intact WAL record follows the unreadable one at which replay stopped.
     #[error("an intact record follows at {0}")]
     LaterRecord(Lsn),
-    /// The next record is complete and fails its checksum.
+    /// The WAL record after the end of replay is complete but fails its checksum.
     #[error("the record at {0} has an incorrect checksum")]
     Checksum(Lsn),
-    /// A segment file is shorter than a segment.
+    /// A WAL segment file is shorter than the segment size.
     #[error("{} is truncated", .0.display())]
     Truncated(PathBuf),
 }
@@ -57,10 +59,10 @@ pub struct WalTail {
     pub timeline: Timeline,
     /// End of the last replayed record.
     pub replayed: Lsn,
-    /// `pg_last_wal_receive_lsn()`.
+    /// LSN up to which the WAL receiver has flushed, from `pg_last_wal_receive_lsn()`.
     pub received: Option<Lsn>,
-    /// Whether this server wrote the timeline as primary. A primary writes whole pages, so its last page can contain records
-    /// that were still being inserted.
+    /// Whether this server wrote the timeline as primary. A primary writes whole pages, so its last
+    /// page can contain records that were still being inserted.
     pub written_here: bool,
     /// When the machine booted. A power loss can tear the unflushed part of a file that is older.
     pub booted: SystemTime,
@@ -120,7 +122,7 @@ pub fn find_damage(
     Ok(is_damaged.then_some(WalDamage::Checksum(Lsn(start))))
 }
 
-/// Reads the segments from the end of replay on.
+/// Reads WAL segments from the end of replay on, to look for damage.
 struct TailReader {
     segment_bytes: u64,
     /// The files of each segment number, oldest timeline first.
@@ -154,7 +156,8 @@ impl TailReader {
         page - headers + (lsn - page).saturating_sub(self.header_len(lsn))
     }
 
-    /// The page at `address`, unless it is missing, unwritten or left over in a recycled segment.
+    /// Reads the WAL page at `address`, unless it is missing, unwritten or left over in a recycled
+    /// segment.
     fn page(&self, address: u64) -> Result<Option<Vec<u8>>, files::Error> {
         let paths = self.segments.get(&(address / self.segment_bytes));
         let mut page = vec![0; PAGE_BYTES as usize];
@@ -223,7 +226,8 @@ impl TailReader {
                 match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
                     Some(found) if skip(found) => break,
                     Some(found) => return Ok(Some(found)),
-                    // The next segment may be of a newer timeline, in which this record does not continue.
+                    // The next segment may be of a newer timeline, in which this record does not
+                    // continue.
                     None => {
                         address = segment_end.min(address + page_start(continued).max(PAGE_BYTES))
                     }

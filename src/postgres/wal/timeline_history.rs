@@ -24,7 +24,8 @@ use crate::files;
 use crate::process::os_user::OsUser;
 use crate::wal::Segment;
 
-/// The reason text that identifies a placeholder.
+/// Reason text that marks a timeline history file as a placeholder for a timeline that was never
+/// written.
 const PLACEHOLDER_REASON: &str = "placeholder: this timeline was never written";
 
 /// Maximum number of entries in a history file. An entry takes about 40 bytes.
@@ -46,9 +47,9 @@ pub enum Error {
     /// The requested timeline is not above the current one, or is too far above it.
     #[error("timeline {wanted} cannot follow timeline {own}")]
     InvalidSuccessor {
-        /// The server's timeline.
+        /// The server's current timeline.
         own: Timeline,
-        /// The requested timeline.
+        /// The timeline that the server was to get on promotion.
         wanted: Timeline,
     },
     #[error(transparent)]
@@ -61,7 +62,7 @@ pub struct HistoryEntry {
     pub timeline: Timeline,
     /// The switch point: the first LSN that does not belong to this timeline.
     pub end: Lsn,
-    /// Human-readable reason for the switch.
+    /// Human-readable reason for the timeline switch.
     pub reason: String,
 }
 
@@ -107,7 +108,7 @@ impl TimelineHistory {
         Ok(Self { timeline, entries })
     }
 
-    /// Renders the history file.
+    /// Renders the content of the timeline history file.
     pub fn render(&self) -> String {
         let line = |e: &HistoryEntry| format!("{}\t{}\t{}\n", e.timeline, e.end, e.reason);
         self.entries.iter().map(line).collect()
@@ -245,7 +246,8 @@ pub fn shared_wal_end(wal_dir: &Path, timeline: Timeline, until: Lsn) -> Result<
     Ok(newest(wal_dir)?.unwrap_or(first).shared_until(timeline, Lsn(0)).min(until))
 }
 
-/// Returns the newest history that is not a placeholder.
+/// Returns the newest timeline history in `pg_wal`, skipping placeholders for timelines that were
+/// never written.
 pub fn newest(wal_dir: &Path) -> Result<Option<TimelineHistory>, Error> {
     for timeline in list(wal_dir)?.into_iter().rev() {
         if let Some(history) = read(wal_dir, timeline)?.filter(|h| !h.is_placeholder()) {
@@ -359,8 +361,8 @@ pub fn stray_timelines(
 /// A placeholder would make startup fail. A real history would falsify the next one: the server
 /// would name as its parent a timeline that it has no WAL of and may have diverged from.
 /// Placeholders are deleted, and real histories are renamed to `*.unused`; a streaming standby
-/// fetches them again. `own` is [`crate::tools::controldata::ControlData::newest_timeline`]. Returns the
-/// removed timelines.
+/// fetches them again. `own` is [`crate::tools::controldata::ControlData::newest_timeline`].
+/// Returns the removed timelines.
 pub fn remove_unwritten(
     wal_dir: &Path,
     own: Timeline,

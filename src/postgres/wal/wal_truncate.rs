@@ -13,7 +13,7 @@ use crate::files::{self, Error};
 use crate::wal::timeline_history::TimelineHistory;
 use crate::wal::{FIRST_HEADER_BYTES, Segment, segments};
 
-/// Size in bytes of each write of zeros.
+/// Size in bytes of each write when zeroing the truncated part of a WAL segment.
 const ZERO_BUFFER_BYTES: usize = 1 << 20;
 
 /// Durably truncates the WAL in `wal_dir` at `end`. `history` is the history of the timeline along

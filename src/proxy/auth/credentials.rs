@@ -1,8 +1,9 @@
 //! The SCRAM keys that clients have proved, shared between the sessions of each role.
 //!
-//! The proxy logs in again for a session when the primary changes or a pool needs a connection. After a password
-//! change the session's own keys no longer work, but those of any newer login of the same role do. Roles are
-//! identified by OID, so a new role of the same name shares nothing with the old one.
+//! The proxy logs in again for a session when the primary changes or a pool needs a connection.
+//! After a password change the session's own keys no longer work, but those of any newer login of
+//! the same role do. Roles are identified by OID, so a new role of the same name shares nothing
+//! with the old one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,15 +29,17 @@ pub(crate) struct RoleId {
     pub(crate) name: String,
 }
 
-/// The credentials of all roles of one cluster. An entry lives as long as any [`ScramKeys`] refer to it.
+/// The credentials of all roles of one cluster. An entry lives as long as any [`ScramKeys`] refer
+/// to it.
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRegistry(Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>);
 
 /// The server that a password was verified against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CheckedBy {
-    /// Another server, which may be ahead of the local member. Such keys are not lent to other sessions: a client
-    /// could prove the old password against the lagging member and then be logged in with the new one.
+    /// The password was verified by a server that may be ahead of the local member. Such SCRAM keys
+    /// are not lent to other sessions: a client could prove the old password against the lagging
+    /// member and then be logged in with the new one.
     Server,
     LocalMember,
 }
@@ -45,7 +48,8 @@ pub(crate) enum CheckedBy {
 #[derive(Debug)]
 pub(crate) struct RoleCredentials {
     id: RoleId,
-    /// Proved keys, newest last. They do not refer back to this value.
+    /// SCRAM keys that clients have proved for this role, newest last. They do not refer back to
+    /// the role's credentials.
     proved: Mutex<Vec<(ScramKeys, CheckedBy)>>,
     is_outdated: AtomicBool,
     sessions: Mutex<Vec<Weak<SessionControl>>>,
@@ -92,14 +96,17 @@ impl CredentialRegistry {
         role
     }
 
-    /// The roles that have sessions. Forgets those that nothing refers to.
+    /// Returns the credentials of the roles that have sessions, and drops the registry's
+    /// unreferenced entries.
     fn in_use(&self) -> Vec<Arc<RoleCredentials>> {
         let mut roles = self.0.lock_unpoisoned();
         roles.retain(|_, role| role.strong_count() > 0);
         roles.values().filter_map(Weak::upgrade).filter(|role| role.has_sessions()).collect()
     }
 
-    /// Keeps the outdated mark of every role with sessions current. While the member is unreachable the marks stay.
+    /// Periodically compares the SCRAM keys of each role that has sessions with `pg_authid`, and
+    /// marks the role as outdated if none match. While the local member is unreachable, the marks
+    /// stay unchanged.
     pub(crate) async fn monitor(&self, member: &LocalCatalog) {
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -146,13 +153,14 @@ impl ScramKeys {
         self.role.as_ref().map(|role| role.id.oid)
     }
 
-    /// Whether the proxy cannot log in as the role any more: its password has changed and no client has proved the
-    /// new one, or the role has expired, lost `LOGIN`, or was renamed or dropped.
+    /// Whether the proxy cannot log in as the role any more: its password has changed and no client
+    /// has proved the new one, or the role has expired, lost `LOGIN`, or was renamed or dropped.
     pub(crate) fn are_outdated(&self) -> bool {
         self.role.as_ref().is_some_and(|role| role.is_outdated.load(Ordering::Relaxed))
     }
 
-    /// Keeps the session's note of outdated credentials current for as long as the session exists.
+    /// Registers a session with its role, so that its status shows whether its credentials are
+    /// outdated for as long as it exists.
     pub(crate) fn track(&self, session: &Arc<SessionControl>) {
         let Some(role) = &self.role else { return };
         let mut sessions = role.sessions.lock_unpoisoned();
@@ -163,7 +171,8 @@ impl ScramKeys {
         session.status.credentials_outdated(self.are_outdated());
     }
 
-    /// The role's newest keys for the salt that a server has sent, or else these.
+    /// Returns the role's newest SCRAM keys that match the salt in a server's challenge, or else a
+    /// copy of `self`.
     pub(crate) fn newest_for(&self, challenge: &ServerFirst) -> Self {
         let Some(role) = &self.role else { return self.clone() };
         let fits = |(keys, by): &&(ScramKeys, CheckedBy)| {
@@ -183,7 +192,8 @@ mod tests {
     use super::*;
     use crate::auth::scram::ScramClient;
 
-    /// The keys of a password, and the challenge of a server that has it.
+    /// Returns the SCRAM keys of a test password, and the challenge of a server that stores that
+    /// password.
     fn password(salt: &str) -> (ScramKeys, ServerFirst) {
         let (guest, first) = ScramClient::start(None).unwrap();
         let nonce = first.split_once("r=").unwrap().1;

@@ -36,7 +36,7 @@ pub(crate) struct ClientAddress {
     pub(crate) peer: IpAddr,
 }
 
-/// Checks a client that has sent its startup message.
+/// Checks a client against `pg_hba.conf` once it has sent its startup message.
 pub(crate) async fn check_login(
     port: &ProxyPort,
     client: ClientAddress,
@@ -55,7 +55,8 @@ pub(crate) async fn check_tunnel(
     client: ClientAddress,
 ) -> Result<bool, ErrorResponse> {
     let Some(rules) = rules_for(port, client).await? else { return Ok(true) };
-    // A member's file begins with Quorate's rules for replication and rewind, which admit every address.
+    // A member's file begins with Quorate's rules for replication and rewind, which admit every
+    // address.
     let configured = &port.cluster.snapshot().cluster.hba;
     let configured = configured
         .as_ref()
@@ -74,7 +75,8 @@ pub(crate) async fn check_tunnel(
     if let Some(reason) = own.address_uncertainty() {
         return Err(undecidable_error(&encrypted, reason));
     }
-    // In the tunnel the client can name any role for which the server admits the proxy without a secret.
+    // In the tunnel the client can name any role for which the server admits the proxy without a
+    // secret.
     let is_open = |index: &usize| matches!(method(*index), AuthMethod::Trust | AuthMethod::Ident);
     if !(0..rules.rules.len()).any(|index| is_open(&index)) {
         return Ok(true);
@@ -122,14 +124,16 @@ fn origin(port: &ProxyPort, client: ClientAddress, is_encrypted: bool) -> Connec
     ConnectionOrigin::new(client.address, is_encrypted, host)
 }
 
-/// Returns the rules to enforce for a client, or `None` if only the server's own check applies.
+/// Returns the `pg_hba.conf` rules that the proxy enforces for a client, or `None` if only
+/// PostgreSQL's own check applies.
 async fn rules_for(
     port: &ProxyPort,
     client: ClientAddress,
 ) -> Result<Option<Arc<HbaRules>>, ErrorResponse> {
     let handle = &port.cluster;
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
-    // A loopback client of a host without a member is that host, whose address the server checks itself.
+    // A loopback client of a host without a member is that host, whose address the server checks
+    // itself.
     let is_host =
         handle.verifiers.is_none() && is_loopback(client.address) && is_loopback(client.peer);
     if !handle.settings.enforce_hba || is_host {

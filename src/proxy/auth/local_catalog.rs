@@ -29,18 +29,19 @@ use crate::frontend::startup;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
 
-/// Time limit of one query, including a new connection.
+/// Timeout for one catalog query on the local member, including any time to connect.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Queries fail at once for this long after the member was unreachable.
+/// Time for which catalog queries fail immediately after the local member was found unreachable.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum number of cached verifiers. The cache is cleared when it is full.
+/// Maximum number of cached SCRAM verifiers. The cache is cleared when it is full.
 const CACHED_MAX: usize = 10_000;
-/// Maximum number of queued queries. Further ones fail at once.
+/// Maximum number of catalog queries queued for the local member. Further ones fail at once.
 const QUEUED_MAX: usize = 1000;
-/// Maximum size of one result row.
+/// Maximum size in bytes of one row in the result of a catalog query.
 const ROW_BYTES_MAX: usize = 16 << 20;
 
-/// Settings of the connection. They override `ALTER ROLE ... SET` and `ALTER DATABASE ... SET`.
+/// Settings of the proxy's superuser connection for catalog queries. They override `ALTER ROLE ...
+/// SET` and `ALTER DATABASE ... SET`.
 const SETTINGS: [(&str, &str); 10] = [
     ("search_path", "pg_catalog, pg_temp"),
     ("role", "none"),
@@ -65,9 +66,9 @@ const DISABLE_NEWER_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM p
 pub struct VerifierSource {
     /// Path of the server's Unix socket.
     pub socket: PathBuf,
-    /// Name of the superuser.
+    /// Name of the superuser as which the proxy reads SCRAM verifiers.
     pub user: String,
-    /// A password file with that user's password in its first line.
+    /// A password file with the superuser's password in its first line.
     pub passfile: PathBuf,
 }
 
@@ -76,7 +77,8 @@ struct QueryRequest {
     reply: oneshot::Sender<Option<Vec<Row>>>,
 }
 
-/// A handle to the connection to the local member.
+/// Handle for reading SCRAM verifiers and other catalog data over the proxy's superuser connection
+/// to the local member.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalCatalog {
     requests: mpsc::Sender<QueryRequest>,
@@ -102,7 +104,8 @@ pub(crate) struct Password {
 pub(crate) struct Unavailable;
 
 impl LocalCatalog {
-    /// Returns the handle and the task that owns the connection.
+    /// Returns a handle for catalog queries on the local member, and the task that owns the
+    /// connection and runs them.
     pub(crate) fn new(source: VerifierSource) -> (Self, impl Future<Output = ()> + Send) {
         let (requests, queue) = mpsc::channel(QUEUED_MAX);
         let connection =
@@ -122,8 +125,9 @@ impl LocalCatalog {
         &self.shared.hba
     }
 
-    /// Runs one simple query as the superuser, in database `postgres`, with `search_path = pg_catalog`. Returns
-    /// `None` if the member is unreachable or the query fails. The query must be safe to run twice.
+    /// Runs one simple query as the superuser, in database `postgres`, with `search_path =
+    /// pg_catalog`. Returns `None` if the member is unreachable or the query fails. The query must
+    /// be safe to run twice.
     pub(crate) async fn query(&self, sql: String) -> Option<Vec<Row>> {
         let (reply, result) = oneshot::channel();
         self.requests.try_send(QueryRequest { sql, reply }).ok()?;
@@ -195,7 +199,8 @@ impl LocalCatalog {
         Some(self.query(sql).await?.iter().filter_map(read).collect())
     }
 
-    /// Links a verifier to its role, so that keys proved against it are shared with the role's other sessions.
+    /// Links a verifier to its role, so that keys proved against it are shared with the role's
+    /// other sessions.
     pub(crate) fn for_role(
         &self,
         mut verifier: ScramVerifier,
@@ -207,7 +212,8 @@ impl LocalCatalog {
         verifier
     }
 
-    /// The role itself and all roles of which it is a member, directly or not. Being a superuser adds none.
+    /// The role itself and all roles of which it is a member, directly or not. Being a superuser
+    /// adds none.
     pub(crate) async fn memberships(&self, user: &str) -> Option<BTreeSet<Vec<u8>>> {
         let sql = format!(
             "WITH RECURSIVE roles (oid) AS (SELECT oid FROM pg_authid WHERE rolname = {} \
@@ -218,7 +224,7 @@ impl LocalCatalog {
         Some(self.query(sql).await?.into_iter().flatten().flatten().collect())
     }
 
-    /// The used part of `pg_control`.
+    /// Reads the first 512 bytes of the local member's `pg_control`, which is the part in use.
     pub(crate) async fn control_file(&self) -> Option<Vec<u8>> {
         let sql = "SELECT encode(pg_read_binary_file('global/pg_control', 0, 512), 'hex')";
         unhex(&self.query(sql.to_owned()).await?.pop()?.pop()??)
@@ -248,7 +254,7 @@ struct CatalogConnection {
     server: Option<MessageStream<UnixStream>>,
     /// When the member was last unreachable; `None` once it has answered again.
     failed_at: Option<Instant>,
-    /// Whether the last attempt timed out.
+    /// Whether the last attempt to query the local member timed out.
     is_hung: bool,
 }
 
@@ -258,7 +264,8 @@ impl CatalogConnection {
             if !reply.is_closed() {
                 let _ = reply.send(self.handle_query(&sql).await);
             }
-            // No login waits for a member that hangs: requests are dropped, and so fail, until it answers a probe.
+            // No login waits for a member that hangs: requests are dropped, and so fail, until it
+            // answers a probe.
             while self.is_hung {
                 let probe = async {
                     sleep(RETRY_BACKOFF).await;

@@ -27,7 +27,8 @@ use crate::stream::PeerTrust;
 pub(crate) use crate::auth::login_log::log_refusal;
 pub(crate) use crate::backend::server_role::{ServerRole, parse_data_row};
 
-/// Reads the OID of the session's role, under any settings that the client may have chosen and without privileges.
+/// Reads the OID of the session's role, under any settings that the client may have chosen and
+/// without privileges.
 const ROLE_OID_QUERY: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
                         SELECT pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid";
 const ROLE_OID_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,9 +75,10 @@ pub(crate) struct AuthenticatedBackend {
     pub(crate) key: Option<CancelKey>,
     /// The final authentication messages for the client, ending with AuthenticationOk.
     pub(crate) auth_ok: Vec<u8>,
-    /// Messages to send to the client after those, except BackendKeyData and ReadyForQuery.
+    /// The server's startup messages to send to the client after AuthenticationOk, except
+    /// BackendKeyData and ReadyForQuery.
     pub(crate) startup_messages: Vec<u8>,
-    /// The role that the server reports.
+    /// Whether the server reports being a primary or a standby.
     pub(crate) role: ServerRole,
     /// SCRAM keys with which the proxy can log in for the client at another server.
     pub(crate) keys: Option<ScramKeys>,
@@ -181,8 +183,9 @@ struct ClientLogin<'a> {
     start: &'a StartupMessage,
     verifiers: Option<&'a LocalCatalog>,
     proved: &'a mut Option<ClientProof>,
-    /// The server's NegotiateProtocolVersion. It is held back until the first authentication request, because another
-    /// server may have to be tried until then and the client accepts only one.
+    /// The server's NegotiateProtocolVersion. It is held back until the first authentication
+    /// request, because another server may have to be tried until then and the client accepts only
+    /// one.
     negotiation: Vec<u8>,
 }
 
@@ -212,8 +215,9 @@ impl ClientLogin<'_> {
         let authenticator = self.start.admission.authenticator(challenge, &server).await?;
         if challenge == AuthChallenge::Scram {
             let verifier = self.verifier(false).await;
-            // A relayed exchange cannot be bound to both connections, which an encrypting client takes for an attack.
-            // Nor may the mechanisms offered to such a client depend on whether its role exists.
+            // A relayed exchange cannot be bound to both connections, which an encrypting client
+            // takes for an attack. Nor may the mechanisms offered to such a client depend on
+            // whether its role exists.
             let intercepts = self.client.stream.is_encrypted()
                 && (verifier.is_ok() || offers_mechanism(&first, scram::MECHANISM_PLUS));
             let verifier = verifier.ok().flatten();
@@ -246,7 +250,8 @@ impl ClientLogin<'_> {
         self.client.send(&negotiation).await.map_err(|_| LoginFailure::ClientClosed)
     }
 
-    /// Verifies the client's password in the proxy. Returns the last message of the exchange, and the keys.
+    /// Verifies the client's password in the proxy. Returns the final SASL message and the client's
+    /// SCRAM keys.
     async fn verify(
         &mut self,
         verifier: ScramVerifier,
@@ -257,7 +262,8 @@ impl ClientLogin<'_> {
         Ok((last, keys))
     }
 
-    /// Authenticates a client whose rule requires a password at a server that trusts the proxy.
+    /// Authenticates a client in the proxy when its `pg_hba.conf` rule requires a password but
+    /// PostgreSQL trusts the proxy.
     async fn demand_password(
         mut self,
         server: MessageStream,
@@ -306,7 +312,7 @@ impl ClientLogin<'_> {
         finish_startup(server, self.start, auth_ok, Some(keys)).await
     }
 
-    /// Asks an encrypting client for its password, and derives the keys from it.
+    /// Asks a TLS client for its cleartext password, and derives SCRAM keys from it.
     async fn ask_for_password(
         &mut self,
         server_first: &ServerFirst,
@@ -363,7 +369,8 @@ impl ClientLogin<'_> {
                 }
                 Some(code) => awaits_answer = code != authentication::SASL_FINAL,
                 None if tag == backend::ERROR_RESPONSE => {
-                    // The proxy refuses wrong passwords of existing roles itself. The two errors must look alike.
+                    // The proxy refuses wrong passwords of existing roles itself. The two errors
+                    // must look alike.
                     let is_masked = challenge == AuthChallenge::Scram
                         && self.verifiers.is_some()
                         && error_field(&received[HEADER_BYTES..], field::CODE) == Some("28P01");
@@ -448,8 +455,8 @@ async fn read_auth_response(client: &mut MessageStream) -> Result<Vec<u8>, Login
     }
 }
 
-/// Logs in again for an authenticated client, at a server that has its startup message. Uses the newest keys of the
-/// client's role, and refuses if the name now belongs to another role.
+/// Logs in again for an authenticated client, at a server that has its startup message. Uses the
+/// newest keys of the client's role, and refuses if the name now belongs to another role.
 pub(crate) async fn reauthenticate(
     mut server: MessageStream,
     start: &StartupMessage,
@@ -457,7 +464,8 @@ pub(crate) async fn reauthenticate(
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let auth_ok = log_in(&mut server, &LoginSecret::Keys(keys.clone())).await?;
     let mut authenticated = finish_startup(server, start, auth_ok, Some(keys.clone())).await?;
-    // The keys alone do not show it: a new role may have the same verifier, or the server may trust the proxy.
+    // The keys alone do not show it: a new role may have the same verifier, or the server may trust
+    // the proxy.
     if let Some(oid) = keys.role_oid().filter(|_| start.replication == ReplicationMode::No)
         && role_oid(&mut authenticated.server).await? != oid
     {
@@ -628,7 +636,7 @@ where
     }
 }
 
-/// Returns a mapping from a connection loss during login to a failure.
+/// Returns a closure that converts the I/O error of a lost server connection into a login failure.
 fn lost_during_login(has_proved: bool) -> impl Fn(std::io::Error) -> LoginFailure {
     move |error| {
         let reason = format!("it went away during the login: {error}");

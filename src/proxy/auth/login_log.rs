@@ -1,4 +1,5 @@
-//! The log line for a refused login. Tools such as fail2ban match it, so its form is stable (see `docs/access.md`).
+//! The log line for a refused login. Tools such as fail2ban match it, so its form is stable (see
+//! `docs/access.md`).
 
 use std::fmt::{self, Write as _};
 
@@ -11,13 +12,14 @@ use crate::auth::login::LoginFailure;
 use crate::session::ProxyPort;
 use crate::session::registry::ConnectionSlot;
 
-/// Maximum number of characters logged of a name. A startup message can carry 10 kB of them.
+/// Maximum number of characters of a client-supplied name in the log line for a refused login. A
+/// startup message can carry 10 kB of them.
 const NAME_CHARS_MAX: usize = 128;
-/// Maximum number of characters logged of the reason.
+/// Maximum number of characters of the reason in the log line for a refused login.
 const REASON_CHARS_MAX: usize = 600;
 
-/// Logs a refused login. `user` is empty if the client sent no valid startup message. A client that disconnects is
-/// not logged: psql does so whenever it has to prompt for a password.
+/// Logs a refused login. `user` is empty if the client sent no valid startup message. A client that
+/// disconnects is not logged: psql does so whenever it has to prompt for a password.
 pub(crate) fn log_refusal(
     port: &ProxyPort,
     connected: &ConnectionSlot,
@@ -49,8 +51,8 @@ pub(crate) fn log_refusal(
     );
 }
 
-/// Text from a client, in quotes and truncated. `=` is escaped too, so that the text cannot imitate a field even for
-/// a pattern that is not anchored.
+/// Text from a client, in quotes and truncated. `=` is escaped too, so that the text cannot imitate
+/// a field even for a pattern that is not anchored.
 struct Quoted<'a>(&'a str, usize);
 
 impl fmt::Display for Quoted<'_> {

@@ -25,7 +25,7 @@ const CHANNEL_BINDING_FLAG: &str = "p=tls-server-end-point";
 /// hours of work.
 const ITERATIONS_MAX: u32 = 1_000_000;
 
-/// PostgreSQL's defaults, which a mock exchange imitates.
+/// PostgreSQL's SCRAM defaults, which the mock exchange for a role without a password imitates.
 const DEFAULT_ITERATIONS: u32 = 4096;
 const SALT_BYTES: usize = 16;
 
@@ -107,8 +107,8 @@ impl ScramVerifier {
         })
     }
 
-    /// A verifier that accepts no password, so that a role without one fails like any other. It repeats the salt of a
-    /// server's mock exchange, or else has one that is stable for the user.
+    /// A verifier that accepts no password, so that a role without one fails like any other. It
+    /// repeats the salt of a server's mock exchange, or else has one that is stable for the user.
     pub(crate) fn mock(user: &[u8], server: Option<&ServerFirst>) -> Self {
         static SECRET: LazyLock<String> = LazyLock::new(|| nonce().unwrap_or_default());
         let (iterations, salt) = match server {
@@ -121,7 +121,7 @@ impl ScramVerifier {
         Self { iterations, salt, stored_key: [0; 32], server_key: [0; 32], role: None }
     }
 
-    /// Whether a login with these keys succeeds.
+    /// Whether these SCRAM keys match this verifier, so that a login with them succeeds.
     pub(crate) fn accepts(&self, keys: &ScramKeys) -> bool {
         Sha256::digest(keys.client_key)[..].ct_eq(&self.stored_key).into()
     }
@@ -184,7 +184,7 @@ impl ScramKeys {
         })
     }
 
-    /// Whether they were derived with the salt that a server has sent.
+    /// Whether these SCRAM keys were derived with the salt in a server-first-message.
     pub(crate) fn matches_salt(&self, first: &ServerFirst) -> bool {
         *self.salt == *first.salt && self.iterations == first.iterations
     }
@@ -272,8 +272,9 @@ pub(crate) struct ServerFirst {
 }
 
 impl ServerFirst {
-    /// Whether the server only pretends that `user` has a password. PostgreSQL derives the salt of such an exchange
-    /// from the name and a nonce in `pg_control`, which all members share. Its offset varies by version.
+    /// Whether the server only pretends that `user` has a password. PostgreSQL derives the salt of
+    /// such an exchange from the name and a nonce in `pg_control`, which all members share. Its
+    /// offset varies by version.
     pub(crate) fn is_mock(&self, user: &[u8], control_file: &[u8]) -> bool {
         const NONCE_BYTES: usize = 32;
         control_file.windows(NONCE_BYTES).any(|nonce| {
@@ -335,7 +336,7 @@ impl ScramClient {
 }
 
 impl ServerSignature {
-    /// Checks the server-final-message.
+    /// Checks whether a SCRAM server-final-message contains the expected server signature.
     pub(crate) fn matches(&self, last: &str) -> bool {
         last.as_bytes().ct_eq(self.expected.as_bytes()).into()
     }

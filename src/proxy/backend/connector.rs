@@ -29,7 +29,7 @@ use crate::message_stream::MessageStream;
 
 /// Timeout for connecting to a server, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for the server's first response.
+/// Timeout for PostgreSQL's first response on a new connection.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// TCP keepalive idle time. A dead server is detected after this time plus three probes within the
 /// same time again.
@@ -46,7 +46,7 @@ impl fmt::Debug for CaBundle {
 }
 
 impl CaBundle {
-    /// Parses PEM certificates.
+    /// Parses CA certificates from PEM text.
     ///
     /// # Errors
     /// A clause that describes the problem.

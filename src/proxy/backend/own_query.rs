@@ -11,30 +11,31 @@ use crate::auth::login::parse_data_row;
 use crate::session::commit_guard::Barrier;
 use crate::session::relay::{MAX_RESPONSE_BYTES, Row};
 
-/// Why the proxy runs a query.
+/// Why the proxy runs a query of its own on a client's server connection.
 enum QueryPurpose {
-    /// To read the session's state, by the prepared statement with this name.
+    /// Reads the session's state, using the prepared statement with this name.
     State(Vec<u8>),
-    /// To close that statement after an error has skipped the Close message.
+    /// Closes the prepared statement that reads the session's state, after an error has skipped its
+    /// Close message.
     Cleanup,
     Barrier(Barrier),
 }
 
-/// Outcome of parsing the bytes received so far.
+/// Outcome of parsing the response received so far to one of the proxy's own queries.
 pub(crate) enum QueryProgress {
     Incomplete,
-    /// These messages must be sent, and are answered too.
+    /// The caller must send these messages to the server, and then read their responses too.
     Send(Vec<u8>),
     /// The server is terminating the session. Its error is the first of the unread messages.
     Fatal,
-    /// The state query is complete; `None` if it failed.
+    /// The query for the session's state is complete, with its rows, or `None` if it failed.
     State(Option<Vec<Row>>),
     BarrierComplete,
 }
 
 pub(crate) struct OwnQuery {
     purpose: QueryPurpose,
-    /// Received and not parsed yet.
+    /// Bytes received from the server and not yet parsed.
     pub(crate) unread: Vec<u8>,
     /// The number of ReadyForQuery messages still to come.
     awaited: usize,
@@ -58,7 +59,8 @@ impl OwnQuery {
         Self { purpose, unread: Vec::new(), awaited, rows: Vec::new(), has_failed: false }
     }
 
-    /// Parses the whole messages in `unread`. Those that are meant for the client are appended to `for_client`.
+    /// Parses the whole messages in `unread`. Those that are meant for the client are appended to
+    /// `for_client`.
     pub(crate) fn advance(
         &mut self,
         for_client: &mut Vec<u8>,

@@ -12,26 +12,27 @@ use crate::message_stream::MessageStream;
 
 /// Interval for checking whether a newly promoted primary accepts writes yet.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time limit for those checks. The hold on writes is lifted within milliseconds of the decision to
-/// lift it.
+/// Maximum wait for a newly promoted primary to accept writes. The hold on writes is lifted within
+/// milliseconds of the decision to lift it.
 const WRITE_HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Queries what servers before PostgreSQL 14 do not report, and the source of a read-only default.
-/// Every name is schema-qualified because the client may have set `search_path`.
+/// Query for the recovery and read-only state, which servers before PostgreSQL 14 do not report at
+/// login, and for the source of a read-only default. Every name is schema-qualified because the
+/// client may have set `search_path`.
 const ROLE_QUERY: &str = "SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
                         pg_catalog.pg_show_all_settings() s WHERE s.name OPERATOR(pg_catalog.=) \
                         'default_transaction_read_only'";
 
-/// The role that a server reports.
+/// Whether a server reports being a primary or a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerRole {
-    /// Accepts writes.
+    /// The server is a primary that accepts writes.
     Primary,
-    /// Promoted, but not accepting writes yet.
+    /// The server was promoted but does not accept writes yet.
     WritesHeld,
-    /// In recovery.
+    /// The server is a standby in recovery.
     Standby,
-    /// Not reported.
+    /// The server did not report whether it is a primary or a standby.
     Unknown,
 }
 
@@ -56,7 +57,8 @@ impl RoleParameters {
         }
     }
 
-    /// Derives the role. A read-only default may also come from the client or its database role.
+    /// Derives from the reported parameters whether a server is a primary or a standby. A read-only
+    /// default may also come from the client or its database role.
     pub(crate) fn role(&self, client_read_only: bool) -> ServerRole {
         match (self.in_recovery, self.read_only) {
             (Some(true), _) => ServerRole::Standby,

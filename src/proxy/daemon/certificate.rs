@@ -11,7 +11,7 @@ use tracing::{info, warn};
 
 use crate::{CaBundle, Certificate};
 
-/// Interval for rereading the files.
+/// Interval for rereading the proxy's TLS certificate and CA files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Contents of the certificate file and the key file.
@@ -43,9 +43,9 @@ pub(super) fn watch_certificate(files: Option<TlsFiles>) -> watch::Receiver<Opti
 /// Source of the CA certificates that verify servers.
 #[derive(Debug)]
 pub(super) enum CaSource {
-    /// Inline PEM text.
+    /// CA certificates given inline as PEM text.
     Text(String),
-    /// A PEM file.
+    /// Path of a PEM file with CA certificates.
     File(PathBuf),
 }
 
@@ -91,7 +91,7 @@ struct CertificateWatcher {
     files: Arc<TlsFiles>,
     sender: watch::Sender<Option<Certificate>>,
     loaded: Option<PemFiles>,
-    /// Last logged problem with the files.
+    /// Last logged problem with the TLS certificate files.
     problem: Option<String>,
 }
 

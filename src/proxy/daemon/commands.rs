@@ -11,9 +11,10 @@ use super::listing::{self, count};
 use super::report_clients;
 use crate::{ClientFilter, ClientId, StatsHandle};
 
-/// Rows per part of a result. Even the longest rows then stay below the API's 1 MiB limit on requests.
+/// Maximum number of rows per request when the proxy returns the result of an administrative
+/// command. Even the longest rows then stay below the API's 1 MiB limit on requests.
 const PART_ROWS: usize = 500;
-/// How often a pause or a kill checks whether it has completed.
+/// How often a pause or kill command checks whether it has completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Executes the leader's commands until the stream ends, which it does when the leader changes.
@@ -51,19 +52,20 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// A command that has taken effect.
+/// An administrative command that the proxy has applied, and whose result is still to be built.
 struct CommandExecution {
     stats: StatsHandle,
     command: v1::ProxyCommand,
     filter: ClientFilter,
-    /// Number of connections, clients or databases that it has affected.
+    /// Number of connections, clients or databases that the administrative command has affected.
     affected: usize,
     /// The terminated clients, sorted by ID.
     killed: Vec<ClientId>,
 }
 
 impl CommandExecution {
-    /// Applies the command; `None` if this version does not understand it.
+    /// Applies an administrative command from the leader. Returns `None` if this version of the
+    /// proxy does not understand it.
     fn start(stats: StatsHandle, command: v1::ProxyCommand, requested_by: &str) -> Option<Self> {
         let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let filter = ClientFilter {
@@ -105,7 +107,7 @@ impl CommandExecution {
         Some(Self { stats, command, filter, affected, killed })
     }
 
-    /// Waits for a pause or a kill to complete, and builds the result.
+    /// Waits for a pause or kill command to complete, and builds the result for the leader.
     async fn finish(self) -> v1::ProxyResult {
         let Self { stats, command, filter, affected, killed } = &self;
         let cluster = &command.cluster;

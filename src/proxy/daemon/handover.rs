@@ -18,22 +18,22 @@ use tracing::info;
 
 /// File in `run_dir` with the PID of the process that owns the ports.
 pub const PID_FILE: &str = "proxy.pid";
-/// Interval for checking whether the previous proxy has released the lock.
+/// Interval for checking whether the previous proxy process has released its lock on the PID file.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum wait for the previous proxy to release the lock.
+/// Maximum wait for the previous proxy process to release its lock on the PID file.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Error from taking over the ports.
+/// Error from taking over the listening ports from the previous proxy process.
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
     /// The PID file cannot be used.
     #[error("{}: {source}", path.display())]
     Path { path: PathBuf, source: std::io::Error },
-    /// The previous process did not release the lock.
+    /// The previous proxy process did not release its lock on the PID file.
     #[error("{}: process {pid} goes on taking clients on the ports of this proxy: end it", path.display())]
     Held {
         path: PathBuf,
-        /// The PID as written in the file.
+        /// The previous proxy's process ID, as written in the PID file.
         pid: String,
     },
 }

@@ -1,7 +1,8 @@
 //! Learns from the node's daemon whether a primary on this node is cut off, and marks its route.
 //!
-//! The daemon reports over a Unix socket, one line per change. A report of a connected primary carries a deadline, so
-//! that a daemon that hangs or crashes cannot keep the proxy serving beside a new primary.
+//! The daemon reports over a Unix socket, one line per change. A report of a connected primary
+//! carries a deadline, so that a daemon that hangs or crashes cannot keep the proxy serving beside
+//! a new primary.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,30 +17,34 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::Routes;
 
-/// The name of the daemon's socket in `run_dir`.
+/// Name of the Unix socket in `run_dir` on which the node's daemon tells the proxy whether a local
+/// primary is cut off.
 pub const SOCKET: &str = "proxy.sock";
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
-/// A report is forgotten this long after its lease has ended. A primary that still runs then has a daemon that does
-/// not report, such as an older version.
+/// Time after a primary's lease has ended at which the proxy forgets the daemon's last report on
+/// it. A primary that still runs then has a daemon that does not report, such as an older version.
 const REPORT_GRACE: Duration = Duration::from_secs(2);
 
 /// Whether another member may have replaced a primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrimaryContact {
-    /// It cannot be replaced before its lease ends, because the cluster has no early failover.
+    /// The primary cannot be replaced before its lease ends, because the cluster has no early
+    /// failover.
     Exclusive,
-    /// It has not been replaced yet.
+    /// No other member has replaced the primary yet.
     Connected {
-        /// Time after which it may have been replaced, unless another report follows.
+        /// Time after which another member may have replaced the primary, unless a new report
+        /// follows.
         valid_for: Duration,
-        /// The time until the lease ends.
+        /// Time until the primary's lease ends.
         lease_left: Duration,
     },
-    /// It may have been replaced.
+    /// The primary is cut off, so another member may have replaced it.
     CutOff,
 }
 
-/// One line of the daemon's report protocol.
+/// One line in which the node's daemon tells the proxy whether a local primary may have been
+/// replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsolationReport {
     pub cluster: String,
@@ -62,7 +67,8 @@ impl fmt::Display for IsolationReport {
 }
 
 impl IsolationReport {
-    /// Parses a line; returns `None` if this version does not understand it.
+    /// Parses one line of the daemon's reports on local primaries. Returns `None` if this version
+    /// does not understand it.
     fn parse(line: &str) -> Option<Self> {
         let millis = |text: &str| text.parse().ok().map(Duration::from_millis);
         let words: Vec<&str> = line.split(' ').collect();
@@ -87,7 +93,7 @@ struct CutOffPeriod {
     until: Option<Instant>,
 }
 
-/// Cut-off periods by cluster name.
+/// The periods during which primaries count as cut off and possibly replaced, by cluster name.
 #[derive(Debug, Default)]
 struct CutOffPeriods(BTreeMap<String, CutOffPeriod>);
 

@@ -9,9 +9,11 @@ use crate::{
     ClientFilter, ClientInfo, ClientState, ServerState, StatsHandle, Usage, truncate_name,
 };
 
-/// Maximum length of the reason why a client cannot move, in characters.
+/// Maximum length, in characters, of the listed reason why a client's session cannot migrate to
+/// another server.
 const REASON_CHARS_MAX: usize = 200;
-/// The pool gives no reason for state that pins a connection and still moves to the next primary.
+/// Reason listed for a client whose session state pins its pooled connection but can still migrate
+/// to the next primary. The pool itself gives no reason in that case.
 const PINNED_BUT_MOVABLE: &str =
     "it depends on LISTEN, a sequence value, setseed, or the time of a Parse";
 

@@ -8,12 +8,14 @@ use crate::{ClusterSettings, Settings};
 
 /// Linux's default `fs.nr_open`, above which a limit cannot be set.
 const SYSTEM_MAX: u64 = 1 << 20;
-/// Files that do not depend on the configuration: the API, logs, certificates, cancel requests.
+/// Number of file descriptors that the proxy needs in any configuration: for the API, logs,
+/// certificates and cancel requests.
 const RESERVE: usize = 200;
 
-/// Raises the limit as far as allowed, and warns if that may not be enough.
+/// Raises the proxy's limit on open files as far as allowed, and warns if that may not be enough.
 ///
-/// Pooled connections outlive their clients and exist at every member, so the need has no exact upper bound.
+/// Pooled connections outlive their clients and exist at every member, so the need has no exact
+/// upper bound.
 pub(super) fn raise_limit(settings: &Settings) {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
     let needed = estimate(settings) as u64;
@@ -33,7 +35,8 @@ fn estimate(settings: &Settings) -> usize {
     let is_pooled = |c: &ClusterSettings| {
         c.pool.or(c.auto).is_some() || c.ro.is_some() && c.consistency == Consistency::User
     };
-    // Some connections beyond the limit are accepted, to be refused with an error or to cancel a query.
+    // Some connections beyond the limit are accepted, to be refused with an error or to cancel a
+    // query.
     let clients = settings.clients_max + settings.clients_max / 8;
     // Any client may have a dedicated or pinned connection while free ones are still open.
     let dedicated = settings.clients_max;

@@ -29,7 +29,8 @@ pub(super) fn take_over() {
     }
 }
 
-/// Starts a successor on each SIGHUP. `program` was resolved before an upgrade could replace it.
+/// Starts a new proxy process on each SIGHUP to replace this one. `program` was resolved before an
+/// upgrade could replace the executable.
 pub(super) async fn reload_on_hangup(
     hangup: &mut Signal,
     program: PathBuf,

@@ -15,22 +15,25 @@ use super::listing::{self, count};
 use crate::{ClientFilter, ClusterStats, SessionInfo, StatsHandle, UsageTracker};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
-/// Retry delay if the control plane is too old to accept reports.
+/// Retry delay if the control plane is too old to accept the proxy's client statistics.
 const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Retry delay after a failed report. It is short because a primary may be waiting for the report.
+/// Retry delay after a failed report of client statistics. It is short because a primary may be
+/// waiting for the report.
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
-/// Timeout for the final report at shutdown.
+/// Timeout for the last report of client statistics, which the proxy sends at shutdown.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Maximum number of users and databases that are reported by name, per cluster.
+/// Maximum number of users and databases per cluster that the proxy's usage statistics list by
+/// name.
 const USAGE_PER_CLUSTER: usize = 100;
 /// Maximum number of usage entries across all clusters, including each cluster's entry for the
 /// remainder. The leader keeps no more.
 const USAGE_MAX: usize = 1000;
 
-/// Reports periodically, and immediately when `leaders` signals a new leader, which has no earlier
-/// reports. Also keeps a subscription to that leader's commands on the same connection.
+/// Reports client statistics to the leader periodically, and immediately when `leaders` signals a
+/// new leader, which has no earlier reports. Also subscribes to that leader's commands on the same
+/// connection.
 pub(super) async fn run(
     mut client: Client,
     name: String,
@@ -51,7 +54,8 @@ pub(super) async fn run(
                 if response.sends_commands && subscription.is_empty() {
                     let serve = commands::serve(client.clone(), name.clone(), stats.clone());
                     subscription.spawn(async move {
-                        // A subscription that is refused is not retried more often than reports are sent.
+                        // A subscription that is refused is not retried more often than reports are
+                        // sent.
                         if let Err(error) = serve.await {
                             debug!(%error, "could not subscribe to commands");
                             sleep(REPORT_INTERVAL).await;

@@ -11,7 +11,8 @@ use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, p
 /// take long, and it keeps serving clients meanwhile.
 const PRE_CHECKPOINT_MESSAGE: &str = "before PostgreSQL is stopped a checkpoint is written";
 
-/// Converts statuses to routes, and keeps the history that a single status lacks.
+/// Converts the control plane's status messages to proxy routes, and keeps the history that a
+/// single message lacks.
 #[derive(Debug, Default)]
 pub(super) struct RouteBuilder {
     lags: BTreeMap<String, LagEstimator>,
@@ -20,7 +21,8 @@ pub(super) struct RouteBuilder {
 }
 
 impl RouteBuilder {
-    /// Converts the leader's status at `now_ms`, on any monotonic clock.
+    /// Converts the leader's status to proxy routes. `now_ms` is the current time on any monotonic
+    /// clock.
     pub(super) fn routes(&mut self, status: &v1::Status, now_ms: u64) -> Routes {
         self.lags.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
         self.unfenced.clear();

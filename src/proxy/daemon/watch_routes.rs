@@ -102,8 +102,8 @@ impl RouteWatcher {
         self.publish(routes);
     }
 
-    /// A primary that only its own agent fences may keep running beside its successor, so new
-    /// clients are not routed to it while the leader is unreachable.
+    /// Stops routing new clients to a primary that only its own agent fences while the leader is
+    /// unreachable, because it may keep running beside its successor.
     fn expire_unfenced_primaries(&mut self) {
         let current = self.routes.borrow().clone();
         let routes = self.translator.without_leader(&current, self.last_message_at.elapsed());

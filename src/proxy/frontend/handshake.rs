@@ -42,7 +42,8 @@ pub(crate) struct AcceptedClient {
 
 /// The kind of connection that a client requests.
 pub(crate) enum ClientRequest {
-    /// A session that the proxy takes part in.
+    /// The client requests a session whose messages the proxy can read, as opposed to TLS
+    /// passthrough.
     Session(StartupMessage),
     /// TLS passthrough to a server that is ready for the TLS handshake.
     Tunnel(TlsTunnel),
@@ -50,7 +51,7 @@ pub(crate) enum ClientRequest {
 
 /// Next step of the client handshake.
 enum HandshakeStep {
-    /// Start a session.
+    /// The handshake is complete: start a session with this startup message.
     Start(StartupMessage),
     /// Terminate TLS with this certificate, either directly or after an SSLRequest.
     TerminateTls(Certificate, IsDirectTls),
@@ -58,7 +59,7 @@ enum HandshakeStep {
     PassTls(IsDirectTls),
     /// Read the client's next packet.
     ReadPacket,
-    /// Close the connection.
+    /// Close the client's connection without starting a session.
     Close,
 }
 
@@ -257,7 +258,8 @@ async fn read_preamble(
     }
 }
 
-/// Reads startup packets until one requires a further step.
+/// Reads a client's startup packets until one needs action beyond reading on, such as starting TLS
+/// or a session.
 async fn read_startup_packets(
     client: &mut MessageStream,
     port: &ProxyPort,

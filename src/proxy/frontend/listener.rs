@@ -210,7 +210,7 @@ impl Proxy {
 }
 
 impl PortListener {
-    /// Duplicates the socket for another thread.
+    /// Duplicates the listening socket for another worker thread.
     fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { listener: self.listener.try_clone()?, port: self.port.clone() })
     }

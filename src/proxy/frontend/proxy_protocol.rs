@@ -4,23 +4,25 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Size of the fixed part of a version 2 header: signature, version, family and length.
+/// Size of the fixed part of a PROXY protocol version 2 header: signature, version, family and
+/// length.
 const V2_FIXED_BYTES: usize = 16;
-/// Maximum size of the variable part of a version 2 header: addresses and optional TLVs.
+/// Maximum size of the variable part of a PROXY protocol version 2 header: addresses and optional
+/// TLVs.
 const V2_BODY_BYTES_MAX: usize = 4096;
 const V1_SIGNATURE: &[u8] = b"PROXY ";
-/// Maximum length of a version 1 line.
+/// Maximum length in bytes of a PROXY protocol version 1 header line.
 const V1_BYTES_MAX: usize = 107;
 
 /// Result of parsing a possibly incomplete PROXY header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProxyHeader {
-    /// At least this many more bytes are needed.
+    /// The PROXY protocol header needs at least this many more bytes.
     Incomplete(usize),
     /// The client's address. `None` if the connection is the load balancer's own or the address is
     /// unknown.
     Complete(Option<IpAddr>),
-    /// The bytes are not a valid header.
+    /// The bytes are not a valid PROXY protocol header.
     Invalid,
 }
 
@@ -29,7 +31,7 @@ pub(crate) fn starts_header(head: &[u8; 4]) -> bool {
     V1_SIGNATURE.starts_with(head) || V2_SIGNATURE.starts_with(head)
 }
 
-/// Parses a header. Never asks for bytes beyond the header's end.
+/// Parses a PROXY protocol header. Never asks for bytes beyond the header's end.
 pub(crate) fn parse_header(bytes: &[u8]) -> ProxyHeader {
     let begins =
         |signature: &[u8]| signature.starts_with(&bytes[..bytes.len().min(signature.len())]);
@@ -117,7 +119,8 @@ mod tests {
         ProxyHeader::Complete(Some(address.parse().unwrap()))
     }
 
-    /// Parses as on a real connection, supplying only the requested bytes.
+    /// Parses a PROXY protocol header as on a real connection, supplying only the bytes that the
+    /// parser requests.
     fn parse_incrementally(stream: &[u8]) -> (ProxyHeader, usize) {
         let mut filled = 0;
         loop {

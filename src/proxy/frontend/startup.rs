@@ -14,7 +14,7 @@ use crate::auth::hba::Admission;
 
 /// Maximum packet length in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
 pub(crate) const LENGTH_MAX: usize = 10_000;
-/// Size of the length and code fields.
+/// Size in bytes of the length and code fields that begin a startup packet.
 pub(crate) const HEADER_BYTES: usize = 8;
 
 const CANCEL_REQUEST_CODE: u32 = (1234 << 16) | 5678;
@@ -24,13 +24,10 @@ const GSSENC_REQUEST_CODE: u32 = (1234 << 16) | 5680;
 /// The first packet that a client sends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum StartupPacket {
-    /// SSLRequest.
     SslRequest,
-    /// GSSENCRequest.
     GssEncRequest,
     /// CancelRequest for a query on another connection.
     Cancel(CancelKey),
-    /// StartupMessage.
     Startup(StartupMessage),
 }
 
@@ -81,7 +78,7 @@ impl CancelKey {
 /// A parsed StartupMessage.
 #[derive(Debug, Clone)]
 pub(crate) struct StartupMessage {
-    /// The message for the server. No parameter occurs twice in it.
+    /// The encoded StartupMessage to send to the server. No parameter occurs twice in it.
     pub(crate) raw: Vec<u8>,
     pub(crate) user: String,
     /// The replication mode that the client requests.
@@ -148,11 +145,11 @@ impl StartupMessage {
 /// Replication mode of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplicationMode {
-    /// An ordinary connection.
+    /// An ordinary connection, not used for replication.
     No,
-    /// Accepts only replication commands.
+    /// A physical replication connection, which accepts only replication commands.
     Physical,
-    /// Accepts replication commands and SQL.
+    /// A logical replication connection, which accepts replication commands and SQL.
     Logical,
 }
 
@@ -218,7 +215,8 @@ fn parse_startup_message(packet: &[u8], pairs: &[u8]) -> Result<StartupMessage, 
         }
         parameters.push((name, take_cstring(&mut rest).ok_or_else(malformed)?));
     }
-    // The last value of a parameter counts. Dropping the others ensures that the server opens what the proxy checked.
+    // The last value of a parameter counts. Dropping the others ensures that the server opens what
+    // the proxy checked.
     let mut seen = BTreeSet::new();
     parameters.reverse();
     parameters.retain(|(name, _)| seen.insert(*name));

@@ -113,7 +113,8 @@ impl TlsTunnel {
     }
 }
 
-/// Forwards one direction. Ready once either side has disconnected.
+/// Forwards the bytes of a TLS passthrough connection in one direction. Ready once either side has
+/// disconnected.
 fn forward(
     cx: &mut Context<'_>,
     from: &mut Stream,

@@ -17,15 +17,16 @@ pub struct PoolInfo {
     pub address: String,
     pub user: String,
     pub database: String,
-    /// Maximum number of shared connections.
+    /// Maximum number of server connections that the pool's clients share.
     pub size: usize,
-    /// Maximum number of pinned connections in addition to those.
+    /// Maximum number of connections pinned to one client each, in addition to the pool's shared
+    /// connections.
     pub pinned_max: usize,
     /// Number of clients that wait for a connection.
     pub waiting: usize,
-    /// How long the first of them has waited.
+    /// How long the first client in the queue has waited for a connection.
     pub longest_wait: Duration,
-    /// The open connections.
+    /// The pool's open server connections.
     pub servers: Vec<ServerInfo>,
     /// Counters since the pool was created.
     pub stats: PoolStats,
@@ -38,7 +39,7 @@ pub struct PoolStats {
     pub transactions: u64,
     /// Times that a connection was reset for another client.
     pub handoffs: u64,
-    /// Connections opened.
+    /// Number of server connections that the pool has opened.
     pub connects: u64,
     /// Total time that clients have waited for a connection.
     pub wait_time: Duration,
@@ -52,9 +53,10 @@ pub struct ServerInfo {
     /// The backend's process ID, as in `pg_stat_activity`; 0 while the connection is being opened.
     pub pid: u32,
     pub state: ServerState,
-    /// The process ID in the cancel key of the client that it is attached to.
+    /// The client attached to this server connection, identified by the process ID in its cancel
+    /// key.
     pub client: Option<u32>,
-    /// Time since it was opened.
+    /// Time since the server connection was opened.
     pub age: Duration,
 }
 
@@ -68,7 +70,7 @@ pub enum ServerState {
     Idle,
     /// The attached client has session state that cannot move to another connection.
     Pinned,
-    /// No client is attached.
+    /// No client is attached to the server connection.
     Free,
 }
 
@@ -165,7 +167,8 @@ impl Pools {
             .collect()
     }
 
-    /// The connections to these addresses: how many are in use, and how many another client could get.
+    /// The connections to these addresses: how many are in use, and how many another client could
+    /// get.
     pub(crate) fn count_connections(&self, addresses: &[&str]) -> (usize, usize) {
         let registry = self.registry.lock_unpoisoned();
         let pools =
@@ -180,8 +183,8 @@ impl Pools {
         })
     }
 
-    /// Closes the matching connections: free ones now, others at their next transaction boundary, pinned ones when
-    /// they are unpinned. Returns how many there are.
+    /// Closes the matching connections: free ones now, others at their next transaction boundary,
+    /// pinned ones when they are unpinned. Returns how many there are.
     pub(crate) fn reconnect(
         self: &Arc<Self>,
         cluster: &str,
@@ -202,14 +205,15 @@ impl Pools {
         })
     }
 
-    /// Makes new transactions on a database wait, and closes its connections as [`Self::reconnect`] does.
+    /// Makes new transactions on a database wait, and closes its connections as [`Self::reconnect`]
+    /// does.
     pub(crate) fn pause(self: &Arc<Self>, cluster: &str, database: &str) {
         self.paused
             .send_if_modified(|paused| paused.insert((cluster.to_owned(), database.to_owned())));
         self.reconnect(cluster, None, Some(database));
     }
 
-    /// Ends a pause.
+    /// Resumes a paused database, so that its clients can start transactions again.
     pub(crate) fn resume(self: &Arc<Self>, cluster: &str, database: &str) {
         self.paused
             .send_if_modified(|paused| paused.remove(&(cluster.to_owned(), database.to_owned())));

@@ -26,14 +26,16 @@ use crate::settings::Settings;
 
 /// Interval at which free connections are checked for expiry, while there are pools.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Free connections are closed this long after the last client has left. `DROP DATABASE` waits 5 s for them.
+/// Free connections are closed this long after the last client has left. `DROP DATABASE` waits 5 s
+/// for them.
 const NO_CLIENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// An empty pool is listed, with its counters, for this long.
 const EMPTY_POOL_TTL: Duration = Duration::from_secs(300);
-/// Time slices are suspended while a client has waited this long.
+/// Once a client has waited this long for a pooled connection, other clients no longer keep theirs
+/// between transactions for a time slice.
 const URGENT_WAIT_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The connections of one group to one member.
+/// The server connections of one user and database to one member.
 #[derive(Debug)]
 pub(super) struct Pool {
     id: u64,
@@ -52,7 +54,7 @@ pub(super) struct Pool {
 pub(super) struct ConnectionRequest {
     pub(super) class: Arc<ConnectionClass>,
     pub(super) epoch: Option<u64>,
-    /// The slot that the client has had last in this pool.
+    /// ID of the connection slot that the client last used in this pool.
     pub(super) previous: Option<u64>,
     /// Whether a new connection could be opened. Otherwise the client waits for an existing one.
     pub(super) can_open: bool,
@@ -89,7 +91,7 @@ pub(super) struct Waiter {
 pub(super) struct PoolState {
     pub(super) pool: Arc<Pool>,
     pub(super) slots: BTreeMap<u64, Arc<SlotStatus>>,
-    /// The most recently used comes last.
+    /// The pool's free server connections, with the most recently used last.
     #[expect(clippy::vec_box, reason = "connections are large, and change hands in their boxes")]
     pub(super) free: Vec<Box<PooledServer>>,
     pub(super) waiters: VecDeque<Waiter>,
@@ -105,7 +107,8 @@ impl PoolState {
         self.slots.len() - self.count(SlotUsage::Pinned).min(self.pool.limits.pinned_max)
     }
 
-    /// Removes a free connection that suits a waiter: its previous one, else one on its thread.
+    /// Takes a free server connection for a waiting client: the one that it used last, or else one
+    /// on its thread.
     fn take_free(&mut self, waiter: usize) -> Option<Box<PooledServer>> {
         let Waiter { request, thread, .. } = &self.waiters[waiter];
         let suitable = self.free.iter().enumerate().filter(|(_, server)| request.accepts(server));
@@ -119,7 +122,7 @@ impl PoolState {
     }
 }
 
-/// Work that must wait until the lock is released, because it may drop a slot.
+/// Work deferred until the pool registry's lock is released, because it may drop a connection slot.
 #[derive(Default)]
 pub(super) struct DeferredWork {
     grants: Vec<(oneshot::Sender<Allocation>, Allocation)>,
@@ -137,12 +140,12 @@ impl DeferredWork {
 #[derive(Debug, Default)]
 pub(super) struct PoolRegistry {
     groups: BTreeMap<[String; 3], Arc<PoolGroup>>,
-    /// By cluster, user, database and address.
+    /// Pool IDs by cluster, user, database and server address.
     ids: BTreeMap<[String; 4], u64>,
     pub(super) pools: BTreeMap<u64, PoolState>,
-    /// The pools that have waiters.
+    /// IDs of the pools in which clients are waiting for a connection.
     contended: BTreeSet<u64>,
-    /// The pools whose `is_wanted` is set.
+    /// The pools in which a client waits for a connection to be released (`is_wanted` is set).
     wanted: Vec<Arc<Pool>>,
 }
 
@@ -170,12 +173,12 @@ impl Pools {
         }
     }
 
-    /// A number that is never returned again.
+    /// Returns a new ID that is unique across the proxy's pools.
     pub(super) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Counts a client for the user and database of its startup message.
+    /// Registers a client in the pool group for the user and database of its startup message.
     pub(super) fn join(&self, cluster: &str, start: &StartupMessage) -> GroupMembership {
         let key = [cluster.to_owned(), start.user.clone(), start.database()];
         let mut registry = self.registry.lock_unpoisoned();
@@ -187,7 +190,8 @@ impl Pools {
         GroupMembership::new(group.clone())
     }
 
-    /// A group's pool at a member. It exists for as long as the group has clients.
+    /// Returns the pool of a user and database at one member. The pool exists for as long as they
+    /// have clients.
     pub(super) fn pool(&self, group: &Arc<PoolGroup>, address: &str) -> Arc<Pool> {
         let key = [&group.cluster, &group.user, &group.database, address].map(str::to_owned);
         let mut registry = self.registry.lock_unpoisoned();
@@ -216,13 +220,13 @@ impl Pools {
             .any(|(cluster, name)| *cluster == group.cluster && *name == group.database)
     }
 
-    /// Returns once a database is paused, or once it is not.
+    /// Waits until a database is paused or resumed, as `paused` specifies.
     pub(super) async fn until_paused(&self, cluster: &str, database: &str, paused: bool) {
         let key = (cluster.to_owned(), database.to_owned());
         let _ = self.paused.subscribe().wait_for(|all| all.contains(&key) == paused).await;
     }
 
-    /// Changes the registry, and then serves the clients that wait.
+    /// Updates the registry of pools, and then assigns connections to waiting clients.
     pub(super) fn update<T>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut PoolRegistry, &mut DeferredWork) -> T,
@@ -288,7 +292,8 @@ impl Pools {
         });
     }
 
-    /// Takes back a connection that is unused, or that an inspection has found fit for another client.
+    /// Returns a server connection to its pool. It must be unused, or have session state that was
+    /// inspected and found fit for another client.
     pub(super) fn release(self: &Arc<Self>, server: Box<PooledServer>) {
         self.update(|registry, deferred| {
             let status = &server.slot.status;
@@ -327,8 +332,8 @@ impl Pools {
         })
     }
 
-    /// Removes the free connection to a member that was used least recently, for the caller to close. With `pool`
-    /// itself preferred, since it counts against the same role and database.
+    /// Removes the least recently used free connection to a member, for the caller to close.
+    /// Prefers one from `pool` itself, since it counts against the same role and database.
     pub(super) fn evict(&self, pool: &Pool) -> Option<Box<PooledServer>> {
         let mut registry = self.registry.lock_unpoisoned();
         let candidates = registry
@@ -351,7 +356,8 @@ impl Pools {
         }
     }
 
-    /// Serves the waiters that can be served, and asks idle clients to release connections for the others.
+    /// Assigns available connections to waiting clients, and asks idle clients to release theirs
+    /// for those that still wait.
     fn dispatch(self: &Arc<Self>, registry: &mut PoolRegistry, deferred: &mut DeferredWork) {
         for pool in registry.wanted.drain(..) {
             pool.is_wanted.store(false, Ordering::SeqCst);
@@ -430,7 +436,8 @@ impl Pools {
         }
     }
 
-    /// Whether a connection is to be closed. It is kept while it could not be replaced.
+    /// Whether a pooled connection has expired and is to be closed. It is kept for as long as no
+    /// replacement could be opened.
     pub(super) fn has_expired(&self, server: &PooledServer, is_idle: bool) -> bool {
         let status = &server.slot.status;
         (is_idle && status.idle_since().elapsed() >= self.settings.server_idle_timeout
@@ -459,7 +466,8 @@ enum ReachedLimit<'a> {
 }
 
 impl PoolRegistry {
-    /// The pools that count against a limit of `pool`.
+    /// Returns the pools whose connections count against the same connection limit as those of
+    /// `pool`.
     fn covered<'a>(
         &'a self,
         pool: &'a Pool,
@@ -493,8 +501,8 @@ impl PoolRegistry {
             waiters.front().is_some_and(|waiter| waiter.since.elapsed() >= URGENT_WAIT_THRESHOLD);
         let (mut releasing, mut unused) = (0, Vec::new());
         for state in scope.iter().filter_map(|id| self.pools.get(id)) {
-            // The flag is set before the slots are read, and a client becomes idle before it reads the flag. So one
-            // of the two sees the other.
+            // The flag is set before the slots are read, and a client becomes idle before it reads
+            // the flag. So one of the two sees the other.
             state.pool.is_wanted.store(true, Ordering::SeqCst);
             state.pool.is_urgent.fetch_or(is_urgent, Ordering::Relaxed);
             self.wanted.push(state.pool.clone());
@@ -539,7 +547,8 @@ impl PoolRegistry {
 
     fn forget_unused(&mut self) {
         self.pools.retain(|_, state| {
-            // Logins that have failed must not leave anything behind, whatever names they have used.
+            // Logins that have failed must not leave anything behind, whatever names they have
+            // used.
             let timeout =
                 if state.pool.counters.has_connected() { EMPTY_POOL_TTL } else { Duration::ZERO };
             !state.slots.is_empty() || !state.pool.group.is_unused_for(timeout)

@@ -31,20 +31,22 @@ use crate::session::buffer::WriteBuffer;
 use crate::session::registry::signals;
 use forward::ForwardEvent;
 
-/// A session is inspected at most this long after it was used, so that it can continue after a failover.
+/// Maximum delay between the use of a pooled session and the query that records its state, so that
+/// it can continue after a failover.
 const INSPECTION_DELAY: Duration = Duration::from_secs(1);
-/// Maximum size in bytes of a batch that is kept for retrying on another connection.
+/// Maximum size in bytes of a batch of client messages that is kept for a retry on another server
+/// connection.
 const RETRY_BYTES_MAX: usize = 256 * 1024;
 
-/// How an attachment ends.
+/// How a client's use of a pooled server connection ends.
 #[derive(Debug)]
 enum AttachmentEnd {
-    /// The client continues without the connection, which an inspection has cleared for other
-    /// clients.
+    /// The client releases its server connection, whose session state was inspected and allows use
+    /// by other clients.
     Release,
-    /// The client continues without the connection, which is unusable.
+    /// The client continues without its server connection, which is unusable.
     Discard,
-    /// The session ends.
+    /// The client's session ends for this reason.
     Session(LoginFailure),
 }
 
@@ -57,13 +59,14 @@ impl From<ErrorResponse> for AttachmentEnd {
 /// The client's position in the cycle of batches and transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ClientPhase {
-    /// Between two transactions.
+    /// The client is between two transactions.
     Idle,
-    /// Between two batches of a transaction.
+    /// The client is in a transaction, between two batches of messages.
     InTransaction,
-    /// The next batch has been routed to this connection and is about to be sent.
+    /// The client's next batch of messages has been routed to this server connection and is about
+    /// to be sent.
     Admitted,
-    /// A batch is unfinished or unanswered.
+    /// A batch of the client's messages is incomplete or not yet answered.
     Busy,
 }
 
@@ -87,31 +90,33 @@ pub(super) struct Attachment<'a> {
     replay: Option<Vec<u8>>,
     /// The primary is about to stop or is cut off, so no transaction begins.
     is_held: bool,
-    /// The open transaction is read-only on a standby, and can still move between two batches.
+    /// Whether the open transaction is read-only on a standby, and can still move to another server
+    /// between two batches of messages.
     is_movable: bool,
     /// The client has yet to learn that its transaction was lost with another primary.
     is_lost: bool,
-    /// A cancel request has been sent for the current batch.
+    /// Whether a cancel request has been sent for the client's current batch of messages.
     is_canceled: bool,
     /// The backend has been seen to wait for synchronous standbys, and must not be canceled.
     awaits_standbys: bool,
     /// The connection is known to be unusable.
     is_broken: bool,
-    /// When the session was first used after its last inspection.
+    /// When the backend's session was first used after the proxy last queried its state.
     uninspected_since: Option<Instant>,
-    /// The session must be inspected at the next transaction boundary.
+    /// Whether the proxy must query the backend's session state at the next transaction boundary.
     is_inspection_due: bool,
     /// End of the time slice in which the client keeps the connection through short pauses while
     /// others wait.
     slice_end: Instant,
-    /// Time until which the client keeps the connection through the current pause.
+    /// Time until which the idle client keeps its pooled connection, in case its next transaction
+    /// follows.
     lingers_until: Option<Instant>,
     /// Time of the client's last activity. Maintained only for `idle_in_transaction_timeout`.
     last_activity: Instant,
     /// Set once the client has disconnected. Requests that it has sent may run until this time.
     disconnect_deadline: Option<Instant>,
-    /// Fires no later than the earliest of the deadlines above. It is postponed only after it has
-    /// fired.
+    /// Timer that fires no later than the attached client's earliest deadline. It is postponed only
+    /// after it has fired.
     timer: Pin<Box<Sleep>>,
     timer_deadline: Option<Instant>,
     /// Transactions that the pool's counter does not include yet.
@@ -260,8 +265,8 @@ impl<'a> Attachment<'a> {
         }
     }
 
-    /// Allows the next batch to be sent. With `may_repeat`, it is kept for a retry until the client
-    /// gets a reply.
+    /// Allows the client's next batch of messages to go to the server. With `may_repeat`, the batch
+    /// is kept for a retry until the client gets a reply.
     fn admit_batch(&mut self, may_repeat: bool) {
         self.client.open.control.status.open(true);
         if self.phase == ClientPhase::Idle {
@@ -277,7 +282,8 @@ impl<'a> Attachment<'a> {
         }
     }
 
-    /// Records that the session is being used, so that a switchover waits until it has been inspected.
+    /// Records that the session's state may have changed, so that a switchover waits until the
+    /// proxy has queried it again.
     fn mark_uninspected(&mut self) {
         let now = Instant::now();
         self.uninspected_since = Some(now);
@@ -319,7 +325,7 @@ impl<'a> Attachment<'a> {
             && self.server.wire.unread.is_empty()
     }
 
-    /// Whether the proxy can run statements of its own.
+    /// Whether the proxy can run statements of its own on the client's server connection now.
     fn is_at_rest(&self) -> bool {
         self.phase == ClientPhase::Idle && self.is_settled()
     }

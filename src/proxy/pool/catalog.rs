@@ -14,11 +14,13 @@ use super::internal::column;
 use crate::session::relay::Row;
 use crate::sql::setting_names::custom_name;
 
-/// A scan is repeated after this multiple of its own duration, which bounds its share of a connection's time.
+/// The catalog scan for possible session state is repeated after this multiple of its own duration,
+/// which bounds its share of a connection's time.
 const SCAN_INTERVAL_FACTOR: u32 = 100;
-/// A function that was replaced through another port is noticed after this time at the latest.
+/// Maximum interval between catalog scans, and thus the longest time to notice a function that was
+/// replaced through another port.
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of setting names that are taken from the catalogs.
+/// Maximum number of custom setting names that the pool collects from a database's catalogs.
 const NAMES_MAX: usize = 1000;
 
 /// Extensions with C code whose session state is limited to settings and caches. Sorted.
@@ -82,7 +84,9 @@ const STATELESS_EXTENSIONS: &[&str] = &[
     "xml2",
 ];
 
-/// Runs with `search_path = pg_catalog`. Functions 2077 and 3294 are `current_setting`, and 2078 is `set_config`.
+/// Query for the extensions and custom settings through which a database's sessions can hold state.
+/// Runs with `search_path = pg_catalog`. Functions 2077 and 3294 are `current_setting`, and 2078 is
+/// `set_config`.
 pub(super) const SCAN_QUERY: &str = r#"
 WITH tree(nodes) AS (
   SELECT concat(polqual, polwithcheck) FROM pg_policy
@@ -109,13 +113,16 @@ UNION SELECT 'setter', '', '' FROM tree WHERE strpos(nodes, ':funcid 2078 ') > 0
 
 /// The notice of [`CatalogScan::connection_check`] for a session that has a dblink connection.
 pub(super) const HAS_DBLINK: &str = "quorate_proxy: dblink";
-/// The notice for a session that has, or may have, another connection to a remote server.
+/// Text of the notice by which a session reports that it has, or may have, a connection to a remote
+/// server other than through dblink.
 pub(super) const HAS_REMOTE: &str = "quorate_proxy: remote";
 
-/// The result of a scan.
+/// The extensions and custom settings through which a database's sessions can hold state, as found
+/// by a catalog scan.
 #[derive(Debug)]
 pub(super) struct CatalogScan {
-    /// Identifies the extensions and the newest function at the time of the scan.
+    /// Fingerprint of the database's extensions and newest function, used to detect that the
+    /// catalog scan is outdated.
     version: Vec<u8>,
     scanned: Instant,
     valid_for: Duration,

@@ -36,19 +36,19 @@ pub(super) const READ_AHEAD: usize = 64 * 1024;
 pub(super) const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
 /// A client whose reads have failed on standbys this often is served by the primary alone.
 const STANDBY_FAILURES_MAX: u8 = 3;
-/// The assumed duration of an inspection, until one has been measured.
+/// Assumed duration of the query for a backend's session state, until one has been measured.
 const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
 
 /// State of the client's buffered input at the start of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextInput {
-    /// Not enough of the next message has arrived.
+    /// The client's next message has not arrived far enough to be examined.
     Incomplete,
     Request,
     Terminate,
 }
 
-/// A transaction that has to be continued on the next connection.
+/// A client's open transaction that the proxy has to continue on its next server connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResumeTransaction {
     /// A read-only transaction at `READ COMMITTED` that has left a standby between two statements.
@@ -64,7 +64,8 @@ pub(super) struct PooledClient {
     pub(super) id: u64,
     /// The client connection. Its buffer holds input that has not been sent to a server.
     pub(super) wire: MessageStream,
-    /// Bytes of an ignored message that are still to arrive.
+    /// Number of bytes still to be received and discarded from a client message that the proxy
+    /// ignores.
     to_skip: usize,
     pub(super) to_client: WriteBuffer,
     pub(super) open: SessionRegistration,
@@ -74,16 +75,19 @@ pub(super) struct PooledClient {
     pub(super) resume: Option<ResumeTransaction>,
     /// When the client's latest transaction ended.
     pub(super) idle_since: Instant,
-    /// When the latest inspection ended. A request that arrives during one is only noticed then.
+    /// When the latest query for the session's state ended. A client request that arrives during
+    /// such a query is only noticed then.
     pub(super) inspected_at: Instant,
-    /// How long the latest inspection took.
+    /// Duration of the latest query for the session's state, which estimates the cost of handing
+    /// its connection to another client.
     pub(super) handoff_cost: Duration,
-    /// Whether the client's latest pause between transactions was shorter than a handoff would have
-    /// been.
+    /// Whether the client's latest pause between transactions was shorter than handing its
+    /// connection to another client would have taken.
     pub(super) is_eager: bool,
     /// Number of consecutive connections on which restoring the session state failed.
     pub(super) reset_failures: u8,
-    /// The client's read watermark. `None` if its reads never go to a standby.
+    /// Tracks the LSN that a standby must have replayed to serve this client. `None` if its reads
+    /// never go to a standby.
     pub(super) watermark: Option<Arc<Mutex<ReadWatermark>>>,
     /// The next batch must run on the primary.
     pub(super) needs_primary: bool,
@@ -244,7 +248,8 @@ impl PooledClient {
         }
     }
 
-    /// Cancels the request that waits between two transactions, and returns whether there was one.
+    /// Cancels a client request that has not yet been sent to a server, between two transactions.
+    /// Returns whether there was one.
     pub(super) async fn cancel_waiting(&mut self) -> bool {
         poll_fn(|cx| {
             // A disconnect is noticed again at the next read.
@@ -262,7 +267,8 @@ impl PooledClient {
             && self.reject_batch(&ErrorResponse::query_canceled())
     }
 
-    /// Answers the next query or batch with an error, outside a transaction. Returns `false` if it is incomplete.
+    /// Answers the client's next query or batch of messages with an error, outside a transaction.
+    /// Returns `false` if it has not fully arrived.
     pub(super) fn reject_batch(&mut self, error: &ErrorResponse) -> bool {
         let Some(end) = first_batch_end(&self.wire.unread) else { return false };
         self.wire.unread.drain(..end);
@@ -342,8 +348,8 @@ impl PooledClient {
         }
     }
 
-    /// Decides where the next batch can run. `in_transaction` means that a movable read-only
-    /// transaction is open.
+    /// Decides whether the client's next batch of messages needs the primary or can run on a
+    /// standby. `in_transaction` means that a movable read-only transaction is open.
     pub(super) fn route(&self, port: &ProxyPort, in_transaction: bool) -> Route {
         let session = &self.session;
         if port
@@ -397,7 +403,7 @@ impl PooledClient {
         lagging_standbys(&port.cluster, self.watermark.as_ref()?).await
     }
 
-    /// A connection to a standby, if one can answer the next batch.
+    /// Acquires a connection to a standby, if one can answer the client's next batch of messages.
     async fn acquire_standby(
         &mut self,
         port: &ProxyPort,

@@ -19,13 +19,16 @@ use crate::session::{ProxyPort, no_server_error};
 
 /// Delay before retrying an unavailable primary.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// How long a client whose login was refused waits for an existing connection before it tries again.
+/// How long a client whose login was refused waits for an existing connection before it tries
+/// again.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a read waits for a connection to a standby to be released. Then the primary answers it.
+/// How long a read query waits for a pooled standby connection to be released before it runs on the
+/// primary instead.
 const STANDBY_RELEASE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Timeout for obtaining a standby connection, including the time to open one.
 const STANDBY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of members for which a client remembers its previous connection.
+/// Maximum number of cluster members for which a pooled client remembers the server connection that
+/// it used last.
 const POOLS_MAX: usize = 8;
 
 /// Whether a login was refused for `max_connections` or a `CONNECTION LIMIT`.
@@ -40,7 +43,8 @@ pub(super) async fn evict_free_connection(pools: &Pools, pool: &Pool) -> bool {
     true
 }
 
-/// A client's credentials and its pools.
+/// Obtains pooled server connections for one client. Holds the client's credentials and the pools
+/// that it has used.
 pub(super) struct PoolConnector {
     pub(super) pools: Arc<Pools>,
     pub(super) group: Arc<PoolGroup>,
@@ -75,7 +79,8 @@ impl PoolConnector {
         new
     }
 
-    /// Records that the client uses a connection, and returns whether that is the one it had last in this pool.
+    /// Records that the client uses a connection, and returns whether that is the one it had last
+    /// in this pool.
     pub(super) fn note_use(&mut self, server: &PooledServer) -> bool {
         let (slot, id) = (&server.slot, Some(server.slot.status.id));
         let known = self.used.iter_mut().find(|(pool, _)| Arc::ptr_eq(pool, &slot.pool));
@@ -133,7 +138,8 @@ impl PoolConnector {
         Err(no_server_error(port, last_error).into())
     }
 
-    /// A connection to a standby; `None` if that would take long.
+    /// Obtains a pooled connection to a standby; `None` if none is available within a short
+    /// timeout.
     pub(super) async fn standby(
         &mut self,
         port: &ProxyPort,
@@ -157,7 +163,7 @@ impl PoolConnector {
         )
     }
 
-    /// A connection to one member; `None` at the deadline.
+    /// Obtains a pooled connection to one cluster member; `None` if the deadline passes first.
     async fn obtain(
         &mut self,
         port: &ProxyPort,
@@ -225,7 +231,8 @@ impl PoolConnector {
                 }
                 Err(failure) => failure,
             };
-            // An established session does not depend on a later login while it can use an existing connection.
+            // An established session does not depend on a later login while it can use an existing
+            // connection.
             if epoch.is_some() && self.pools.has_class(&pool, &self.class) {
                 can_open = false;
             } else if is_full {

@@ -1,8 +1,9 @@
 //! The protocol state between one client and one server connection, without any I/O.
 //!
-//! Every request that is sent to the server is queued, and every reply is matched with the oldest request. So the
-//! proxy knows exactly when nothing is outstanding, and which replies answer its own requests. Where the protocol is
-//! ambiguous, as after a failed COPY, it asks the server instead of counting.
+//! Every request that is sent to the server is queued, and every reply is matched with the oldest
+//! request. So the proxy knows exactly when nothing is outstanding, and which replies answer its
+//! own requests. Where the protocol is ambiguous, as after a failed COPY, it asks the server
+//! instead of counting.
 
 mod replies;
 mod requests;
@@ -22,7 +23,8 @@ type Name = Box<[u8]>;
 /// A request that the server has yet to answer.
 #[derive(Debug)]
 enum PendingRequest {
-    /// A client's Parse; without a source if it was too long to keep.
+    /// A client's Parse message: the statement name, and the statement's source unless that was too
+    /// long to keep.
     Parse(Name, Option<Arc<StatementSource>>),
     Bind,
     Describe,
@@ -32,26 +34,31 @@ enum PendingRequest {
     Sync,
     Query,
     FunctionCall,
-    /// The proxy's Describe after a client's Parse, to record the types.
+    /// A Describe that the proxy sends after a client's Parse, to record the prepared statement's
+    /// types.
     Record(Name),
     /// The proxy's Parse of a statement that the backend lacks.
     Load(Name, LoadedStatement),
-    /// The proxy's Describe of that statement, to compare the result columns.
+    /// A Describe that the proxy sends after preparing a client's statement again, to check that
+    /// its result columns are unchanged.
     Verify(Name),
-    /// The proxy's Describe of a placeholder. It fails if the client has deallocated the name.
+    /// A Describe that the proxy sends for a placeholder (an empty prepared statement that only
+    /// occupies a name). It fails if the client has deallocated the name.
     Exists,
-    /// The proxy's Describe of a missing statement, to abort the transaction as a changed result type would.
+    /// The proxy's Describe of a missing statement, to abort the transaction as a changed result
+    /// type would.
     Reject,
     /// The proxy's Close, with the name if it closes a statement of the client.
     Unload(Option<Name>),
-    /// The proxy's Parse, Bind and Execute of a query that belongs to a load.
+    /// The Parse, Bind and Execute of a query that the proxy runs while preparing a client's
+    /// statement again on another backend.
     InternalQuery,
     /// The proxy's Sync.
     InternalSync,
 }
 
 impl PendingRequest {
-    /// Whether the server answers it with ReadyForQuery.
+    /// Whether the server answers this request with ReadyForQuery.
     fn ends_batch(&self) -> bool {
         matches!(self, Self::Sync | Self::Query | Self::FunctionCall | Self::InternalSync)
     }
@@ -60,22 +67,24 @@ impl PendingRequest {
 /// A `COPY FROM STDIN` in progress.
 #[derive(Debug, Clone, Copy)]
 struct CopyIn {
-    /// A Sync was sent before the COPY was known to have started. The server ignores it, unless the COPY fails first.
+    /// A Sync was sent before the COPY was known to have started. The server ignores it, unless the
+    /// COPY fails first.
     has_early_sync: bool,
     /// CopyDone or CopyFail has been sent.
     is_done: bool,
 }
 
-/// Effects seen in command tags since the caller last cleared them.
+/// Possible side effects of a client's commands, as seen in CommandComplete tags since the caller
+/// last cleared them.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct ObservedCommands {
     /// A command may have changed functions, views or policies.
     pub(super) ddl: bool,
-    /// `RESET` or `DISCARD ALL`.
+    /// A `RESET` or `DISCARD ALL` command has completed.
     pub(super) reset: bool,
     /// `INSERT`, which may have used a sequence.
     pub(super) insert: bool,
-    /// A transaction has ended whose text may have changed the session's state.
+    /// A transaction has ended whose SQL text indicated a possible change of session state.
     pub(super) touched_and_committed: bool,
 }
 
@@ -111,14 +120,17 @@ pub(super) struct Exchange {
     /// The server will send its replies to all pending requests without further input.
     is_flushed: bool,
     copy: Option<CopyIn>,
-    /// After a failed COPY: the number of ReadyForQuery messages so far, until the proxy's Close is answered.
+    /// Set while the proxy resynchronizes with the server after a failed COPY: the number of
+    /// ReadyForQuery messages received while waiting for the reply to the proxy's Close.
     resync: Option<usize>,
-    /// The Close for resynchronization is still to be sent. It has to wait for the end of the
-    /// current CopyData message.
+    /// The Close message that resynchronizes the protocol after a failed COPY is still to be sent.
+    /// It has to wait for the end of the current CopyData message.
     resync_due: bool,
-    /// Number of commands of the pipelined reset that have not completed.
+    /// Number of unfinished commands of the session reset that is pipelined ahead of the client's
+    /// messages.
     pub(super) resetting: usize,
-    /// Statements are being loaded for the client's next message, which waits.
+    /// The client's next message is delayed while the statements that it uses are prepared on this
+    /// backend.
     is_loading: bool,
     /// A reloaded statement whose result columns have changed.
     stale: Option<Name>,
@@ -126,7 +138,8 @@ pub(super) struct Exchange {
     has_unnamed: bool,
     to_server: Remainder,
     to_client: Remainder,
-    /// Something has been sent for execution since the caller cleared this.
+    /// Whether a request has been sent to the server for execution since the caller last cleared
+    /// this flag.
     pub(super) has_executed: bool,
     pub(super) observed: ObservedCommands,
 }
@@ -170,7 +183,8 @@ impl Exchange {
         !self.is_running() && !self.in_batch && !self.is_loading && self.is_between_messages()
     }
 
-    /// Whether neither stream is in the middle of a message.
+    /// Whether both directions, client to server and server to client, are at a protocol message
+    /// boundary.
     pub(super) fn is_between_messages(&self) -> bool {
         self.to_server.bytes == 0 && self.can_send_to_client()
     }

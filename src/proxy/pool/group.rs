@@ -12,9 +12,11 @@ use super::catalog::CatalogScan;
 use super::login::LoginTicket;
 use super::routing::RoutingCache;
 
-/// Number of logins at a time that are checked on a connection outside the pool.
+/// Maximum number of concurrent client logins per user and database that are verified on a server
+/// connection outside the pool.
 const LOGINS_MAX: usize = 2;
-/// How long the group is assumed to use `lastval` after a client has.
+/// How long all clients of a user and database are assumed to need `lastval` after one of them has
+/// called it.
 const LASTVAL_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
@@ -77,7 +79,7 @@ impl PoolGroup {
     }
 }
 
-/// Counts one client of a group for as long as it exists.
+/// Guard that counts one client as connected to its pool group (user and database) until dropped.
 #[derive(Debug)]
 pub(super) struct GroupMembership(pub(super) Arc<PoolGroup>);
 

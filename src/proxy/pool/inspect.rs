@@ -26,14 +26,18 @@ use super::statements::{
 use crate::session::snapshot::TRANSACTION_SETTINGS;
 use crate::sql::prepared;
 
-/// Number of setting digests that a session remembers.
+/// Maximum number of digests (hashes of all setting values) that a pooled session remembers to
+/// detect changed settings.
 const DIGESTS_MAX: usize = 4;
 
-/// The settings whose values are compared at each inspection. Reading `pg_settings` takes ten times as long.
+/// Query for the names of the settings whose values are compared each time a pooled session's state
+/// is inspected. Reading all of `pg_settings` each time would take ten times as long.
 const WATCHED_SETTINGS_QUERY: &str = "SELECT name FROM pg_catalog.pg_show_all_settings() \
     WHERE context OPERATOR(pg_catalog.=) 'user' OR name OPERATOR(pg_catalog.=) 'session_replication_role'";
 
-/// The summary query. `{watched}` stands for an array of the watched setting names.
+/// Query that summarizes a backend's session state (settings, temporary schema, locks, cursors,
+/// prepared statements) in one row. `{watched}` stands for an array of the names of the settings to
+/// compare.
 const SUMMARY_QUERY: &str = "SELECT \
     (SELECT pg_catalog.string_agg(pg_catalog.current_setting(n, true), E'\\n') \
        FROM (SELECT pg_catalog.unnest({watched}::pg_catalog.text[])) s(n)), \
@@ -56,19 +60,22 @@ mod summary {
     pub(super) const ADVISORY_LOCK: usize = 2;
     pub(super) const CURSOR: usize = 3;
     pub(super) const LISTENS: usize = 4;
-    /// Equals the number of statements unless one was prepared by SQL.
+    /// Column with the number of the client's prepared statements. A statement created by SQL
+    /// `PREPARE` counts as 1,000,000, so that it is noticed.
     pub(super) const STATEMENTS: usize = 5;
-    /// Changes when an extension or a function is created.
+    /// Column whose value changes when an extension or a function is created in the database.
     pub(super) const CATALOG_VERSION: usize = 6;
     pub(super) const ROLE: usize = 7;
     pub(super) const ISOLATION: usize = 8;
 }
 
 const GET_SETTING_QUERY: &str = "SELECT pg_catalog.current_setting($1, true)";
-/// The session's settings, and those with a dot that are not custom because a library defines them.
+/// Query for the settings changed in the session, and for those with a dot in their name that a
+/// library defines and that are therefore not custom settings.
 const SETTINGS: &str = "SELECT name, setting, source, context FROM pg_catalog.pg_show_all_settings() \
     WHERE source OPERATOR(pg_catalog.=) 'session' OR name OPERATOR(pg_catalog.~~) '%.%'";
-/// Every object in a schema depends on it, whatever its kind.
+/// Query for any one temporary object of the session. It reads `pg_depend`, because objects of
+/// every kind depend on their schema.
 const TEMP_OBJECT_QUERY: &str = "SELECT pg_catalog.pg_describe_object(classid, objid, 0) FROM pg_catalog.pg_depend \
     WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass \
     AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() LIMIT 1";
@@ -76,7 +83,8 @@ const CHANNELS_QUERY: &str = "SELECT pg_catalog.pg_listening_channels()";
 const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
     pg_catalog.date_part('epoch', prepare_time) FROM pg_catalog.pg_prepared_statement() \
     WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')";
-/// Settings for catalog queries that are too long to qualify. They end with the transaction.
+/// Sets a safe `search_path` and timeouts for catalog queries that are too long to schema-qualify
+/// every name. The settings end with the transaction.
 const CATALOG_SETTINGS: &str = "SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true), \
     pg_catalog.set_config('jit', 'off', true), pg_catalog.set_config('statement_timeout', '0', true), \
     pg_catalog.set_config('lock_timeout', '1s', true)";
@@ -89,7 +97,8 @@ pub(super) fn begin_catalog_query(prepared: &mut PreparedSet) -> InternalBatch {
     batch
 }
 
-/// One inspection.
+/// One inspection of a pooled backend's session state, which must precede passing the connection to
+/// another client.
 pub(super) struct Inspection<'a> {
     pub(super) server: &'a mut PooledServer,
     pub(super) session: &'a mut SessionState,
@@ -97,13 +106,14 @@ pub(super) struct Inspection<'a> {
     pub(super) stateless_extensions: &'a [String],
     /// The client has left, so its settings need not be saved.
     pub(super) is_final: bool,
-    /// Receives the notifications that arrive in the meantime.
+    /// Buffer for the client's asynchronous notifications that arrive while its session state is
+    /// being queried.
     pub(super) for_client: &'a mut Vec<u8>,
 }
 
 impl Inspection<'_> {
-    /// Brings the session's state up to date, and decides whether it can move and whether the connection can be
-    /// reused. The caller sets the deadline.
+    /// Brings the session's state up to date, and decides whether it can move and whether the
+    /// connection can be reused. The caller sets the deadline.
     pub(super) async fn run(&mut self) -> Result<(), Error> {
         let sql = self.summary_sql().await?;
         let mut catalog = self.group.catalog.lock_unpoisoned().clone();
@@ -252,7 +262,8 @@ impl Inspection<'_> {
         let (session, backend) = (&mut *self.session, &mut self.server.backend);
         let mut hasher = DefaultHasher::new();
         hasher.write(value(summary::SETTINGS));
-        // A name with a dot is either custom, or defined by a library and listed. That is checked when it appears.
+        // A name with a dot is either custom, or defined by a library and listed. That is checked
+        // when it appears.
         let is_custom =
             |name: &[u8]| session.custom_settings.iter().any(|(known, _)| known == name);
         for (name, value) in custom.iter().filter(|(name, _)| !is_custom(name)) {

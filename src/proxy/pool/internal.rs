@@ -1,7 +1,8 @@
 //! The proxy's own statements on pooled connections.
 //!
-//! They are prepared under names of their own, which leaves the client's unnamed statement alone and saves planning
-//! them at every handoff. They run with the client's settings, so every name in them is qualified.
+//! They are prepared under names of their own, which leaves the client's unnamed statement alone
+//! and saves planning them at every handoff. They run with the client's settings, so every name in
+//! them is qualified.
 
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
@@ -12,10 +13,11 @@ use crate::message_stream::MessageStream;
 use crate::pool::session_state::BackendState;
 use crate::session::relay::Row;
 
-/// Maximum length of a reply. A row can hold the text of a prepared statement.
+/// Maximum length in bytes of a reply to one of the proxy's internal queries. A row can hold the
+/// text of a prepared statement.
 const REPLY_MAX: usize = 128 * 1024 * 1024;
 
-/// The statements that stay prepared.
+/// The proxy's internal SQL statements that stay prepared on a pooled backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum InternalStatement {
     Begin,
@@ -34,7 +36,7 @@ pub(super) enum InternalStatement {
     Channels,
     Statements,
     StandbyCheck,
-    /// Any statement that is prepared again for each use.
+    /// Any internal statement that does not stay prepared, but is parsed again for each use.
     Once,
 }
 
@@ -48,9 +50,9 @@ fn name(number: u32) -> String {
 /// Bit sets of the internal statements that are prepared on a backend.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct PreparedSet {
-    /// Statements whose name may be in use.
+    /// Bit set of the internal statements whose name may already be taken on the backend.
     present: u32,
-    /// Statements known to be prepared.
+    /// Bit set of the internal statements that are known to be prepared on the backend.
     usable: u32,
 }
 
@@ -60,7 +62,8 @@ impl PreparedSet {
         self.usable = 0;
     }
 
-    /// Returns the names that may be taken, for the caller to close.
+    /// Returns the names of the proxy's internal prepared statements that may exist on the backend,
+    /// so that the caller can close them.
     pub(super) fn take_names(&mut self) -> impl Iterator<Item = String> + use<> {
         let present = std::mem::take(self).present;
         (0..u32::BITS).filter(move |number| present & 1 << number != 0).map(name)
@@ -76,7 +79,8 @@ pub(super) struct InternalBatch {
 }
 
 impl InternalBatch {
-    /// Starts a transaction that neither the client's default isolation level nor a standby can get in the way of.
+    /// Adds `BEGIN ISOLATION LEVEL READ COMMITTED`, which also works on a standby, whatever the
+    /// client's default isolation level.
     pub(super) fn begin(&mut self, prepared: &mut PreparedSet) {
         self.execute(
             prepared,
@@ -121,7 +125,7 @@ impl InternalBatch {
         self.push(frontend::CLOSE, &[&[target::STATEMENT], name, b"\0"]);
     }
 
-    /// Asks for the types of a statement.
+    /// Adds a Describe message for a prepared statement's parameter types and result columns.
     pub(super) fn describe(&mut self, name: &[u8]) {
         self.push(frontend::DESCRIBE, &[&[target::STATEMENT], name, b"\0"]);
     }
@@ -134,7 +138,7 @@ impl InternalBatch {
     }
 }
 
-/// The replies to a batch.
+/// The server's replies to a batch of the proxy's internal statements.
 #[derive(Debug, Default)]
 pub(super) struct BatchResults {
     /// The rows of each command.
@@ -161,7 +165,7 @@ pub(super) fn column(row: &Row, index: usize) -> &[u8] {
     row.get(index).and_then(Option::as_deref).unwrap_or_default()
 }
 
-/// Why a batch has no results.
+/// Failure of a batch of the proxy's internal statements.
 #[derive(Debug)]
 pub(super) enum Error {
     /// A statement has failed with this ErrorResponse. The connection is idle again.
@@ -170,8 +174,8 @@ pub(super) enum Error {
     Connection(LoginFailure),
 }
 
-/// Runs a batch on a connection that has nothing outstanding. Notifications are appended to `for_client`. The caller
-/// sets the deadline.
+/// Runs a batch on a connection that has nothing outstanding. Notifications are appended to
+/// `for_client`. The caller sets the deadline.
 pub(super) async fn run(
     wire: &mut MessageStream,
     backend: &mut BackendState,

@@ -7,11 +7,11 @@ use super::group::PoolGroup;
 /// A limit on the connections of several pools together, at one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SharedLimit {
-    /// The option that sets it.
+    /// Name of the configuration option that sets this connection limit.
     pub(super) option: &'static str,
-    /// `None` stands for every user.
+    /// The user that the connection limit applies to; `None` for every user.
     user: Option<String>,
-    /// `None` stands for every database.
+    /// The database that the connection limit applies to; `None` for every database.
     database: Option<String>,
     pub(super) max: usize,
 }

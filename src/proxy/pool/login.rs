@@ -1,7 +1,8 @@
 //! Admits a client to a pool.
 //!
-//! PostgreSQL decides: the proxy logs in with the client's credentials and startup message. That login is skipped only
-//! if the catalogs show, at this moment, that nothing it depends on has changed since an earlier one.
+//! PostgreSQL decides: the proxy logs in with the client's credentials and startup message. That
+//! login is skipped only if the catalogs show, at this moment, that nothing it depends on has
+//! changed since an earlier one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,19 +32,20 @@ use crate::message_stream::MessageStream;
 use crate::session::registry::{ConnectionSlot, SessionRegistration};
 use crate::session::{ProxyPort, no_server_error};
 
-/// How long a cached login can stand in for others. This bounds the effect of changes that no
-/// catalog shows.
+/// How long the cached outcome of a successful login admits further clients without a new login to
+/// PostgreSQL. This bounds the effect of changes that no catalog shows.
 const TICKET_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of tickets per user and database, each for another startup message.
+/// Maximum number of cached login outcomes per user and database, one for each distinct startup
+/// message.
 const TICKETS_MAX: usize = 16;
 
-/// How long a login waits for a pooled connection, and then for the local standby, to make sure that the catalogs
-/// there are current. Otherwise it is checked on a new connection.
+/// How long a login waits for a pooled connection, and then for the local standby, to make sure
+/// that the catalogs there are current. Otherwise it is checked on a new connection.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(20);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The password verifier, and everything else that decides the outcome of a login. No row if only a login can tell:
-/// with a connection limit, and where it would fail or fire a trigger.
+/// The password verifier, and everything else that decides the outcome of a login. No row if only a
+/// login can tell: with a connection limit, and where it would fail or fire a trigger.
 const LOGIN_FACTS_QUERY: &str = "SELECT r.rolpassword, concat_ws(' ', r, d.oid, pg_conf_load_time(), \
     ARRAY(SELECT s::text FROM pg_db_role_setting s \
       WHERE setrole IN (0, r.oid) AND setdatabase IN (0, d.oid) ORDER BY setdatabase, setrole), \
@@ -72,17 +74,19 @@ impl LoginOutcome {
     }
 }
 
-/// A cached login outcome, reusable while the login facts are unchanged.
+/// A cached outcome of a successful login, reusable while the catalog data that decided it is
+/// unchanged.
 #[derive(Debug)]
 pub(super) struct LoginTicket {
     admission: LoginOutcome,
-    /// Read before the login, so that a change during it invalidates the ticket.
+    /// The catalog data that decides the login's outcome. Read before the login, so that a change
+    /// during it invalidates the cached outcome.
     facts: Vec<u8>,
     epoch: u64,
     issued: Instant,
 }
 
-/// A client that has been admitted.
+/// A client that has been authenticated and admitted to a connection pool.
 pub(crate) struct AdmittedClient {
     pub(super) class: Arc<ConnectionClass>,
     pub(super) keys: ScramKeys,
@@ -91,8 +95,8 @@ pub(crate) struct AdmittedClient {
     pub(super) session: SessionState,
 }
 
-/// Authenticates and admits a client. `None` if it needs a connection of its own: the proxy has no verifier for its
-/// password, or it is a replication client.
+/// Authenticates and admits a client. `None` if it needs a connection of its own: the proxy has no
+/// verifier for its password, or it is a replication client.
 pub(crate) async fn log_in_pooled(
     wire: &mut MessageStream,
     port: &ProxyPort,
@@ -132,7 +136,8 @@ pub(crate) async fn log_in_pooled(
         .map(Some)
 }
 
-/// Admits a client that has authenticated with a server itself, in a way that lets the proxy log in for it again.
+/// Admits a client that has authenticated with a server itself, in a way that lets the proxy log in
+/// for it again.
 pub(crate) async fn adopt_authenticated(
     wire: &mut MessageStream,
     port: &ProxyPort,
@@ -370,7 +375,8 @@ async fn login_facts(port: &ProxyPort, group: &PoolGroup, keys: &ScramKeys) -> O
     let (user, database) = (quote::literal(&group.user), quote::literal(&group.database));
     let sql = format!("{LOGIN_FACTS_QUERY} AND r.rolname = {user} AND d.datname = {database}");
     let row = port.cluster.verifiers.as_ref()?.query(sql).await?.pop()?;
-    // The password may have changed, or the name passed to another role, while the client was authenticating.
+    // The password may have changed, or the name passed to another role, while the client was
+    // authenticating.
     let verifier = ScramVerifier::parse(str::from_utf8(column(&row, 0)).ok()?)?;
     verifier
         .accepts(keys)

@@ -62,8 +62,8 @@ impl ReportedParameters {
         }
     }
 
-    /// The parameters that make a constant mean something else under `other`, with their values here. If `other` is
-    /// unknown, that is all of them.
+    /// Returns the names and values of the parameters that affect how SQL constants are parsed and
+    /// that differ from `other`. Returns all such parameters if `other` is `None`.
     pub(super) fn affecting_constants<'a>(
         &'a self,
         other: Option<&'a Self>,

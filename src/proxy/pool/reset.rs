@@ -10,7 +10,7 @@ use super::internal::{InternalBatch, InternalStatement};
 use super::session_state::{BackendState, SessionState};
 use super::statements::LoadedStatement;
 
-/// The last user of a backend.
+/// Which client last used a pooled backend, which decides how its session must be reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PreviousClient {
     Unused,
@@ -21,15 +21,17 @@ pub(super) enum PreviousClient {
 }
 
 const SET_QUERY: &str = "SELECT pg_catalog.set_config($1, $2, false)";
-/// Changing `temp_buffers` fails if the backend has had a temporary table, which a rollback hides from the inspection.
+/// Reseeds `random()` during a session reset, and tries to change `temp_buffers`. That fails if the
+/// backend has had a temporary table, even one that a rollback hid from the session inspection.
 const SEED_QUERY: &str =
     "SELECT pg_catalog.setseed($1), pg_catalog.set_config('temp_buffers', '101', true)";
 const RESET_ROLE_QUERY: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 
-/// The statements that reset a backend and give it a client's state; empty if there is nothing to do.
+/// The statements that reset a backend and give it a client's state; empty if there is nothing to
+/// do.
 ///
-/// They commit before the client's first statement runs, so its failure cannot undo them. They have no Sync, so
-/// that the server skips the client's first batch if they fail.
+/// They commit before the client's first statement runs, so its failure cannot undo them. They have
+/// no Sync, so that the server skips the client's first batch if they fail.
 pub(super) fn handoff(
     session: &SessionState,
     backend: &mut BackendState,
@@ -106,6 +108,7 @@ pub(super) fn set(backend: &mut BackendState, name: &str, value: &[u8]) -> Inter
 /// A value for `setseed`, between 0 and 1, that no client can predict.
 fn random_seed() -> f64 {
     use std::hash::{BuildHasher as _, RandomState};
-    // Each RandomState has other keys, which come from the operating system. Unlike a system call, this cannot fail.
+    // Each RandomState has other keys, which come from the operating system. Unlike a system call,
+    // this cannot fail.
     (RandomState::new().hash_one(()) >> 11) as f64 / (1_u64 << 53) as f64
 }

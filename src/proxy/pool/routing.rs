@@ -1,8 +1,8 @@
 //! Read/write splitting: decides whether a standby would answer a batch as the primary does.
 //!
-//! The text has to be a plain query ([`crate::routing::read_classifier`]), and every name in it has to pass a check in
-//! the catalogs. That check follows views, inheritance and row security policies down to the tables
-//! and functions that they use.
+//! The text has to be a plain query ([`crate::routing::read_classifier`]), and every name in it has
+//! to pass a check in the catalogs. That check follows views, inheritance and row security policies
+//! down to the tables and functions that they use.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,16 +22,18 @@ use super::session_state::{Isolation, SessionState};
 use super::statements::truncate_statement_name;
 use crate::routing::read_classifier::{self, ReadClass};
 
-/// Cached results are checked again after this time, or after [`REFRESH_FACTOR`] times the duration
-/// of the check if that is longer.
+/// How long read/write splitting caches whether a table or function is safe to use on a standby.
+/// Extended to [`REFRESH_FACTOR`] times the duration of the catalog lookup if that is longer.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_FACTOR: u32 = 50;
-/// Maximum number of cached names.
+/// Maximum number of SQL identifiers for which read/write splitting caches whether they are safe to
+/// use on a standby.
 const CACHED_NAMES_MAX: usize = 10_000;
 
-/// Returns the names among `$1` that only the primary can answer for: sequences, unlogged and foreign tables, system
-/// views, user-defined functions that are not immutable, and views and policies that use any of these or a built-in
-/// function that depends on the server. Runs with `search_path = pg_catalog`.
+/// Returns the names among `$1` that only the primary can answer for: sequences, unlogged and
+/// foreign tables, system views, user-defined functions that are not immutable, and views and
+/// policies that use any of these or a built-in function that depends on the server. Runs with
+/// `search_path = pg_catalog`.
 const PRIMARY_ONLY_QUERY: &str = r#"
 WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
 used(name, kind, id) AS (
@@ -56,11 +58,12 @@ UNION SELECT proname FROM pg_proc JOIN wanted ON proname = name WHERE oid >= 163
 
 pub(super) type Names = Vec<Box<[u8]>>;
 
-/// Cache of whether each checked name is safe to use on a standby.
+/// Caches, for read/write splitting, whether each table or function name is safe to use on a
+/// standby.
 #[derive(Debug, Default)]
 pub(super) struct RoutingCache {
     is_standby_safe: BTreeMap<Box<[u8]>, bool>,
-    /// When all of them were checked, and when they have to be checked again.
+    /// When all cached names were last looked up in the catalogs, and when the next lookup is due.
     checked: Option<(Instant, Instant)>,
 }
 
@@ -72,17 +75,19 @@ impl RoutingCache {
     }
 }
 
-/// Routing decision for a batch.
+/// Whether a client's query or batch must run on the primary or may run on a standby.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Primary,
     /// The batch executes nothing, or only ends the transaction.
     Anywhere,
-    /// On a standby, provided that these names pass [`check`].
+    /// The batch may run on a standby, provided that the table and function names in it pass the
+    /// catalog lookup in [`check`].
     Standby(Names),
 }
 
-/// Routes the query or the batch at the start of `input`. `in_transaction` if a read-only transaction is open.
+/// Routes the query or the batch at the start of `input`. `in_transaction` if a read-only
+/// transaction is open.
 pub(super) fn route(
     input: &[u8],
     session: &SessionState,

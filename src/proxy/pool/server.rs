@@ -38,7 +38,8 @@ const IDENTITY_QUERY: &str = "SELECT concat(usesysid, '/', datid), \
     EXISTS (SELECT FROM pg_event_trigger WHERE evtevent = 'login' AND evtenabled <> 'D') \
     FROM pg_stat_get_activity(pg_backend_pid())";
 
-/// Connections of one class are interchangeable after a reset.
+/// The startup message, role, database and default settings of a pooled connection. Connections of
+/// one class are interchangeable after a session reset.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ConnectionClass {
     /// The startup message.
@@ -61,7 +62,8 @@ pub(super) struct SessionIdentity {
 }
 
 impl SessionIdentity {
-    /// Queries a new session. The caller sets the deadline.
+    /// Queries a newly opened session for the properties that its login has fixed, such as role and
+    /// database. The caller sets the deadline.
     pub(super) async fn query(
         wire: &mut MessageStream,
         backend: &mut BackendState,
@@ -156,8 +158,8 @@ pub(super) fn timed_out() -> LoginFailure {
     LoginFailure::TryNextServer("it does not respond in time".to_owned())
 }
 
-/// Ends an idle session, and returns once the backend has closed its socket. By then it has rolled back, released its
-/// locks and left `pg_stat_activity`. The caller sets the deadline.
+/// Ends an idle session, and returns once the backend has closed its socket. By then it has rolled
+/// back, released its locks and left `pg_stat_activity`. The caller sets the deadline.
 pub(super) async fn terminate(wire: &mut MessageStream) {
     let _ = wire.send(&message(frontend::TERMINATE, b"")).await;
     let _ = wire.stream.shutdown().await;
@@ -179,11 +181,12 @@ pub(super) struct PooledServer {
     /// The reported `session_authorization` of the new session.
     pub(super) initial_user: Vec<u8>,
     pub(super) is_superuser: bool,
-    /// The client that has used it last.
+    /// The client that last used this server connection.
     pub(super) last_client: Option<u64>,
-    /// Once used, it may have state that no reset removes. It is then closed instead of passed on.
+    /// Whether the connection, once used, may have session state that no reset removes. It is then
+    /// closed instead of passed to another client.
     pub(super) is_tainted: bool,
-    /// The text of the summary query for this server's version.
+    /// SQL text of the query that summarizes the session state, built for this server's version.
     pub(super) summary_sql: Option<Arc<str>>,
     /// The thread whose runtime polls the socket.
     pub(super) home_thread: ThreadId,

@@ -18,7 +18,8 @@ pub(super) enum Mobility {
     /// The session keeps its connection, but continues on the next primary if the connection is
     /// lost.
     Sticky,
-    /// The session keeps its connection and ends with it, for this reason.
+    /// The session cannot leave its server connection and ends if that is lost. The string gives
+    /// the reason.
     Pinned(String),
 }
 
@@ -49,11 +50,11 @@ pub(super) type SettingValues = Vec<(Vec<u8>, Vec<u8>)>;
 pub(super) struct SessionState {
     pub(super) statements: Statements,
     pub(super) trace: SessionTracker,
-    /// The reported parameters as the client knows them.
+    /// The ParameterStatus values that were last reported to the client.
     pub(super) parameters: Arc<ReportedParameters>,
     /// The `application_name` of the login, which `RESET` returns to.
     pub(super) login_application: Option<Vec<u8>>,
-    /// The settings that were changed in the session and that the server lists.
+    /// The settings changed in this session that appear in `pg_settings`.
     pub(super) settings: SettingValues,
     /// The custom settings that have a value.
     pub(super) custom_settings: SettingValues,

@@ -15,11 +15,12 @@ use super::server::ConnectionClass;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum SlotUsage {
-    /// Being opened or used, or its client is expected back in a moment.
+    /// The connection is being opened or used, or its client is expected to use it again in a
+    /// moment.
     Active,
     /// The client is between transactions. The allocator may reclaim the connection.
     Idle,
-    /// About to become free or to be closed.
+    /// The connection is about to be returned to the pool or closed.
     Releasing,
     /// The backend is exiting.
     Closing,
@@ -29,13 +30,14 @@ pub(super) enum SlotUsage {
     Free,
 }
 
-/// The state of a slot. Clients change it at each transaction boundary, without the allocator's lock.
+/// The state of a slot. Clients change it at each transaction boundary, without the allocator's
+/// lock.
 #[derive(Debug)]
 pub(super) struct SlotStatus {
     pub(super) id: u64,
     pub(super) created: Instant,
     usage: AtomicU8,
-    /// When it became idle, in microseconds since `created`.
+    /// When the connection became idle, in microseconds since the slot was created.
     idle_since: AtomicU64,
     is_retired: AtomicBool,
     waker: AtomicWaker,
@@ -74,7 +76,8 @@ impl SlotStatus {
         self.usage.store(usage as u8, Ordering::SeqCst);
     }
 
-    /// Changes the usage if it is `from`, and returns whether it was.
+    /// Atomically changes the slot's usage state from `from` to `to`. Returns `false` if the state
+    /// was not `from`.
     pub(super) fn change(&self, from: SlotUsage, to: SlotUsage) -> bool {
         self.usage
             .compare_exchange(from as u8, to as u8, Ordering::SeqCst, Ordering::SeqCst)
@@ -117,7 +120,8 @@ impl SlotStatus {
     }
 }
 
-/// Counts against the limits until it is dropped, which must not happen under the allocator's lock.
+/// A server connection's slot in its pool. It counts against the pool's limits until it is dropped,
+/// which must not happen under the allocator's lock.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) pools: Arc<Pools>,

@@ -10,7 +10,8 @@ use crate::frontend::startup::{ReplicationMode, StartupMessage};
 
 /// The protocol version of pooled connections.
 const SERVER_PROTOCOL_VERSION: u32 = 3 << 16;
-/// The newest version for clients. It differs only in longer cancel keys, which the proxy issues itself.
+/// The newest protocol version (3.2) accepted from pooled clients. It differs from 3.0 only in
+/// longer cancel keys, which the proxy issues itself.
 const CLIENT_PROTOCOL_VERSION_MAX: u32 = SERVER_PROTOCOL_VERSION | 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

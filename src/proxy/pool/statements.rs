@@ -1,8 +1,9 @@
 //! A client's prepared statements.
 //!
-//! Statements are never shared. Each Parse reaches a server under the client's own name, so it means what it would
-//! mean on a direct connection. After the client has moved, a statement is prepared again when it is first used, with
-//! its original parameter types, under its original time zone and date style, and with a check of its result columns.
+//! Statements are never shared. Each Parse reaches a server under the client's own name, so it
+//! means what it would mean on a direct connection. After the client has moved, a statement is
+//! prepared again when it is first used, with its original parameter types, under its original time
+//! zone and date style, and with a check of its result columns.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use crate::sql::statement_effects::StatementEffect;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// The part of a statement name that the server distinguishes.
+/// Truncates a prepared statement's name to the length that PostgreSQL treats as significant.
 pub(super) fn truncate_statement_name(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_MAX)]
 }
@@ -30,7 +31,7 @@ pub(super) struct StatementSource {
     /// The message body after the name: the text, and the declared parameter types.
     body: Box<[u8]>,
     pub(super) effect: StatementEffect,
-    /// The statements that the text refers to.
+    /// The other prepared statements that this statement's SQL text refers to.
     pub(super) references: Vec<StatementReference>,
     routing: OnceLock<(ReadClass, Vec<Box<[u8]>>)>,
     constants: OnceLock<ConstantKind>,
@@ -68,7 +69,7 @@ impl StatementSource {
         split_cstring(&self.body).0
     }
 
-    /// Whether a standby could run it, and the identifiers in it.
+    /// Returns whether the statement could run on a standby, and the identifiers in its text.
     pub(super) fn routing(&self) -> &(ReadClass, Vec<Box<[u8]>>) {
         self.routing.get_or_init(|| {
             let mut names = Vec::new();
@@ -86,7 +87,8 @@ impl StatementSource {
         *self.constants.get_or_init(|| all().unwrap_or(ConstantKind::None))
     }
 
-    /// Whether PostgreSQL insists that the result columns stay the same. It does not for utility statements.
+    /// Whether PostgreSQL insists that the result columns stay the same. It does not for utility
+    /// statements.
     fn has_fixed_result(&self) -> bool {
         let first = Lexer::new(self.text(), false).next();
         !first.is_some_and(|word| word.is_any(&["fetch", "execute", "call", "show", "explain"]))
@@ -98,7 +100,8 @@ impl StatementSource {
 pub(super) enum StatementReference {
     /// The statement is executed or described.
     Definition(Box<[u8]>),
-    /// Only the name has to be taken: it is deallocated, or prepared a second time.
+    /// The SQL only needs a prepared statement of this name to exist: it deallocates the name, or
+    /// prepares it a second time.
     Name(Box<[u8]>),
     /// The text reads `pg_prepared_statements`.
     All,
@@ -151,13 +154,14 @@ pub(super) fn result_columns(body: &[u8]) -> Box<[u8]> {
 /// A statement that a server has accepted from a client.
 #[derive(Debug, Clone)]
 pub(super) struct Statement {
-    /// Distinguishes it from earlier statements of the same name.
+    /// Distinguishes this prepared statement from earlier ones of the same name.
     pub(super) id: u64,
     pub(super) source: Arc<StatementSource>,
     pub(super) description: Option<StatementDescription>,
     /// The reported parameters at the time of its Parse.
     parsed_under: Arc<ReportedParameters>,
-    /// `prepare_time`, if it was prepared by SQL.
+    /// The `prepare_time` from `pg_prepared_statements`, if the statement was created by SQL
+    /// `PREPARE`.
     pub(super) prepare_time: Option<Vec<u8>>,
 }
 
@@ -167,7 +171,7 @@ impl Statement {
         Self { id, source, description: None, parsed_under, prepare_time: None }
     }
 
-    /// The Parse message that prepares it again.
+    /// Encodes the Parse message that prepares this statement again on another backend.
     pub(super) fn encode_parse(&self, name: &[u8]) -> Vec<u8> {
         let (text, declared) = split_cstring(&self.source.body);
         let types = self.description.as_ref().map_or(declared, |d| &d.parameter_types);
@@ -184,7 +188,8 @@ impl Statement {
         let has_strings = self.source.constants() != ConstantKind::None;
         for (name, value) in self.parsed_under.affecting_constants(current).filter(|_| has_strings)
         {
-            // The server keeps the current value: it does not report a change before the end of the batch.
+            // The server keeps the current value: it does not report a change before the end of the
+            // batch.
             let (saved, value) =
                 (format!("quorate.saved_{name}"), quote::literal(&String::from_utf8_lossy(value)));
             let set =
@@ -197,14 +202,16 @@ impl Statement {
             .then(|| [apply, revert].map(|calls| format!("SELECT {}", calls.join(", "))))
     }
 
-    /// Whether the client would misread rows with these columns.
+    /// Whether `columns` differ from the result columns that the client knows for this prepared
+    /// statement, so that it would misread rows.
     pub(super) fn conflicts_with(&self, columns: &[u8]) -> bool {
         self.description.as_ref().is_some_and(|d| *d.columns != *columns)
             && self.source.has_fixed_result()
     }
 }
 
-/// A name, and the statement that it had before.
+/// Undo log entry: a prepared statement name, and the statement that it referred to before the
+/// change.
 type UndoEntry = (Box<[u8]>, Option<Statement>);
 
 /// The statements of a client by name. The unnamed statement has the empty name.
@@ -240,24 +247,26 @@ impl Statements {
         }
     }
 
-    /// Starts recording changes, because the client's messages may be repeated on another server.
+    /// Starts recording changes to the client's prepared statements, so that they can be undone if
+    /// its messages are retried on another server.
     pub(super) fn checkpoint(&mut self) {
         self.undo = Some(Vec::new());
     }
 
-    /// Keeps the changes since the checkpoint.
+    /// Makes the changes to the client's prepared statements since the last checkpoint permanent.
     pub(super) fn commit(&mut self) {
         self.undo = None;
     }
 
-    /// Reverts the changes since the checkpoint.
+    /// Reverts the changes to the client's prepared statements since the last checkpoint.
     pub(super) fn rollback(&mut self) {
         for (name, previous) in self.undo.take().into_iter().flatten().rev() {
             self.set(&name, previous);
         }
     }
 
-    /// Whether a statement has a constant such as `'now'`, and so would mean something else if it were parsed again.
+    /// Whether a statement has a constant such as `'now'`, and so would mean something else if it
+    /// were parsed again.
     pub(super) fn depend_on_parse_time(&self) -> bool {
         // The unnamed statement lives too briefly to be worth a connection.
         self.by_name
@@ -272,7 +281,8 @@ impl Statements {
 pub(super) enum LoadedStatement {
     /// The statement with this [`Statement::id`].
     Statement(u64),
-    /// An empty statement that only occupies the name. Unlike the real one, it can always be prepared.
+    /// An empty statement that only occupies the name. Unlike the real one, it can always be
+    /// prepared.
     Placeholder,
 }
 

@@ -28,8 +28,9 @@ use crate::stats::AtomicCounters;
 
 /// Maximum number of concurrent logins at a new primary.
 const CONCURRENT_LOGINS_MAX: usize = 32;
-/// How long the gate stays closed after the drain timeout, because the stop would abort a
-/// transaction that began just before it. After that, the primary is assumed to keep running.
+/// How long new transactions stay paused after a switchover's drain timeout, because stopping the
+/// primary would abort a transaction that began just before. After that, the primary is assumed to
+/// keep running.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Interval of the check for open transactions while a switchover waits for them.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -155,7 +156,7 @@ impl ClusterHandle {
         self.wait_for(deadline, open).await
     }
 
-    /// Returns once the epoch is over.
+    /// Waits until `epoch` has ended, that is, until its primary is no longer valid.
     pub(crate) async fn wait_for_epoch_end(&self, epoch: u64) {
         let mut snapshot = self.snapshot.subscribe();
         if snapshot.wait_for(|snapshot| snapshot.cluster.has_epoch_ended(epoch)).await.is_err() {
@@ -241,7 +242,8 @@ impl Drop for LoadGuard {
     }
 }
 
-/// A cluster's switchover gate, which closes once per switchover.
+/// Pauses a cluster's new transactions while a switchover drains the old primary. It closes once
+/// per switchover.
 #[derive(Debug, Clone, Copy)]
 struct SwitchoverGate {
     /// Epoch of the outgoing primary.
@@ -252,8 +254,8 @@ struct SwitchoverGate {
 }
 
 impl SwitchoverGate {
-    /// Computes the gate for the current cluster state, keeping `before` if it belongs to the same
-    /// epoch.
+    /// Computes the gate that pauses new transactions during a switchover from the current cluster
+    /// state. Keeps `before` if it belongs to the same epoch.
     fn for_cluster(
         before: Option<Self>,
         cluster: &ClusterRoutes,
@@ -266,12 +268,13 @@ impl SwitchoverGate {
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
-    /// Returns when the gate reopens, if it is closed at `now`.
+    /// Returns until when new transactions are paused for the switchover, or `None` if they are not
+    /// paused at `now`.
     fn closed_until(self, now: Instant) -> Option<Instant> {
         Some(self.drain_deadline + STOP_GRACE).filter(|until| now < *until)
     }
 
-    /// Returns when the gate must be checked again.
+    /// Returns when the pause of new transactions for a switchover must next be reevaluated.
     fn next_check(self, now: Instant) -> Option<Instant> {
         if self.is_drained { self.closed_until(now) } else { Some(now + DRAIN_POLL_INTERVAL) }
     }

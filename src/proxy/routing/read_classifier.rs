@@ -15,15 +15,18 @@ pub(crate) enum ReadClass {
     PrimaryOnly,
     /// A query that may run on a standby.
     Query,
-    /// A query that uses the start time of its transaction. It may run on a standby only as a transaction of its own,
-    /// because a longer transaction may still move to the primary.
+    /// A query that uses the start time of its transaction. It may run on a standby only as a
+    /// transaction of its own, because a longer transaction may still move to the primary.
     TimeDependent,
-    /// A query that asks which server it is on. It may run on a standby only inside a read-only transaction, so that
-    /// a driver that checks its connection does not take the port for a standby.
+    /// A query that asks which server it is on. It may run on a standby only inside a read-only
+    /// transaction, so that a driver that checks its connection does not take the port for a
+    /// standby.
     Introspection,
-    /// `BEGIN READ ONLY`. Only at `READ COMMITTED` can a transaction move to the primary between two statements.
+    /// `BEGIN READ ONLY`. Only at `READ COMMITTED` can a transaction move to the primary between
+    /// two statements.
     Begin {
-        /// The statement names that level. Otherwise the session's default applies.
+        /// Whether the `BEGIN` explicitly specifies `READ COMMITTED`. Otherwise the session's
+        /// default isolation level applies.
         read_committed: bool,
     },
     /// `COMMIT` or `ROLLBACK`.
@@ -44,13 +47,14 @@ const CLOCK_FUNCTIONS: &[&str] = &[
     "now",
 ];
 
-/// Classifies a query string.
+/// Decides from its text whether a query string could run on a standby.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn classify_text(text: &[u8]) -> ReadClass {
     classify(text, &mut Vec::new())
 }
 
-/// Classifies a query string, and appends its identifiers to `names`.
+/// Decides from its text whether a query string could run on a standby, and appends its identifiers
+/// to `names`.
 pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> ReadClass {
     let mut tokenizations = valid_tokenizations(text);
     let Some(tokens) = tokenizations.next() else { return ReadClass::PrimaryOnly };

@@ -33,19 +33,21 @@ use crate::routing::cluster::ClusterHandle;
 use crate::routing::routes::ClusterRoutes;
 use crate::session::relay;
 
-/// Interval at which servers are polled.
+/// Interval at which each server's LSN is polled for read-your-writes consistency.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Polling interval while a read is waiting for a new sample.
+/// LSN polling interval while a read query is waiting for a new LSN sample.
 const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Interval at which a client renews its request for polling.
+/// Interval at which a client that needs consistent reads renews its request to poll the servers'
+/// LSNs.
 pub(crate) const POLL_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// How long polling continues after the last request.
+/// How long the servers' LSNs continue to be polled after a client last requested it.
 const POLL_REQUEST_TTL: Duration = Duration::from_secs(3);
 /// Timeout for an LSN query, and for a login.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of consecutive reads that go to the primary before one waits for a standby to catch up.
 const PRIMARY_READS_MAX: u8 = 8;
-/// How long such a read waits for a standby.
+/// How long a read waits for a lagging standby to catch up, after several consecutive reads have
+/// gone to the primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(10);
 /// Time after which every commit is flushed, even an asynchronous one: three times the default
 /// `wal_writer_delay`.
@@ -78,13 +80,13 @@ pub(crate) struct LsnTracker {
 
 #[derive(Debug)]
 struct PollDemand {
-    /// Time until which polling is needed.
+    /// Time until which clients need the servers' LSNs to be polled.
     until: Instant,
-    /// The login used for polling.
+    /// The client credentials with which the proxy connects to poll the servers' LSNs.
     user: Option<Arc<PollLogin>>,
 }
 
-/// A client whose login is used for polling the servers.
+/// A client's credentials, which the proxy uses to connect to the servers and poll their LSNs.
 struct PollLogin {
     start: Arc<StartupMessage>,
     keys: ScramKeys,
@@ -111,7 +113,8 @@ impl Default for LsnTracker {
 }
 
 impl LsnTracker {
-    /// Starts or extends polling, and offers this client's login for it.
+    /// Starts or extends the polling of the servers' LSNs, and offers this client's credentials for
+    /// the polling connections.
     pub(crate) fn request_polling(
         &self,
         start: &Arc<StartupMessage>,
@@ -142,8 +145,8 @@ impl LsnTracker {
     }
 }
 
-/// Keeps one polling task per server running while polling is needed, for the lifetime of the
-/// proxy.
+/// Keeps one LSN polling task per server running while clients need consistent reads. Runs for the
+/// lifetime of the proxy.
 pub(crate) async fn run_lsn_polling(handle: Arc<ClusterHandle>, connector: Arc<BackendConnector>) {
     let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -169,7 +172,7 @@ pub(crate) async fn run_lsn_polling(handle: Arc<ClusterHandle>, connector: Arc<B
     }
 }
 
-/// Polls one server until polling is no longer needed or the server stops responding.
+/// Polls one server's LSN until no client needs it or the server stops responding.
 async fn poll_server(
     handle: Arc<ClusterHandle>,
     connector: Arc<BackendConnector>,
@@ -243,7 +246,8 @@ pub(crate) struct ReadWatermark {
     min_lsn: u64,
     /// Number of consecutive reads that went to the primary because all standbys lagged.
     primary_reads: u8,
-    /// Number of sibling proxies that had come and gone at the last check.
+    /// Number of other proxy processes on the same port that had exited when this read watermark
+    /// was last checked.
     departed_siblings: Option<usize>,
 }
 
@@ -254,7 +258,7 @@ enum EligibleStandbys<'a> {
     From(u64),
     /// Only this standby.
     Only(&'a str),
-    /// No standby yet.
+    /// No standby may serve the read until a newer LSN sample is available.
     NoneYet,
 }
 
@@ -311,7 +315,8 @@ impl ReadWatermark {
         }
     }
 
-    /// Returns the standbys that are behind the watermark, or `None` if all are.
+    /// Returns the standbys that have not replayed everything that the client has already seen, or
+    /// `None` if no standby has.
     fn lagging_standbys(
         &mut self,
         tracker: &LsnTracker,
@@ -329,8 +334,8 @@ impl ReadWatermark {
     }
 }
 
-/// Returns the standbys that are behind the watermark, or `None` if all are. Occasionally waits
-/// briefly for one to catch up.
+/// Returns the standbys that have not replayed everything that the client has already seen, or
+/// `None` if no standby has. Occasionally waits briefly for one to catch up.
 pub(crate) async fn lagging_standbys(
     handle: &ClusterHandle,
     watermark: &Mutex<ReadWatermark>,

@@ -18,19 +18,22 @@ pub struct Routes {
 pub struct ClusterRoutes {
     /// The highest granted epoch; 0 before the first.
     pub epoch: u64,
-    /// Whether that epoch has ended, so that its primary is no longer valid.
+    /// Whether the cluster's highest granted epoch has ended, so that its primary is no longer
+    /// valid.
     pub ended: bool,
-    /// The primary of that epoch, once it accepts writes.
+    /// The primary of the cluster's highest granted epoch, once it accepts writes.
     pub primary: Option<ServerEndpoint>,
     /// Whether a switchover is about to happen.
     pub switchover_pending: bool,
-    /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have been replaced.
+    /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have
+    /// been replaced.
     pub primary_isolated: bool,
     /// The standbys that are replicating.
     pub standbys: Vec<StandbyRoute>,
     /// One-sentence cluster status, reported to clients when there is no primary.
     pub summary: String,
-    /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None` if unknown.
+    /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None`
+    /// if unknown.
     pub hba: Option<Vec<String>>,
 }
 
@@ -51,7 +54,7 @@ pub struct StandbyRoute {
     pub lag_bytes: Option<u64>,
     /// Replay lag in milliseconds; `None` if unknown.
     pub lag_ms: Option<u64>,
-    /// Whether the operator has excluded it from read load balancing.
+    /// Whether the operator has excluded this standby from read load balancing.
     pub noloadbalance: bool,
 }
 

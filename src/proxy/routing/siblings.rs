@@ -37,7 +37,8 @@ pub(crate) struct Siblings {
 }
 
 impl Siblings {
-    /// Returns how many siblings have come and gone, or `None` while one is still connected.
+    /// Returns how many other proxy processes on the same port have exited, or `None` while one is
+    /// still connected.
     pub(crate) fn departed_count(&self) -> Option<usize> {
         let left = self.disconnected.load(Ordering::SeqCst);
         (self.connected.load(Ordering::SeqCst) == left).then_some(left)
@@ -68,8 +69,8 @@ fn require_same_user(stream: io::Result<UnixStream>) -> Option<MessageStream<Uni
         .then(|| MessageStream::from_stream(stream))
 }
 
-/// Connects to the existing siblings and listens for new ones. The returned future serves them for
-/// as long as the proxy runs.
+/// Connects to the other proxy processes that serve this port, and listens for new ones. The
+/// returned future serves them for as long as this proxy runs.
 pub(crate) fn join(port: Arc<ProxyPort>) -> io::Result<impl Future<Output = ()>> {
     let existing = connect(port.address);
     port.cluster.siblings.connected.fetch_add(existing.len(), Ordering::SeqCst);

@@ -60,24 +60,28 @@ use side_connection::{BackendActivity, BackendInspector, SideConnector};
 
 /// How long a cancel request waits for a commit that is waiting for standbys.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// First and longest interval between two inspections of such a backend.
+/// Initial and maximum interval between `pg_stat_activity` checks of a backend whose commit is
+/// waiting for synchronous standbys.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 /// Time limit for delivering a cancel request.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the gate waits for the outcome of a cancel request before it tries a barrier too.
+/// How long held replies wait for the outcome of a cancel request before the proxy also tries a
+/// barrier (a synchronous commit that proves earlier WAL is replicated).
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(100);
-/// Minimum interval between cancel requests for one statement. Each one closes the gate for all
-/// clients.
+/// Minimum interval between cancel requests forwarded for one statement. Each one makes the proxy
+/// hold the primary's replies to all clients.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
-/// Replies are held for `wait_ms`, but at least this long: a short `wait_ms` must not end sessions during a barrier.
+/// Lower bound on how long the primary's replies may be held for replication, which is otherwise
+/// `wait_ms`. A short `wait_ms` must not end sessions while a barrier commit is running.
 const HOLD_TIMEOUT_MIN: Duration = Duration::from_secs(3);
-/// Maximum number of bytes held for one client.
+/// Maximum number of reply bytes held back from one client while a commit may be unreplicated.
 const HELD_MAX: usize = 64 * 1024;
-/// Maximum number of bytes held after a cancel request, whose outcome follows the rows that the
-/// server had already sent.
+/// Maximum number of reply bytes held back from a client after its cancel request. The request's
+/// outcome only arrives after the rows that the server had already sent.
 const HELD_AFTER_CANCEL_MAX: usize = 16 << 20;
 
-/// The function that warns of an interrupted wait. Unlike the text, it does not depend on `lc_messages`.
+/// The PostgreSQL routine named in the warning about an interrupted wait for synchronous
+/// replication. Unlike the message text, it does not depend on `lc_messages`.
 const SYNC_REP_ROUTINE: &str = "SyncRepWaitForLSN";
 const QUERY_CANCELED: &str = "57014";
 
@@ -92,26 +96,30 @@ fn is_interrupted_wait(notice: &[u8]) -> bool {
     error_field(notice, field::ROUTINE) == Some(SYNC_REP_ROUTINE)
 }
 
-/// One client's view of the reply gate.
+/// Holds back the primary's replies to one client while they could reveal a commit that the
+/// synchronous standbys have not flushed.
 pub(crate) struct CommitGuard {
     connector: Arc<SideConnector>,
     /// The epoch of the attached primary; [`NOT_GUARDED`] on a standby.
     epoch: u64,
-    /// Replication sessions are exempt: a barrier may be waiting for them.
+    /// Whether this is a replication session. Its replies are never held, because the barrier
+    /// commit that releases them may be waiting for this session.
     is_exempt: bool,
     in_transaction: bool,
     cancel: Option<ForwardedCancel>,
     held: Option<Box<HeldReplies>>,
 }
 
-/// Higher than every epoch for which the gate can be closed.
+/// Epoch value for a connection whose replies are never held, such as one to a standby. Higher than
+/// every real epoch.
 const NOT_GUARDED: u64 = u64::MAX;
 
 /// A cancel request whose outcome is not known yet.
 struct ForwardedCancel {
     hold: HoldId,
     sent: Instant,
-    /// Whether a commit may have absorbed the request, so that a later 57014 proves nothing.
+    /// Whether a commit may have consumed the cancel request, so that a later `query_canceled`
+    /// error (57014) does not prove that no commit was interrupted.
     may_be_absorbed: bool,
 }
 
@@ -119,12 +127,14 @@ struct HeldReplies {
     bytes: Vec<u8>,
     epoch: u64,
     deadline: Instant,
-    /// Resolves to `false` at the deadline.
+    /// Future that resolves to `true` when the held replies may be sent to the client, or to
+    /// `false` at the deadline.
     released: Pin<Box<dyn Future<Output = bool> + Send + Sync>>,
 }
 
 impl CommitGuard {
-    /// `keys` let the guard open connections of its own as the client's user.
+    /// Creates the commit guard of one client. `keys` let it open server connections of its own as
+    /// the client's user.
     pub(crate) fn new(port: &ProxyPort, start: &StartupMessage, keys: Option<&ScramKeys>) -> Self {
         Self {
             connector: Arc::new(SideConnector::new(port, start, keys)),
@@ -206,14 +216,16 @@ impl CommitGuard {
         self.cancel.is_some()
     }
 
-    /// Releases the hold of a cancel request that interrupted no commit.
+    /// Stops holding replies on account of a cancel request that turned out to have interrupted no
+    /// commit.
     fn dismiss_cancel(&mut self) {
         if let Some(cancel) = self.cancel.take() {
             self.gate().dismiss(cancel.hold);
         }
     }
 
-    /// Requires a barrier for a cancel request that may have interrupted a commit.
+    /// Keeps replies held until a barrier commit proves replication, because a cancel request may
+    /// have interrupted a commit.
     fn abandon_cancel(&mut self) {
         if let Some(cancel) = self.cancel.take() {
             self.require_barrier(Some(cancel.hold));
@@ -226,7 +238,8 @@ impl CommitGuard {
         }
     }
 
-    /// Closes the gate until a barrier that starts at `due` or later has completed.
+    /// Holds the primary's replies to all clients until a barrier commit that starts at `due` or
+    /// later has completed.
     fn hold(&self, hold: Option<HoldId>, due: Instant) -> HoldId {
         let (hold, needs_worker) = self.gate().hold(self.epoch, hold, due, &self.connector);
         // A guard is also dropped when its runtime shuts down.
@@ -243,8 +256,8 @@ impl CommitGuard {
         self.require_barrier(hold);
     }
 
-    /// Keeps `replies` and returns `true` if the client must not get them yet. Call it after they were read: only
-    /// then is the gate certain to be closed for whatever they may reflect.
+    /// Keeps `replies` and returns `true` if the client must not get them yet. Call it after they
+    /// were read: only then is the gate certain to be closed for whatever they may reflect.
     #[inline]
     pub(crate) fn intercept(&mut self, replies: &[u8]) -> bool {
         if self.held.is_none() && self.gate().is_open(self.epoch) {
@@ -284,7 +297,8 @@ impl CommitGuard {
         self.held.as_ref().is_some_and(|held| held.bytes.len() >= limit())
     }
 
-    /// The held replies, once the client may have them. Pending, without a wake-up, if there are none.
+    /// The held replies, once the client may have them. Pending, without a wake-up, if there are
+    /// none.
     ///
     /// # Errors
     /// They were held for too long. The session must end with this error.
@@ -312,7 +326,8 @@ impl CommitGuard {
         ))
     }
 
-    /// Drops the held messages when the session moves on. The caller answers the requests among them with errors.
+    /// Drops the held messages when the session moves on. The caller answers the requests among
+    /// them with errors.
     pub(crate) fn discard_held(&mut self) {
         self.held = None;
     }
@@ -326,12 +341,12 @@ impl CommitGuard {
         }
     }
 
-    /// Cancels what the backend with `key` is running. Send nothing to it until this returns. `may_commit` is `false`
-    /// only inside a transaction block that nothing outstanding can end.
+    /// Cancels what the backend with `key` is running. Send nothing to it until this returns.
+    /// `may_commit` is `false` only inside a transaction block that nothing outstanding can end.
     ///
     /// # Errors
-    /// The backend keeps waiting for standbys, and was not cancelled. The session must end with this error; closing
-    /// the server connection does not interrupt the wait.
+    /// The backend keeps waiting for standbys, and was not cancelled. The session must end with
+    /// this error; closing the server connection does not interrupt the wait.
     pub(crate) async fn cancel(
         &mut self,
         address: &str,
@@ -354,7 +369,8 @@ impl CommitGuard {
             return Ok(());
         };
         if is_guarded {
-            // An earlier request keeps its own hold and due time, so that repeating it cannot postpone the barrier.
+            // An earlier request keeps its own hold and due time, so that repeating it cannot
+            // postpone the barrier.
             let (sent, may_be_absorbed) = (Instant::now(), self.cancel.is_some());
             let hold = self.hold(None, sent + CANCEL_TIMEOUT);
             self.cancel = Some(ForwardedCancel { hold, sent, may_be_absorbed });
@@ -396,7 +412,9 @@ impl CommitGuard {
         Ok(activity)
     }
 
-    /// A barrier to run on this client's idle server connection, if the guard cannot open a connection of its own.
+    /// Returns a barrier (a synchronous commit that proves earlier WAL is replicated) to run on
+    /// this client's idle server connection, if the commit guard cannot open a connection of its
+    /// own.
     pub(crate) fn take_barrier(&self) -> Option<Barrier> {
         let is_wanted = self.gate().accept_volunteer(self.epoch);
         is_wanted.then(|| Barrier::start(self.connector.cluster.clone(), self.epoch))

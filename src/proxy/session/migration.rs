@@ -33,8 +33,8 @@ const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for logging in at the new primary and restoring the session state.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Migrates a session to the next primary. `has_epoch_ended` means that its epoch is known to be over.
-/// Otherwise its server has disconnected or is terminating the session. Returns `None` if the
+/// Migrates a session to the next primary. `has_epoch_ended` means that its epoch is known to be
+/// over. Otherwise its server has disconnected or is terminating the session. Returns `None` if the
 /// session has ended, after notifying the client.
 pub(crate) async fn migrate_session(
     mut session: DedicatedSession,
@@ -132,7 +132,8 @@ pub(crate) async fn migrate_session(
     }
 }
 
-/// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.
+/// Whether a server is running normally. One that shuts down refuses logins before it terminates
+/// its backends.
 pub(crate) async fn accepts_logins(
     port: &ProxyPort,
     address: &str,

@@ -1,8 +1,9 @@
 //! Tracks which requests of a session the server has not answered yet.
 //!
-//! The server sends ReadyForQuery after each Query, FunctionCall and Sync, except that it ignores a Sync while it reads
-//! the data of a `COPY FROM STDIN` (PostgreSQL manual, "Message Flow"). After a failed COPY it is not always known
-//! which Syncs it has read. They then count as outstanding, until a reply to a later request proves otherwise.
+//! The server sends ReadyForQuery after each Query, FunctionCall and Sync, except that it ignores a
+//! Sync while it reads the data of a `COPY FROM STDIN` (PostgreSQL manual, "Message Flow"). After a
+//! failed COPY it is not always known which Syncs it has read. They then count as outstanding,
+//! until a reply to a later request proves otherwise.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,7 @@ enum SentMessage {
         /// Whether the batch includes CopyData.
         has_data: bool,
     },
-    /// A Sync that ReadyForQuery alone answers.
+    /// A Sync with no requests before it, which the server answers with only ReadyForQuery.
     Sync,
     /// CopyDone or CopyFail.
     CopyEnd,
@@ -38,7 +39,7 @@ enum CopyIn {
 pub(crate) struct ProtocolState {
     /// Unanswered messages, oldest first.
     outstanding: VecDeque<SentMessage>,
-    /// How many of them expect a ReadyForQuery.
+    /// Number of unanswered client messages that expect a ReadyForQuery.
     awaited: u32,
     /// Requests were sent that no Sync has followed yet.
     unfinished: bool,
@@ -76,7 +77,8 @@ impl ProtocolState {
         self.awaited > 0 || self.unfinished
     }
 
-    /// The number of outstanding ReadyForQuery messages; `None` within a batch, or if the number is uncertain.
+    /// The number of outstanding ReadyForQuery messages; `None` within a batch, or if the number is
+    /// uncertain.
     pub(crate) fn awaited(&self) -> Option<u32> {
         let is_certain = match self.copy {
             CopyIn::None => true,
@@ -189,7 +191,8 @@ impl ProtocolState {
     }
 
     fn copy_failed(&mut self, error: &[u8]) {
-        // The outermost context names the COPY once it reads rows. By then it has ignored a Sync before the first row.
+        // The outermost context names the COPY once it reads rows. By then it has ignored a Sync
+        // before the first row.
         let context = error_field(error, field::WHERE).and_then(|context| context.lines().last());
         let has_read = context.is_some_and(|context| context.starts_with("COPY "));
         if has_read && self.outstanding.front() == Some(&SentMessage::Batch { has_data: false }) {
@@ -203,7 +206,8 @@ impl ProtocolState {
         }
     }
 
-    /// The server answers a later request, so the Syncs before that request will get no more answers.
+    /// Drops the outstanding Syncs that the server ignored during a failed COPY. A reply to a later
+    /// request proves that they will never be answered.
     fn forget_ignored_syncs(&mut self) {
         while let Some(sent @ (SentMessage::Sync | SentMessage::CopyEnd)) = self.outstanding.front()
         {
@@ -218,9 +222,10 @@ impl ProtocolState {
 mod tests {
     use super::*;
 
-    /// Capital letters are the client's messages, with `.` for CopyData and `!` for CopyDone. The server's are `i`, `t`
-    /// and `e` for ReadyForQuery, `g` for CopyInResponse, `c` for CommandComplete, `x` for an error, and `r` for an
-    /// error in a row of a COPY.
+    /// Returns the protocol state after a sequence of messages, written as one character each.
+    /// Capital letters are the client's messages, with `.` for CopyData and `!` for CopyDone. The
+    /// server's are `i`, `t` and `e` for ReadyForQuery, `g` for CopyInResponse, `c` for
+    /// CommandComplete, `x` for an error, and `r` for an error in a row of a COPY.
     fn after(messages: &str) -> ProtocolState {
         let mut state = ProtocolState::default();
         for m in messages.bytes() {

@@ -105,7 +105,8 @@ struct SessionEntry {
 }
 
 impl SessionEntry {
-    /// Describes the client, without the fields that only the pools know.
+    /// Returns a client's details for listing sessions, without the fields that only the connection
+    /// pools know.
     fn info(&self, key_pid: u32) -> ClientInfo {
         let status = &self.control.status;
         let (state, state_age) = status.state();
@@ -234,8 +235,9 @@ impl SessionRegistry {
             inner.open.values().filter(|entry| ids.contains(&entry.id))
         {
             control.killed.store(true, Ordering::SeqCst);
-            // PostgreSQL does not notice a closed connection while it runs a statement. A waiting client has none
-            // there, and would be told of the cancellation instead of the termination.
+            // PostgreSQL does not notice a closed connection while it runs a statement. A waiting
+            // client has none there, and would be told of the cancellation instead of the
+            // termination.
             let cancel = if control.status.is_waiting() { 0 } else { signals::CANCEL };
             control.send_signal(cancel | signals::TERMINATE);
         }
@@ -275,14 +277,14 @@ impl SessionRegistry {
     }
 }
 
-/// Counts a connection against the limits while it is held.
+/// Counts a client connection against the proxy's connection limits until dropped.
 pub(crate) struct ConnectionSlot {
     sessions: Arc<SessionRegistry>,
     /// The client's IP address.
     pub(crate) address: IpAddr,
     /// The client's TCP port; 0 if a load balancer is in between.
     pub(crate) client_port: u16,
-    /// The database in its startup message.
+    /// The database named in the client's startup message.
     pub(crate) database: String,
     /// Whether the connection is counted against the per-address limit.
     counts_for_address: bool,
@@ -426,7 +428,7 @@ impl Drop for ConnectionSlot {
     }
 }
 
-/// Keeps a session registered while it is held.
+/// Keeps a session in the proxy's session registry until dropped.
 pub(crate) struct SessionRegistration {
     sessions: Arc<SessionRegistry>,
     /// The cancel key given to the client.

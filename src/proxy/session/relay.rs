@@ -32,10 +32,10 @@ use crate::stream::Stream;
 /// A result row of one of the proxy's internal queries.
 pub(crate) type Row = Vec<Option<Vec<u8>>>;
 
-/// Maximum size in bytes of a message in such a result, which may hold the text of a prepared
-/// statement.
+/// Maximum size in bytes of a message in the result of a proxy-internal query, which may hold the
+/// text of a prepared statement.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
-/// Timeout for reading the rest of a rejected batch.
+/// Timeout for reading the remaining messages of a client's batch that the proxy rejects.
 const REJECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the outcome of a cancel request is awaited after its client has left.
@@ -55,11 +55,12 @@ pub(crate) enum RelayEvent {
     RejectRequest,
     /// The session state may have changed and must be queried once the session is idle.
     StateChanged,
-    /// The session is idle and the state query [is due](Relay::is_due).
+    /// The session is idle, and the proxy's query for its session state [is due](Relay::is_due).
     StateQueryDue,
-    /// The state query is complete; `None` if it failed.
+    /// The proxy's query for the session state has returned these rows; `None` if it failed.
     StateQueried(Option<Vec<Row>>),
-    /// Replies were held for too long: the session ends with this error.
+    /// The commit guard has held back the server's replies for too long. The session ends with this
+    /// error.
     HeldTooLong(Box<ErrorResponse>),
     /// The client violated the protocol.
     ProtocolViolation,
@@ -73,7 +74,8 @@ struct Direction {
     pending: Vec<u8>,
     /// Bytes that the receiver has not accepted yet.
     backlog: WriteBuffer,
-    /// Whether the pending bytes have yet to be scanned.
+    /// Whether the bytes that were read but not forwarded have yet to be scanned for protocol
+    /// messages.
     needs_scan: bool,
     /// Whether the receiver has disconnected.
     is_closed: bool,
@@ -89,7 +91,7 @@ enum StopReason {
     InvalidMessage,
 }
 
-/// Reason why reading ahead from a waiting client stopped.
+/// Why the proxy stopped buffering the input of a client that is waiting for a server.
 #[derive(PartialEq)]
 enum ReadAheadEnd {
     Closed,
@@ -142,7 +144,8 @@ impl Direction {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads into `buffer` once the backlog is sent. Returns how many bytes are to be passed on.
+    /// Reads from the sending peer into `buffer`, once all earlier bytes have been written to the
+    /// receiver. Returns how many bytes are to be forwarded.
     fn receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -177,13 +180,13 @@ impl Direction {
 /// Summary of the messages that the commit guard is withholding from the client.
 #[derive(Debug, Clone, Copy, Default)]
 struct Withheld {
-    /// Whether they include replies to a request.
+    /// Whether the messages withheld from the client include replies to a request.
     has_replies: bool,
-    /// Whether that request may have committed.
+    /// Whether the request whose replies are withheld from the client may have committed.
     may_commit: bool,
-    /// The number of ReadyForQuery messages among them.
+    /// Number of ReadyForQuery messages withheld from the client.
     ready_count: u32,
-    /// Whether the client has already received the start of the first one.
+    /// Whether the client has already received the start of the first withheld message.
     splits_message: bool,
 }
 
@@ -201,7 +204,8 @@ pub(crate) struct Relay {
     pub(crate) tracker: Option<SessionTracker>,
     /// The user's read watermark, if other sessions must read this session's writes.
     pub(crate) watermark: Option<Arc<Mutex<ReadWatermark>>>,
-    /// Whether the state query must run before the next transaction, however soon that starts.
+    /// Whether the proxy must query the session's state before the next transaction, however soon
+    /// that starts.
     pub(crate) is_state_query_due: bool,
     /// Whether a possible state change has been reported as an event.
     is_change_reported: bool,
@@ -358,7 +362,8 @@ impl Relay {
         }
     }
 
-    /// Passes the server's messages on to the client, or to the guard.
+    /// Passes the server's messages on to the client, or to the commit guard if they must be held
+    /// back.
     fn forward_replies(
         &mut self,
         cx: &mut Context<'_>,
@@ -502,12 +507,14 @@ impl Relay {
             (Some(Box::new(query)), WriteBuffer::new(messages));
     }
 
-    /// Starts the state query, after [`RelayEvent::StateQueryDue`]. [`RelayEvent::StateQueried`] has the result.
+    /// Starts the state query, after [`RelayEvent::StateQueryDue`]. [`RelayEvent::StateQueried`]
+    /// has the result.
     pub(crate) fn query_state(&mut self, messages: Vec<u8>) {
         self.start_internal_query(OwnQuery::state(&messages), messages);
     }
 
-    /// Runs a barrier on the session's connection, if that is idle and the guard needs one.
+    /// Runs a barrier (a synchronous commit that proves earlier WAL is replicated) on the session's
+    /// server connection, if that is idle and the commit guard needs one.
     pub(crate) fn offer_barrier(&mut self) {
         if self.can_run_internal_query()
             && let Some(barrier) = self.guard.take_barrier()
@@ -527,7 +534,8 @@ impl Relay {
         self.withheld.has_replies || self.withheld.splits_message
     }
 
-    /// Whether the withheld replies cannot be replaced by errors that report a lost transaction.
+    /// Whether the replies withheld from the client may contain an outcome, so that they cannot be
+    /// replaced by errors that report a lost transaction.
     pub(crate) fn withholds_outcome(&self) -> bool {
         let Withheld { has_replies, may_commit, splits_message, .. } = self.withheld;
         may_commit || splits_message || (has_replies && !self.protocol.in_transaction())
@@ -573,7 +581,8 @@ impl Relay {
         (self.to_server.is_closed, self.is_held) = (false, false);
     }
 
-    /// Returns what the client would lose with its server, or `None` if that cannot be determined.
+    /// Returns what the client would lose if its server were replaced now, or `None` if that cannot
+    /// be determined.
     pub(crate) fn loss(&self) -> Option<MigrationLoss> {
         if self.withholds_outcome() {
             return None;
@@ -680,8 +689,9 @@ impl Relay {
         self.is_held && !self.is_canceled && silent && self.protocol.is_idle()
     }
 
-    /// Ends the session of a client that has left. The outcome of its cancel request is read first: without it the guard
-    /// would need a barrier, which stalls all clients while standbys are missing.
+    /// Ends the session of a client that has left. The outcome of its cancel request is read first:
+    /// without it the guard would need a barrier, which stalls all clients while standbys are
+    /// missing.
     pub(crate) async fn close(self) {
         let Self { client, mut server, to_client: mut down, mut protocol, mut guard, .. } = self;
         drop(client);

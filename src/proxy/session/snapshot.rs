@@ -11,14 +11,15 @@ use quorate_pgwire::quote;
 use crate::sql::prepared;
 use crate::sql::setting_names::SettingNames;
 
-/// Name of the state query's prepared statement and portal.
+/// Name of the prepared statement and portal with which the proxy queries a session's state.
 const STATEMENT_NAME: &str = "quorate_proxy";
 
 /// The settings that belong to one transaction and not to the session.
 pub(crate) const TRANSACTION_SETTINGS: [&str; 3] =
     ["transaction_isolation", "transaction_read_only", "transaction_deferrable"];
 
-/// The state query. Its first column is a row kind that [`SessionSnapshot::from_rows`] must understand.
+/// Query that captures a session's state for migration. Its first column is a row kind that
+/// [`SessionSnapshot::from_rows`] must understand.
 const STATE_QUERY: &str = "\
 SELECT 'setting', name, setting, '' FROM pg_catalog.pg_show_all_settings() \
   WHERE source OPERATOR(pg_catalog.=) 'session' \
@@ -39,7 +40,7 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
-/// Builds the messages of the state query, which also reads the given custom settings.
+/// Builds the protocol messages that query a session's state, including the given custom settings.
 pub(crate) fn query_messages(names: &SettingNames) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
     for name in names.iter().map(|name| quote::literal(name)) {
@@ -129,7 +130,8 @@ impl SessionSnapshot {
         state
     }
 
-    /// Whether a statement of this name was prepared by the protocol.
+    /// Whether the session has a statement of this name that was prepared through the extended
+    /// query protocol.
     pub(crate) fn has_statement(&self, wanted: &[u8]) -> bool {
         self.statements.iter().any(|(name, ..)| name.as_bytes() == wanted)
     }

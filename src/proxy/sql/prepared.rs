@@ -1,6 +1,7 @@
 //! Extracts one `PREPARE` statement from the query string that it was sent in.
 //!
-//! The server remembers the whole query string. Running that again would repeat the other statements, writes included.
+//! The server remembers the whole query string. Running that again would repeat the other
+//! statements, writes included.
 
 use quorate_pgwire::sql::{Token, valid_tokenizations};
 

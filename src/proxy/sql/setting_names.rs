@@ -8,22 +8,25 @@ use std::collections::BTreeSet;
 
 use quorate_pgwire::sql::{Token, TokenKind, lexers, split_cstring};
 
-/// Maximum number of names per session.
+/// Maximum number of custom setting names, such as `app.tenant`, that are tracked per session.
 pub(crate) const NAMES_MAX: usize = 128;
-/// Guesses are only recorded while there are fewer names than this, so that data cannot crowd out real names.
+/// Strings that merely look like custom setting names are only recorded while a session has fewer
+/// names than this, so that data cannot crowd out real names.
 const GUESSES_MAX: usize = 64;
-/// Maximum length of a name, in bytes.
+/// Maximum length of a custom setting's name, in bytes.
 const NAME_MAX: usize = 128;
-/// How many levels of quoting are searched: a `DO` block, and a command that it executes.
+/// How many levels of SQL quoting are searched for custom setting names: a `DO` block, and a
+/// command that it executes.
 const DEPTH_MAX: u8 = 2;
 
 /// The custom settings that a session may have.
 #[derive(Debug, Default)]
 pub(crate) struct SettingNames {
     names: BTreeSet<String>,
-    /// The subset that only looks like a name: a string or a parameter that is passed to some function.
+    /// The entries that only look like custom setting names: strings or parameters that were passed
+    /// to some function.
     guesses: BTreeSet<String>,
-    /// There were more names than can be tracked.
+    /// The session has used more custom setting names than can be tracked.
     pub(crate) overflowed: bool,
     /// `SET` or `RESET` has named a built-in setting.
     pub(crate) saw_builtin: bool,
@@ -46,7 +49,7 @@ impl SettingNames {
         self.names.iter()
     }
 
-    /// Drops the guesses that the server has no value for.
+    /// Drops the guessed custom setting names that the server has no value for.
     pub(crate) fn drop_unset_guesses(&mut self, is_set: impl Fn(&str) -> bool) {
         for guess in std::mem::take(&mut self.guesses).iter().filter(|guess| !is_set(guess)) {
             self.names.remove(guess);
@@ -69,7 +72,7 @@ impl SettingNames {
         }
     }
 
-    /// Searches the text of statements.
+    /// Searches SQL text for the names of custom settings and records them.
     pub(crate) fn scan(&mut self, text: &[u8]) {
         self.scan_level(text, 0);
     }
@@ -112,8 +115,8 @@ impl SettingNames {
         }
     }
 
-    /// Searches the parameters of a Bind message, whose body may be truncated. `is_certain` if the statement calls
-    /// `set_config` itself.
+    /// Searches the parameters of a Bind message, whose body may be truncated, for custom setting
+    /// names. `is_certain` is set if the statement calls `set_config` itself.
     pub(crate) fn scan_parameters(&mut self, bind: &[u8], is_certain: bool) -> Option<()> {
         let (formats, rest) = split_cstring(split_cstring(bind).1).1.split_first_chunk::<2>()?;
         let rest = rest.get(2 * usize::from(u16::from_be_bytes(*formats))..)?;

@@ -199,7 +199,8 @@ const STATELESS_CALLS: &[&str] = &[
     "within",
 ];
 
-/// See [`StatementEffect::binds_backend`]. Sorted.
+/// Sorted names of the replication and backup functions that tie a session to its backend. See
+/// [`StatementEffect::binds_backend`].
 const BINDS_BACKEND: &[&str] = &[
     "pg_backup_start",
     "pg_copy_logical_replication_slot",
@@ -282,8 +283,8 @@ impl StatementEffect {
         effect
     }
 
-    /// Analyzes a text that may be truncated. If it is, the rest is assumed to change state and
-    /// commit.
+    /// Estimates the effects of a query string that may be truncated. If it is, the rest is assumed
+    /// to change session state and commit.
     pub(crate) fn from_prefix(text: &[u8], is_whole: bool) -> Self {
         match is_whole {
             true => Self::from_text(text),
@@ -301,20 +302,22 @@ pub(crate) struct SessionTracker {
     pub(crate) names: SettingNames,
     /// Reason why the session cannot migrate, for state that no query reveals.
     pub(crate) pin_reason: Option<&'static str>,
-    /// The caller keeps track of prepared statements itself, so Parse and Close do not set `is_dirty`.
+    /// The caller keeps track of prepared statements itself, so Parse and Close do not set
+    /// `is_dirty`.
     pub(crate) ignores_statements: bool,
     /// `setseed` has been called.
     pub(crate) is_seeded: bool,
     /// The current transaction may have used a sequence.
     pub(crate) advanced_sequence: bool,
-    /// `lastval` or `currval` has been called for an earlier transaction, since the caller cleared this.
+    /// Whether `lastval` or `currval` has been called for an earlier transaction's sequence value
+    /// since the caller last cleared this flag.
     pub(crate) read_earlier_sequence: bool,
     /// Whether the outstanding requests may commit. If the server is lost, their outcome is
     /// unknown.
     pub(crate) may_commit: bool,
     /// Whether the outstanding requests may roll back.
     may_roll_back: bool,
-    /// Effect of the unnamed statement.
+    /// Possible effects of executing the unnamed prepared statement.
     unnamed: StatementEffect,
     /// Named statements that may change session state or end a transaction.
     named: BTreeMap<Box<[u8]>, StatementEffect>,
@@ -422,7 +425,8 @@ impl SessionTracker {
         self.named.retain(|name, _| has(name));
     }
 
-    /// Collects what only the text of a statement shows.
+    /// Scans SQL text for session state that no query reveals: custom setting names, loaded
+    /// libraries, and calls of replication or backup functions.
     fn scan_text(&mut self, text: &[u8], effect: StatementEffect) {
         if effect.changes_session || effect.reads_setting {
             self.names.scan(text);
@@ -463,11 +467,11 @@ pub(crate) fn changes_session(text: &[u8]) -> bool {
 /// which may be code, as in a `DO` block. Quoted text can only cause false positives.
 struct SqlWord<'a> {
     text: &'a [u8],
-    /// Whether it starts a statement.
+    /// Whether this word starts an SQL statement.
     is_first: bool,
-    /// Whether a parenthesis follows.
+    /// Whether a parenthesis follows this word, as in a function call.
     is_called: bool,
-    /// Whether only whitespace and identifier quotes separate it from the previous word.
+    /// Whether only whitespace and identifier quotes separate this word from the previous one.
     is_adjacent: bool,
 }
 

@@ -32,7 +32,7 @@ impl<RT: AsyncRuntime> Default for AppendMonitor<RT> {
 }
 
 impl<RT: AsyncRuntime> AppendMonitor<RT> {
-    /// Records that write `number` was submitted.
+    /// Records that Raft log write `number` was submitted to the disk.
     pub(crate) fn begin(&self, number: u64) {
         self.0.lock_unpoisoned().in_flight.push_back((number, RT::Instant::now()));
     }
@@ -59,12 +59,12 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
         free
     }
 
-    /// Records that the probe has completed.
+    /// Records that the pending disk probe (a test write) has completed.
     pub(crate) fn end_probe(&self) {
         self.0.lock_unpoisoned().probe_started = None;
     }
 
-    /// Returns the start time of the pending probe.
+    /// Returns the start time of the pending disk probe (a test write), if any.
     pub(crate) fn probe_pending_since(&self) -> Option<RT::Instant> {
         self.0.lock_unpoisoned().probe_started
     }

@@ -22,8 +22,8 @@ use crate::role::{self, Role, leader_term};
 use crate::transport::service::RaftCore;
 
 /// Periodically checks, while this node is the leader, for a disk probe that has been pending
-/// longer than the stall timeout. `probe_disks` probes the disks of the other controllers. Runs until
-/// the core terminates.
+/// longer than the stall timeout. `probe_disks` probes the disks of the other controllers. Runs
+/// until the core terminates.
 pub(crate) async fn monitor_idle_disk<RT: AsyncRuntime>(
     core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
@@ -73,7 +73,8 @@ pub(crate) async fn monitor_idle_disk<RT: AsyncRuntime>(
     }
 }
 
-/// Checks whether `voters` is a majority of every configuration.
+/// Checks whether `voters` could elect a Raft leader: they are a majority of every voter set in
+/// `configs`.
 fn can_elect(configs: &[BTreeSet<u64>], voters: &BTreeSet<u64>) -> bool {
     configs.iter().all(|config| 2 * config.intersection(voters).count() > config.len())
 }

@@ -1,8 +1,8 @@
 //! Tracks whether this node is able to act as Raft leader.
 //!
-//! The watchdog and the heartbeat monitor update [`LeaderFitness`]. A leader that is partitioned, or
-//! whose disk has stalled, does not learn that it has been replaced. It must detect this itself, so
-//! that its callers turn to another node.
+//! The watchdog and the heartbeat monitor update [`LeaderFitness`]. A leader that is partitioned,
+//! or whose disk has stalled, does not learn that it has been replaced. It must detect this itself,
+//! so that its callers turn to another node.
 
 use quorate_host::watch;
 
@@ -23,7 +23,7 @@ impl LeaderFitness {
     }
 }
 
-/// Shared, observable fitness of one node.
+/// Shared, observable state of whether this node is able to act as Raft leader.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedFitness(watch::Sender<LeaderFitness>);
 
@@ -36,7 +36,8 @@ impl SharedFitness {
         self.0.subscribe()
     }
 
-    /// Updates the fitness and returns the previous value.
+    /// Applies `change` to the conditions that prevent this node from being Raft leader, and
+    /// returns their previous value.
     pub(crate) fn update(&self, change: impl FnOnce(&mut LeaderFitness)) -> LeaderFitness {
         let mut before = LeaderFitness::default();
         self.0.send_if_modified(|now| {

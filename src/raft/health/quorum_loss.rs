@@ -17,15 +17,18 @@ use crate::health::fitness;
 use crate::role::{self, Role, leader_term};
 use crate::transport::service::RaftCore;
 
-/// Schedule of quiet periods, measured from the last majority acknowledgment.
+/// Schedule of the quiet periods in which a Raft leader without a quorum sends no heartbeats,
+/// measured from the last majority acknowledgment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuietSchedule {
     pub(crate) poll_interval: Duration,
-    /// Delay before the first quiet period.
+    /// Time without a majority acknowledgment after which the Raft leader first stops sending
+    /// heartbeats.
     pub(crate) start_delay: Duration,
-    /// Length of a quiet period; long enough for an election.
+    /// How long a Raft leader without a quorum sends no heartbeats; long enough for the others to
+    /// hold an election.
     pub(crate) quiet_period: Duration,
-    /// Length of the retry period between quiet periods.
+    /// How long a Raft leader without a quorum resumes heartbeats between two quiet periods.
     pub(crate) retry_period: Duration,
 }
 

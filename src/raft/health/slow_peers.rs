@@ -1,9 +1,9 @@
 //! Keeps a leader working when its peers reply more slowly than the heartbeat interval.
 //!
 //! openraft abandons a heartbeat after one interval, so it would never see such a peer acknowledge
-//! one. [`Heartbeats`] keeps abandoned requests open and returns a late reply for the next identical
-//! heartbeat. openraft then dates the acknowledgement too late, which must not confirm a read
-//! barrier. [`Acknowledgements`] records the true order, and the barrier checks it.
+//! one. [`Heartbeats`] keeps abandoned requests open and returns a late reply for the next
+//! identical heartbeat. openraft then dates the acknowledgement too late, which must not confirm a
+//! read barrier. [`Acknowledgements`] records the true order, and the barrier checks it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -36,8 +36,9 @@ impl<R> Default for Heartbeats<R> {
 }
 
 impl<R: Send> Heartbeats<R> {
-    /// Returns the reply to `request`. If that takes longer than `wait`, returns the reply to an earlier
-    /// identical request instead, and `true`. The request stays open when this future is dropped.
+    /// Returns the reply to `request`. If that takes longer than `wait`, returns the reply to an
+    /// earlier identical request instead, and `true`. The request stays open when this future is
+    /// dropped.
     pub(crate) async fn exchange<RT: AsyncRuntime>(
         &mut self,
         subject: HeartbeatKey,
@@ -71,7 +72,8 @@ impl<R: Send> Heartbeats<R> {
 struct AckState {
     /// Number of appends sent.
     sent: u64,
-    /// Number of late replies returned for a newer heartbeat.
+    /// Number of times that a late reply to an earlier Raft heartbeat was returned as the reply to
+    /// a newer one.
     substituted: u64,
     /// The term and the number of the newest append that each peer accepted.
     accepted: BTreeMap<u64, (u64, u64)>,
@@ -79,7 +81,7 @@ struct AckState {
     slow: BTreeSet<u64>,
 }
 
-/// A point in the sequence of appends.
+/// A position in the sequence of Raft append requests sent, used to tell which were sent later.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AppendMark {
     sent: u64,
@@ -91,7 +93,7 @@ pub(crate) struct AppendMark {
 pub(crate) struct Acknowledgements(watch::Sender<AckState>);
 
 impl Acknowledgements {
-    /// Numbers an append before it is sent.
+    /// Returns the sequence number for a Raft append request that is about to be sent.
     pub(crate) fn next_number(&self) -> u64 {
         let mut number = 0;
         self.0.send_if_modified(|record| {
@@ -133,7 +135,8 @@ impl Acknowledgements {
         AppendMark { sent: record.sent, substituted: record.substituted }
     }
 
-    /// Whether openraft was given a late reply after `mark`.
+    /// Whether openraft was given a late reply to an earlier heartbeat in place of a current one
+    /// after `mark`.
     pub(crate) fn substituted_since(&self, mark: AppendMark) -> bool {
         self.0.borrow().substituted != mark.substituted
     }

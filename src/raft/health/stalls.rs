@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use openraft::Instant;
 
-/// For each lagging follower: its last matching index, and when it was first seen there.
+/// Detects stalled Raft followers. Stores each lagging follower's last matching log index, and when
+/// it was first seen at that index.
 pub(crate) struct StallTracker<I>(BTreeMap<u64, (Option<u64>, I)>);
 
 impl<I: Instant> StallTracker<I> {
@@ -13,8 +14,8 @@ impl<I: Instant> StallTracker<I> {
         Self(BTreeMap::new())
     }
 
-    /// Takes the matching index of every follower that answers and lacks entries. Returns for how long
-    /// each has not advanced.
+    /// Takes the matching index of every follower that answers and lacks entries. Returns for how
+    /// long each has not advanced.
     pub(crate) fn update(
         &mut self,
         lagging: impl Iterator<Item = (u64, Option<u64>)>,

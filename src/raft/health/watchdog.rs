@@ -22,9 +22,9 @@ use crate::transport::service::RaftCore;
 use crate::types::TypeConfig;
 
 pub(crate) struct WatchdogTiming {
-    /// Check interval while this node is the leader.
+    /// Interval at which the Raft leader checks for a stalled disk.
     pub(crate) poll_interval: Duration,
-    /// An append that takes longer counts as stalled.
+    /// The disk counts as stalled when an append to the Raft log takes longer than this.
     pub(crate) append_timeout: Duration,
     /// Time limit for a vote, which needs a disk write like an append.
     pub(crate) vote_timeout: Duration,

@@ -28,8 +28,8 @@ const IDENTITY_KEY: &[u8] = b"identity";
 const PEER_PREFIX: &[u8] = b"peer/";
 /// Format version of the store.
 const FORMAT: u32 = 1;
-/// Format version of a store above the first feature level. Versions that predate feature levels
-/// refuse it.
+/// Format version of a Raft store whose state uses a feature level above the first. Releases that
+/// predate feature levels refuse to open it.
 const FORMAT_OF_LEVELS: u32 = 2;
 
 /// The identity record of this node's store.
@@ -39,7 +39,8 @@ pub(crate) struct StoreIdentity {
     pub(crate) node_id: u64,
     pub(crate) control_plane: String,
     pub(crate) store: StoreId,
-    /// Generation of the store's group; none before it has joined one.
+    /// Control plane generation of the Raft group that this store belongs to; none before it has
+    /// joined one.
     #[serde(default)]
     pub(crate) generation: Generation,
     /// Feature level that the store's state may use.
@@ -54,16 +55,19 @@ pub(crate) struct StoreIdentity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndOfService {
-    /// Retired by the operator without naming a controller, so it counts as proof for no recovery.
+    /// The operator retired the store without naming a controller to recover on, so the retirement
+    /// cannot serve as proof for any control plane recovery.
     Retired,
-    /// Retired by the operator for a recovery on another controller. It never counts for any other,
-    /// so that at most one recovery of a generation is ever proven.
+    /// The operator retired the store for a control plane recovery on the given controller. It
+    /// never counts toward a recovery on any other, so that at most one recovery of a generation is
+    /// ever proven.
     RetiredFor(RecoveringController),
     /// A higher generation of the control plane exists.
     Superseded { by: Generation },
 }
 
-/// The controller for whose recovery a store is retired.
+/// The surviving controller on which the control plane is to be recovered, and for which other
+/// controllers' stores are retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveringController {
     /// Node ID.
@@ -230,9 +234,9 @@ pub enum IdentityError {
          directory away, and add this node to the control plane of today as a new controller"
     )]
     Superseded {
-        /// This controller's generation.
+        /// The control plane generation that this controller belongs to.
         own: Generation,
-        /// The newer generation.
+        /// The newer control plane generation that superseded this controller's.
         by: Generation,
     },
     #[error(
@@ -241,9 +245,9 @@ pub enum IdentityError {
          one, on this node again"
     )]
     Level {
-        /// Feature level of the state.
+        /// Feature level that the stored control plane state uses.
         got: FeatureLevel,
-        /// Highest level that this version supports.
+        /// Highest feature level that this release supports.
         known: FeatureLevel,
     },
     #[error("the Raft store has format {got}, and this version reads up to {FORMAT_OF_LEVELS}")]
@@ -291,7 +295,7 @@ struct PeerStore {
     on_disk: bool,
 }
 
-/// The first store ID seen for each peer.
+/// The first Raft store ID seen for each peer, remembered to detect a peer whose disk was wiped.
 pub struct PeerStores {
     engine: Arc<dyn KvEngine>,
     known: Mutex<BTreeMap<u64, PeerStore>>,

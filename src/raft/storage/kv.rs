@@ -13,7 +13,8 @@ use std::ops::ControlFlow;
 /// A separate key namespace in the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keyspace {
-    /// Single values: vote, committed, last purged, identities.
+    /// Keyspace for single values of the Raft store: the vote, the last committed and last purged
+    /// entries, and store identities.
     Meta,
     /// Raft log entries, keyed by big-endian index.
     Log,
@@ -68,7 +69,7 @@ impl Batch {
 pub enum Error {
     #[error("the Raft store in {path} cannot be opened: {reason}")]
     Open { path: String, reason: String },
-    /// The node must not continue with this store.
+    /// The Raft store is corrupt. The node must not continue with it.
     #[error(
         "the Raft store is damaged ({what}): {reason}; stop this node, check its disk, and bring \
          it back as a new controller under a new node id"

@@ -149,7 +149,7 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         })))
     }
 
-    /// Returns `true` if no vote or entry was ever stored.
+    /// Returns `true` if the Raft store has never held a vote or a log entry.
     pub fn is_empty(&self) -> bool {
         let tail = self.tail();
         tail.vote.is_none() && tail.last().is_none()

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use crate::types::{Entry, LogId, Vote};
 
-/// Cache limits for entries that are already on disk.
+/// Maximum number of Raft log entries that stay cached in memory after they were written to disk.
 const CACHE_ENTRIES_MAX: usize = 1024;
 const CACHE_BYTES_MAX: usize = 1 << 20;
 

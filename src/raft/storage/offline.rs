@@ -55,7 +55,7 @@ pub struct StoreContents {
     pub peers: BTreeMap<u64, StoreId>,
     /// All nodes of the last membership.
     pub nodes: BTreeMap<u64, Peer>,
-    /// State after applying the last entry.
+    /// The control plane state after applying the last entry of the Raft log.
     pub state: ControlState,
 }
 
@@ -69,7 +69,7 @@ pub enum OfflineError {
     Empty,
     #[error("this controller has not joined a group yet: its store holds no agreed state")]
     NoGroup,
-    /// The store was already retired for a different controller.
+    /// The Raft store was already retired for a recovery on a different controller.
     #[error(
         "this store was retired for {} already, and a store is retired for one controller only: \
          recover there, or state this node to be lost", .0.as_deref().unwrap_or("nobody by name")
@@ -192,18 +192,20 @@ pub fn retire(
     Ok(write_blocking(engine, batch)?)
 }
 
-/// Initial contents of a new generation.
+/// Initial contents of the Raft store for a new control plane generation, created by a recovery or
+/// restore.
 #[derive(Debug, Clone)]
 pub struct NewGeneration {
-    /// The only voter.
+    /// Node ID of the only voter in the new Raft group.
     pub node_id: u64,
-    /// Name and address of the voter.
+    /// Name and address of the only voter in the new Raft group.
     pub peer: Peer,
     /// Name of the control plane.
     pub control_plane: String,
     pub store: StoreId,
     pub generation: Generation,
-    /// Term and index of the state. Later than everything known from older generations.
+    /// Raft term and log index at which the new generation's state starts. Later than everything
+    /// known from older generations.
     pub at: (u64, u64),
     pub state: ControlState,
 }

@@ -16,7 +16,7 @@ fn checksum(space: Keyspace, key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, value)
 }
 
-/// Describes a key for an error message.
+/// Formats a key of the Raft store for an error message.
 fn describe_key(space: Keyspace, key: &[u8]) -> String {
     match (space, <[u8; 8]>::try_from(key)) {
         (Keyspace::Log, Ok(index)) => format!("log entry {}", u64::from_be_bytes(index)),
@@ -32,7 +32,8 @@ pub fn add_checksum(space: Keyspace, key: &[u8], value: &[u8]) -> Vec<u8> {
     raw
 }
 
-/// Verifies and strips the checksum added by [`add_checksum`]. Returns [`Error::Corrupt`] on a mismatch.
+/// Verifies and strips the checksum added by [`add_checksum`]. Returns [`Error::Corrupt`] on a
+/// mismatch.
 pub fn verify_checksum<'a>(space: Keyspace, key: &[u8], raw: &'a [u8]) -> Result<&'a [u8], Error> {
     let corrupt =
         |reason: &str| Error::Corrupt { what: describe_key(space, key), reason: reason.to_owned() };

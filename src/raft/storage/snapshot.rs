@@ -27,7 +27,8 @@ const KEY: &[u8] = b"snapshot";
 const LEVEL_HEADER: &str = "\"the control plane uses features that this version of hanode does not know: \
                     install the version that runs on the other nodes\"\n";
 
-/// The part of a state that is parsed first, because the rest may be from a later version.
+/// Only the feature level of a serialized control plane state. It is parsed first, because the rest
+/// may be from a later release.
 #[derive(Deserialize)]
 struct LevelOnly {
     #[serde(default)]

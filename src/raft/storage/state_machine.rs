@@ -27,16 +27,18 @@ use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// Maximum number of entries applied between publications, so that a long catch-up shows progress.
+/// Maximum number of Raft entries applied before the state is published to subscribers, so that a
+/// long catch-up shows progress.
 const PUBLISH_ENTRIES_MAX: usize = 64;
 
-/// The state as of an applied entry.
+/// The control plane state as of the last applied Raft log entry.
 #[derive(Debug, Clone, Default)]
 pub struct AppliedState {
     pub state: Arc<ControlState>,
     /// Index of the last applied entry; also 0 before the first.
     pub index: u64,
-    /// Raft term of that entry. Never a fencing token.
+    /// Raft term of the last applied entry. It must not be used as a fencing token for PostgreSQL
+    /// primaries.
     pub term: u64,
 }
 
@@ -113,7 +115,8 @@ impl StateMachine {
         }
     }
 
-    /// Publishes the state before replying, so that a client reads its own write.
+    /// Publishes the applied state to subscribers before replying to proposals, so that a client
+    /// reads its own write.
     fn publish<RT: AsyncRuntime>(
         &mut self,
         replies: &mut Vec<(ApplyResponder<TypeConfig<RT>>, CommandReply)>,
@@ -217,7 +220,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
     }
 }
 
-/// Serializes and stores the state as of the builder's creation.
+/// Builds and stores a Raft snapshot of the control plane state as of this builder's creation.
 pub struct SnapshotBuilder<RT> {
     state: Arc<ControlState>,
     meta: SnapshotMeta,

@@ -43,7 +43,7 @@ pub struct NodeIdentity {
     pub control_plane: String,
     pub node_id: u64,
     pub store: StoreId,
-    /// The generation that this node belongs to.
+    /// Tracks the control plane generation that this node belongs to.
     pub(crate) standing: GenerationTracker,
     /// Highest feature level that this node supports.
     pub level: FeatureLevel,
@@ -63,7 +63,7 @@ pub enum PeerCallError {
     /// No reply arrived.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// One side rejected the other.
+    /// The peer rejected this node's request, or this node rejected the peer's reply.
     #[error(transparent)]
     Refused(#[from] PeerRefusal),
 }
@@ -82,7 +82,8 @@ pub struct PeerCaller<T> {
 }
 
 impl<T: Transport> PeerCaller<T> {
-    /// `members` holds the configured peer addresses.
+    /// Creates the client for Raft RPCs to other controllers. `members` holds the configured peer
+    /// addresses.
     pub fn new(
         transport: T,
         identity: NodeIdentity,
@@ -101,8 +102,8 @@ impl<T: Transport> PeerCaller<T> {
         }
     }
 
-    /// Returns the shared fitness state. While it is `quiet`, nothing is sent that a follower could
-    /// take for a heartbeat.
+    /// Returns the shared state of whether this node is able to be Raft leader. While it reports a
+    /// lost quorum, nothing is sent that a follower could take for a heartbeat.
     pub(crate) fn fitness(&self) -> fitness::SharedFitness {
         self.fitness.clone()
     }
@@ -230,7 +231,8 @@ impl<T: Transport, A> PeerClient<T, A> {
         answer.await.map(|(_, reply)| reply).map_err(|e| self.rpc_error(e, option, action))
     }
 
-    /// Waits for openraft's hard timeout, because the voter must persist its vote before replying.
+    /// Sends a Raft vote request to the peer. Waits for openraft's hard timeout, because the voter
+    /// must persist its vote before replying.
     async fn request_vote<RT: AsyncRuntime>(
         &self,
         method: Method,
@@ -351,7 +353,8 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>>
         self.request_vote(Method::Vote, &rpc, &option).await
     }
 
-    /// The default implementation grants without contacting the peer, which would defeat Pre-Vote.
+    /// Asks the peer whether it would grant a Raft vote. openraft's default implementation grants
+    /// without contacting the peer, which would defeat Pre-Vote.
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig<RT>>,

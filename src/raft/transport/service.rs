@@ -33,7 +33,7 @@ pub(crate) type RaftCore<RT> = Raft<TypeConfig<RT>, StateMachine>;
 type Reply = Result<Vec<u8>, PeerRefusal>;
 type SnapshotReply<RT> = ChunkReply<SnapshotResponse<TypeConfig<RT>>>;
 
-/// Time limit for serving a request. The caller has timed out long before.
+/// Timeout for serving a peer's Raft RPC. The caller has timed out long before.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a disk probe that a peer requests; about the same as for a vote.
 const DISK_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -112,7 +112,8 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         self.0.applied.get().map(|applied| applied.get().state.nodes.clone()).unwrap_or_default()
     }
 
-    /// Starts serving Raft requests in addition to hellos.
+    /// Starts passing peers' Raft requests to the Raft core. Until then, only hello RPCs are
+    /// served.
     pub(crate) fn serve_core(
         &self,
         core: RaftCore<RT>,

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Peer;
 
-/// Maximum message size in bytes, for requests and replies.
+/// Maximum size in bytes of a Raft request or reply between controllers.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Size of a snapshot chunk in bytes.
 pub const CHUNK_BYTES: usize = 1 << 20;
@@ -26,7 +26,8 @@ pub const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
 /// The RPCs between controllers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Method {
-    /// Exchanges identities, including the store under which the peer knows the caller.
+    /// Exchanges node identities, including the Raft store ID that the peer remembers for the
+    /// caller.
     Hello,
     /// Appends entries; also the heartbeat.
     Append,
@@ -72,7 +73,7 @@ pub enum TransportError {
 pub struct StoreId(String);
 
 impl StoreId {
-    /// Formats 16 random bytes.
+    /// Creates a store ID from 16 random bytes, as hexadecimal digits.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(hex::encode(bytes))
     }
@@ -122,18 +123,18 @@ pub enum PeerRefusal {
     /// The request was addressed to another node.
     #[error("node {node} answers at this address")]
     WrongNode {
-        /// The node that replied.
+        /// ID of the node that received the misaddressed request.
         node: u64,
     },
     /// The peer knows the caller's node ID under another store: the caller's disk was wiped or
     /// replaced.
     #[error("the peer knows node {node} with {known:?}, not with {got:?}")]
     OtherStore {
-        /// The caller.
+        /// Node ID of the caller whose Raft store has changed.
         node: u64,
-        /// The store that the peer knows.
+        /// The Raft store ID that the peer remembers for the caller.
         known: StoreId,
-        /// The caller's current store.
+        /// The Raft store ID that the caller sent.
         got: StoreId,
     },
     #[error("node {node} was removed from the control plane")]
@@ -145,7 +146,8 @@ pub enum PeerRefusal {
     Malformed(String),
 }
 
-/// The body of a hello request.
+/// The body of a hello request, with which controllers exchange identities and compare their
+/// initial members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// Digest of the initial members that the caller is configured with.
@@ -204,17 +206,17 @@ pub struct SnapshotChunk<M> {
 /// The reply to a snapshot chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkReply<R> {
-    /// Requests the chunk at this offset.
+    /// The receiver asks for the next snapshot chunk, starting at this byte offset.
     Continue(u64),
     /// The snapshot was installed, or rejected because of a higher vote.
     Done(R),
 }
 
-/// Parts of a decoded message.
+/// A decoded message between controllers: header, JSON body and raw bytes.
 pub struct Message<'a> {
     pub header: Header,
     body: &'a [u8],
-    /// Raw bytes after the body.
+    /// Raw bytes after the JSON body, such as a snapshot chunk.
     pub raw: &'a [u8],
 }
 

@@ -9,19 +9,19 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-/// Base format version of all kinds.
+/// Base version of the checksummed file format of control plane snapshots and retirement receipts.
 pub(super) const VERSION: u32 = 1;
 /// Format version for a state above the first feature level. Versions that predate feature levels
 /// reject it, instead of silently dropping unknown fields.
 pub(super) const VERSION_WITH_LEVELS: u32 = 2;
-/// Maximum size of an envelope, in bytes.
+/// Maximum size of a control plane snapshot file or retirement receipt, in bytes.
 pub(super) const BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
     #[error("it is no {kind} of a control plane: its first line is not `quorate-{kind} ...`")]
     Kind {
-        /// The expected kind.
+        /// The kind of file that was expected, such as a snapshot or a receipt.
         kind: &'static str,
     },
     #[error("it is of version {got}, and this program reads up to {VERSION_WITH_LEVELS}")]

@@ -14,7 +14,8 @@ use super::recover::RecoveryRefusal;
 
 const KIND: &str = "receipt";
 
-/// The output of `hactl retire`.
+/// The output of `hactl retire`: proof that a controller's Raft store will never vote or lead
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     /// Name of the control plane.
@@ -30,8 +31,8 @@ pub struct Receipt {
     pub vote_term: u64,
     /// Term and index of the last log entry.
     pub last: (u64, u64),
-    /// The only controller for whose recovery the receipt is valid. `None` in receipts from older
-    /// versions.
+    /// The only controller on which this receipt may be used to recover the control plane. `None`
+    /// in receipts from older versions.
     #[serde(default)]
     pub beneficiary: Option<RecoveringController>,
     /// When the store was retired, by that machine's wall clock.
@@ -39,7 +40,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Looks up the voter `name` as the controller for whose recovery this store is to be retired.
+    /// Looks up the Raft voter `name` as the controller on which the control plane will be
+    /// recovered after this store is retired.
     pub fn beneficiary(
         contents: &StoreContents,
         name: &str,

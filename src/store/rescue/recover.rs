@@ -21,18 +21,19 @@ use quorate_types::WallMillis;
 use super::generation_after;
 use super::receipt::Receipt;
 
-/// The operator's assertions for a recovery.
+/// What the operator asserts about the other nodes when recovering a control plane that has lost
+/// its majority.
 #[derive(Debug, Clone, Default)]
 pub struct OperatorStatement {
     /// Receipts of retired controllers.
     pub receipts: Vec<Receipt>,
     /// Names of nodes whose machines are permanently off.
     pub lost: Vec<String>,
-    /// Whether the state lists all members that exist.
+    /// Whether the operator asserts that the recovered state lists all cluster members that exist.
     pub members_complete: bool,
     /// The operator's name.
     pub by: String,
-    /// Time of the statement.
+    /// When the operator requested the control plane recovery.
     pub at: WallMillis,
 }
 
@@ -61,12 +62,12 @@ pub enum RecoveryRefusal {
     #[error("id {id} cannot be that of {name}: it is that of {holder}, and no id is used twice")]
     IdTaken {
         id: u64,
-        /// The node that was to get the ID.
+        /// Name of the node that was to be given a node ID that is already taken.
         name: String,
-        /// The node that has or had the ID.
+        /// Name of the node that has, or once had, the requested node ID.
         holder: String,
     },
-    /// This node cannot be declared lost.
+    /// The node on which the recovery runs cannot itself be declared lost.
     #[error("{0} is this node")]
     Itself(String),
     #[error("{0} is stated to be lost, and has a receipt: leave out one of them")]
@@ -82,7 +83,7 @@ pub enum RecoveryRefusal {
         .0.join(", ")
     )]
     Unaccounted(Vec<String>),
-    /// A receipt is not valid for this recovery.
+    /// A retired controller's receipt is not valid for this control plane recovery.
     #[error("the receipt of {node} does not count: {reason}")]
     Receipt { node: String, reason: String },
     /// Another node's Raft log is more up to date.
@@ -93,7 +94,7 @@ pub enum RecoveryRefusal {
     )]
     Behind {
         node: String,
-        /// Term and index of that node's last entry.
+        /// Term and index of the last Raft log entry of the node that is more up to date.
         theirs: (u64, u64),
         /// Term and index of this node's last entry.
         own: (u64, u64),
@@ -101,7 +102,7 @@ pub enum RecoveryRefusal {
 }
 
 impl RecoveryRefusal {
-    /// Returns the rule that was violated.
+    /// Returns the rule that the refused control plane recovery would have violated.
     pub fn rule(&self) -> Rule {
         match self {
             RecoveryRefusal::Superseded { .. } => rule!("recovery.newest-generation"),
@@ -123,13 +124,13 @@ impl RecoveryRefusal {
 
 #[derive(Debug, Clone)]
 pub struct RecoveryPlan {
-    /// The record added to the cluster histories.
+    /// The record of this control plane recovery that is added to each cluster's history.
     pub recovery: Recovery,
-    /// The new contents of the store.
+    /// The contents of the Raft store after the recovery.
     pub new_generation: NewGeneration,
 }
 
-/// Validates and plans a recovery from this store.
+/// Validates and plans the recovery of the control plane from a surviving controller's Raft store.
 pub fn plan(
     contents: &StoreContents,
     statement: &OperatorStatement,

@@ -16,7 +16,8 @@ use super::generation_after;
 use super::recover::{OperatorStatement, RecoveryPlan, RecoveryRefusal};
 use super::snapshot_file::{ControllerInfo, SavedSnapshot};
 
-/// Tolerated clock skew, in seconds.
+/// How far, in seconds, a generation number given for a restore may exceed the current Unix time.
+/// Generation numbers are timestamps, and a typo would use up those that later recoveries need.
 const CLOCK_SKEW_MAX_SECS: u64 = 24 * 60 * 60;
 
 /// Validates and plans a restore of `saved` on the controller `node`. `store` is a new store ID.

@@ -25,10 +25,10 @@ pub struct SavedSnapshot {
     pub generation: Generation,
     /// The node that took the snapshot.
     pub node: String,
-    /// Whether that node was the leader and confirmed its leadership. Otherwise the state may be
-    /// stale.
+    /// Whether the node that took the snapshot was the Raft leader and confirmed its leadership.
+    /// Otherwise the state may be stale.
     pub from_leader: bool,
-    /// When the snapshot was taken, by that node's wall clock.
+    /// When the snapshot was taken, by the wall clock of the node that took it.
     pub at: WallMillis,
     /// Raft term of the last included entry.
     pub term: u64,
@@ -48,14 +48,15 @@ pub enum FileError {
 }
 
 impl SavedSnapshot {
-    /// Returns the file content.
+    /// Serializes the control plane snapshot as the content of a snapshot file.
     pub fn encode(&self) -> Result<Vec<u8>, EnvelopeError> {
         let first = self.state.level.is_first();
         let version = if first { envelope::VERSION } else { envelope::VERSION_WITH_LEVELS };
         envelope::encode((KIND, version), self)
     }
 
-    /// Parses file content. Rejects a state of an unsupported feature level.
+    /// Parses the content of a control plane snapshot file. Rejects a state of an unsupported
+    /// feature level.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         let saved: Self = envelope::decode(KIND, bytes)?;
         let (level, known) = (saved.state.level, FeatureLevel::KNOWN);
@@ -76,7 +77,7 @@ impl SavedSnapshot {
     }
 }
 
-/// Reads a file, up to the size limit.
+/// Reads a file's bytes, up to the size limit for snapshot files.
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let io = |source| FileError::Io { path: path.to_owned(), source };
     let mut bytes = Vec::new();

@@ -104,7 +104,8 @@ impl Schedulers {
         read_status(&self.members[0]).log_wanted.unwrap_or_default()
     }
 
-    /// Waits until the primary reports the present as recoverable although it has not archived its newest WAL.
+    /// Waits until the primary reports the present as recoverable although it has not archived its
+    /// newest WAL.
     async fn wait_until_deferred(&self, primary: &Postgres) {
         let started = Instant::now();
         loop {
@@ -210,7 +211,8 @@ async fn only_probe_and_checkpoint_wal_is_deferred() {
         }
     };
 
-    // The server itself can write something else at any time, so one success in several attempts counts.
+    // The server itself can write something else at any time, so one success in several attempts
+    // counts.
     let started = Instant::now();
     loop {
         a.psql("CHECKPOINT");

@@ -31,8 +31,8 @@ fn flush_lsn(server: &Postgres) -> Lsn {
     server.psql("SELECT pg_current_wal_flush_lsn()").parse().unwrap()
 }
 
-/// Takes two base backups with WAL around them, expires the first, and restores to the end of the WAL. Returns the
-/// writer's repository and the number of backups that it still has.
+/// Takes two base backups with WAL around them, expires the first, and restores to the end of the
+/// WAL. Returns the writer's repository and the number of backups that it still has.
 async fn back_up_expire_and_restore(config: &RepositoryConfig) -> (Repositories, usize) {
     let server = Postgres::primary();
     let [cluster, system, control_plane] = ["main", "7", "test"].map(str::to_owned);

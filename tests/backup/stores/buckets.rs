@@ -185,7 +185,8 @@ async fn a_backup_that_cannot_be_deleted_keeps_its_data() {
     repositories.remove_in_order(&backup, &packs).await.unwrap();
     assert_eq!(server.state().objects.len(), 2);
     server.state().intercept = None;
-    // The operator may have decided to keep the backup since, so the refused deletion is not repeated.
+    // The operator may have decided to keep the backup since, so the refused deletion is not
+    // repeated.
     repositories.remove(&names(&["wal/1"])).await.unwrap();
     assert_eq!(server.state().objects.len(), 2);
     repositories.remove_in_order(&backup, &packs).await.unwrap();

@@ -7,7 +7,8 @@ use super::*;
 const FAR_FUTURE: &str = "2999-01-01T00:00:00Z";
 const EXPIRED: &str = "2001-01-01T00:00:00Z";
 
-/// A store that accepts one session token, a mock that issues credentials, and a file with the token for that mock.
+/// A store that accepts one session token, a mock that issues credentials, and a file with the
+/// token for that mock.
 struct CredentialsFixture {
     store: MockStore,
     issuer: MockStore,
@@ -17,7 +18,8 @@ struct CredentialsFixture {
 }
 
 impl CredentialsFixture {
-    /// `issue` gets a request, the session token and its expiration, and returns the body of the response.
+    /// `issue` gets a request, the session token and its expiration, and returns the body of the
+    /// response.
     fn new(issue: fn(&Request, &str, &str) -> Option<String>) -> Self {
         let (store, issuer) = (MockStore::start(SECRET), MockStore::start(""));
         let session = Arc::new(Mutex::new(("first", FAR_FUTURE)));
@@ -47,8 +49,8 @@ impl CredentialsFixture {
         std::fs::write(self.dir.path().join("token"), token).unwrap();
     }
 
-    /// The only way in which tests set `credentials`. It always sets `credentials_endpoint`, which takes precedence
-    /// over the environment and over the default addresses.
+    /// The only way in which tests set `credentials`. It always sets `credentials_endpoint`, which
+    /// takes precedence over the environment and over the default addresses.
     fn config(&self, credentials: &str) -> RepositoryConfig {
         RepositoryConfig {
             account: None,
@@ -61,7 +63,8 @@ impl CredentialsFixture {
         }
     }
 
-    /// Checks that credentials are used, cached, and replaced when the store refuses them or they expire.
+    /// Checks that credentials are used, cached, and replaced when the store refuses them or they
+    /// expire.
     async fn check(&self, credentials: &str, requests_per_fetch: usize) {
         assert_store_works(self.config(credentials)).await;
         assert_eq!(self.issuer.count(""), requests_per_fetch);

@@ -69,7 +69,8 @@ async fn assert_store_works(config: RepositoryConfig) {
     assert!(exercise_store(open(&[config], 1)).await, "an existing object was overwritten");
 }
 
-/// Returns false if the store ignores conditional writes. That is tolerable, because no name is used twice.
+/// Returns false if the store ignores conditional writes. That is tolerable, because no name is
+/// used twice.
 async fn exercise_store(repositories: Repositories) -> bool {
     let repositories = repositories.with_prefix("main/7");
     for name in ["wal/1", "wal/2", "wal/3", "pack/1", "wal/4/x"] {

@@ -71,7 +71,8 @@ impl Proxy {
     }
 }
 
-/// Serves the store over TLS with a self-signed certificate. Returns its address and the certificate's file.
+/// Serves the store over TLS with a self-signed certificate. Returns its address and the
+/// certificate's file.
 fn serve_tls(server: &MockStore, dir: &Path) -> (SocketAddr, PathBuf) {
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=store \
                      -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE \
@@ -138,7 +139,8 @@ async fn a_host_without_ca_certificates_needs_them_only_for_https() {
     const CHILD: &str = "QUORATE_TEST_WITHOUT_CA";
     let dir = tempfile::tempdir().unwrap();
     if std::env::var_os(CHILD).is_none() {
-        // The environment decides where the system's certificates are, so the test runs again in a new process.
+        // The environment decides where the system's certificates are, so the test runs again in a
+        // new process.
         let mut child = Command::new(std::env::current_exe().unwrap());
         child
             .args(["--exact", "network::a_host_without_ca_certificates_needs_them_only_for_https"]);

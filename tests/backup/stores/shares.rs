@@ -8,7 +8,8 @@ use futures_util::future::join_all;
 
 use super::*;
 
-/// Makes system calls of this thread, and of the threads that it starts, fail with these error numbers.
+/// Makes system calls of this thread, and of the threads that it starts, fail with these error
+/// numbers.
 fn fail_system_calls(calls: &[(libc::c_long, i32)]) {
     let instruction = |code: u32, k, jf| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let mut filter = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];

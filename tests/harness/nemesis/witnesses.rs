@@ -114,8 +114,8 @@ pub(super) async fn revert_member(cluster: &Cluster) -> Option<()> {
     let receivers = freeze_other_receivers(cluster, node).await;
     cluster.wait_for_rows(20).await;
     tokio::time::sleep(REPORT_DELAY).await;
-    // Only the leader can detect a revert, so the primary's controller has to continue voting. Its PostgreSQL cannot
-    // restart without the control file.
+    // Only the leader can detect a revert, so the primary's controller has to continue voting. Its
+    // PostgreSQL cannot restart without the control file.
     let primary = cluster.primary().await;
     let control = primary.data_dir().join("global/pg_control");
     let hidden = control.with_extension("hidden");
@@ -136,7 +136,8 @@ pub(super) async fn revert_member(cluster: &Cluster) -> Option<()> {
     Some(())
 }
 
-/// Starts a copy of a standby's data directory while the standby is stopped, so that the copy could take its slot.
+/// Starts a copy of a standby's data directory while the standby is stopped, so that the copy could
+/// take its slot.
 pub(super) async fn clone_standby(cluster: &Cluster) -> Option<()> {
     let node = choose_standby(cluster).await?;
     let data = cluster.dir().join("clone");

@@ -133,7 +133,8 @@ async fn backup_status(cluster: &Cluster) -> Option<serde_json::Value> {
     Some(status["clusters"][0]["backups"].clone())
 }
 
-/// Whether a failed test restore is reported. The alarm about the damaged backup itself stays until that expires.
+/// Whether a failed test restore is reported. The alarm about the damaged backup itself stays until
+/// that expires.
 async fn has_test_restore_alarm(cluster: &Cluster) -> Option<bool> {
     let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
     let members = status["clusters"][0]["members"].as_array()?;

@@ -1,4 +1,5 @@
-//! Backups across privilege boundaries: links in PGDATA, a change of the secret, and a repository that goes missing.
+//! Backups across privilege boundaries: links in PGDATA, a change of the secret, and a repository
+//! that goes missing.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -1,4 +1,5 @@
-//! Network faults that leave most links working: slow replies, one broken link, blocked replication.
+//! Network faults that leave most links working: slow replies, one broken link, blocked
+//! replication.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! A cluster that backs up to a real S3 server, from the configuration file to a restore. `make test-s3` runs this.
+//! A cluster that backs up to a real S3 server, from the configuration file to a restore. `make
+//! test-s3` runs this.
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, config, free_port, restored, until};
 use quorate_servers::minio::{KMS_KEY, Minio, SECRET};

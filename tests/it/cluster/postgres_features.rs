@@ -1,5 +1,5 @@
-//! Ordinary PostgreSQL tools and features on a managed cluster: dumps, subscriptions, slots, unlogged tables,
-//! transaction ID wraparound, and base backups that fail.
+//! Ordinary PostgreSQL tools and features on a managed cluster: dumps, subscriptions, slots,
+//! unlogged tables, transaction ID wraparound, and base backups that fail.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;

@@ -68,8 +68,8 @@ impl Installation {
         let original = postgres_program("postgres").canonicalize().expect("postgres");
         let prefix = original.ancestors().nth(2).expect("a prefix");
         let root = cluster.dir().join(format!("pg-{}", node.name));
-        // PostgreSQL finds its other directories relative to the executable. Debian keeps the shared
-        // files outside of the prefix.
+        // PostgreSQL finds its other directories relative to the executable. Debian keeps the
+        // shared files outside of the prefix.
         let own = match prefix.ancestors().nth(3).filter(|_| !prefix.join("share").exists()) {
             Some(usr) => {
                 std::fs::create_dir(&root).expect("mkdir");

@@ -1,5 +1,5 @@
-//! Standby clusters: the cluster moves to another data center and back without losing a commit. Neither data center can
-//! see the other's files, and their members have different names and paths.
+//! Standby clusters: the cluster moves to another data center and back without losing a commit.
+//! Neither data center can see the other's files, and their members have different names and paths.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

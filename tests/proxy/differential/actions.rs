@@ -277,7 +277,8 @@ impl ActionChooser<'_> {
         }
         // The data follows without waiting for CopyInResponse.
         if rejected {
-            // The server takes a while to discard these, which separates the replies to the two Syncs.
+            // The server takes a while to discard these, which separates the replies to the two
+            // Syncs.
             requests.push(Request::CopyRows(20_000));
         }
         requests.extend(self.end_copy());
@@ -303,7 +304,8 @@ impl ActionChooser<'_> {
         Action::Exchange(self.end_copy(), wait)
     }
 
-    /// The unanswered messages commit nothing, because the proxy may cancel them where PostgreSQL completes them.
+    /// The unanswered messages commit nothing, because the proxy may cancel them where PostgreSQL
+    /// completes them.
     fn disconnect(&mut self) -> Action {
         let mut unanswered = match (self.session.phase, self.random.below(4)) {
             _ if self.session.retired || !self.features.contains(&Feature::Disconnects) => vec![],

@@ -93,7 +93,8 @@ impl Cluster {
         admin.query("ALTER SYSTEM SET autovacuum = off");
         let standby = with_standby.then(|| primary.standby());
         if with_standby {
-            // A standby may lag behind other clients' writes. Without lag, every read has one correct answer.
+            // A standby may lag behind other clients' writes. Without lag, every read has one
+            // correct answer.
             admin.query("ALTER SYSTEM SET synchronous_commit = remote_apply");
             admin.query("ALTER SYSTEM SET synchronous_standby_names = '*'");
         }

@@ -1,7 +1,7 @@
 //! Generates the program of a seed while it runs on direct connections.
 //!
-//! PostgreSQL's replies tell the generator which clients are in a transaction. It never lets more of them need a
-//! server connection than the pool has, so no step waits for another client.
+//! PostgreSQL's replies tell the generator which clients are in a transaction. It never lets more
+//! of them need a server connection than the pool has, so no step waits for another client.
 
 use std::collections::VecDeque;
 
@@ -145,7 +145,8 @@ impl Generator {
         }
     }
 
-    /// All clients leave. New ones then fill the pool, which proves that it has lost no slot, and read the tables.
+    /// All clients leave. New ones then fill the pool, which proves that it has lost no slot, and
+    /// read the tables.
     fn plan_epilogue(&mut self) {
         let leave = || Action::Disconnect { unanswered: vec![Request::Terminate], cut: 0 };
         let mut push = |client, action| self.epilogue.push_back(Step { client, action });

@@ -1,7 +1,7 @@
 //! Differential test of the proxy, with PostgreSQL as the oracle.
 //!
-//! Each seed generates a program of interleaved clients. It runs once on direct connections and once on a port of
-//! the proxy. The replies must be equal, apart from the list in [`allowed`].
+//! Each seed generates a program of interleaved clients. It runs once on direct connections and
+//! once on a port of the proxy. The replies must be equal, apart from the list in [`allowed`].
 //!
 //! `QUORATE_DIFFERENTIAL_FROM` and `QUORATE_DIFFERENTIAL_SEEDS` choose a range of seeds.
 //! `QUORATE_DIFFERENTIAL_SEED` runs one seed and prints all steps up to a difference.
@@ -37,7 +37,8 @@ fn option(name: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("{name} is {value:?}; set it to a whole number")))
 }
 
-/// The longest wait for a reply or a condition. A shorter one speeds up a campaign in which many seeds hang.
+/// The longest wait for a reply or a condition. A shorter one speeds up a campaign in which many
+/// seeds hang.
 fn timeout() -> Duration {
     Duration::from_secs(option("TIMEOUT").unwrap_or(20))
 }

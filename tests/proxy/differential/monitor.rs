@@ -59,7 +59,8 @@ impl Monitor {
         Ok(())
     }
 
-    /// Checks that every backend waits for its client or sleeps, and that at most `busy` are not idle.
+    /// Checks that every backend waits for its client or sleeps, and that at most `busy` are not
+    /// idle.
     pub fn check_transactions(&mut self, busy: usize) -> Result<(), String> {
         let working =
             self.queries_where("(wait_event = 'ClientRead' OR wait_event = 'PgSleep' AND query ~ 'client') IS NOT TRUE");

@@ -158,7 +158,8 @@ pub fn record(cluster: &mut Cluster, seed: u64) -> Program {
     Program { features: generator.features, records }
 }
 
-/// With `until_drained`, also waits the seconds until the proxy has closed the connections that no client needs.
+/// With `until_drained`, also waits the seconds until the proxy has closed the connections that no
+/// client needs.
 pub fn replay(
     cluster: &mut Cluster,
     port: Port,

@@ -48,7 +48,8 @@ pub struct Session {
     pub arguments: BTreeMap<&'static str, Option<String>>,
     /// The unnamed statement may be a COPY or a sleep, which an ordinary step must not execute.
     pub unnamed_is_reserved: bool,
-    /// The statement with date literals is prepared, and the settings that it depends on are unchanged since.
+    /// The statement with date literals is prepared, and the settings that it depends on are
+    /// unchanged since.
     pub literal_is_stable: bool,
     /// A statement pins its session once the settings under which it was parsed have changed.
     pub has_parsed: bool,

@@ -1,12 +1,12 @@
 //! The SQL that programs are made of. `schema.sql` defines the objects.
 //!
-//! In a template, `{a|b}` is a random choice and `#` is the client's number. No statement here waits for a lock
-//! of another client.
+//! In a template, `{a|b}` is a random choice and `#` is the client's number. No statement here
+//! waits for a lock of another client.
 
 use crate::random::Random;
 
-/// A part of the vocabulary. Each seed uses a random subset, so that related statements meet often and a fault in
-/// one part does not hide those in others.
+/// A part of the vocabulary. Each seed uses a random subset, so that related statements meet often
+/// and a fault in one part does not hide those in others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
     Basic,
@@ -303,8 +303,8 @@ impl Statement {
         Statement { sql: expand(sql), argument: argument.map(expand), pins, preparable }
     }
 
-    /// Whether SQL `EXECUTE` may run it. PostgreSQL can terminate the session if that runs other kinds of
-    /// statements, which only the protocol can prepare.
+    /// Whether SQL `EXECUTE` may run it. PostgreSQL can terminate the session if that runs other
+    /// kinds of statements, which only the protocol can prepare.
     pub fn is_executable_by_sql(&self) -> bool {
         ["SELECT ", "INSERT ", "UPDATE "].iter().any(|keyword| self.sql.starts_with(keyword))
     }

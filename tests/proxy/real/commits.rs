@@ -108,7 +108,8 @@ impl StalledPrimary {
         self.until_backends(1, "wait_event = 'SyncRep' AND query LIKE '%barrier%'").await;
     }
 
-    /// Repeats the insert in another session, which PostgreSQL acknowledges at once, and checks that the proxy does not.
+    /// Repeats the insert in another session, which PostgreSQL acknowledges at once, and checks
+    /// that the proxy does not.
     async fn held_repetition(&self, client: &Arc<Client>) -> JoinHandle<Outcome> {
         assert_eq!(query_value(&self.admin, COUNT).await, "1");
         let mut repetition = run(client, &format!("{INSERT} -- again"));

@@ -369,7 +369,8 @@ async fn rules_change_when_postgresql_reloads_them() {
     fixture.set_rules(PROXY).await;
     agree(&other, false).await;
     assert_eq!(other.result(lax.proxy.rw).await, Ok(()));
-    // The proxy replaces a dead connection to its member at once, whatever settings the superuser has.
+    // The proxy replaces a dead connection to its member at once, whatever settings the superuser
+    // has.
     let disturb = "ALTER ROLE postgres SET search_path = none; ALTER ROLE postgres SET role = app; \
                    SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'hanode proxy'";
     fixture.admin.batch_execute(disturb).await.expect("the changes");

@@ -13,7 +13,8 @@ pub(super) struct PoolFixture {
 }
 
 impl PoolFixture {
-    /// The pool has one connection, unless `change` says otherwise. The user owns what `schema` creates.
+    /// The pool has one connection, unless `change` says otherwise. The user owns what `schema`
+    /// creates.
     pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> PoolFixture {
         let primary = Postgres::primary();
         quorate_servers::proxied_postgres::psql(primary.port, "", schema).expect("a schema");

@@ -283,7 +283,8 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     );
     pooled.administer("COMMIT").await;
 
-    // No connection can be given this role any more. The statement must not run as the user instead.
+    // No connection can be given this role any more. The statement must not run as the user
+    // instead.
     let client = pooled.client("SET ROLE reader").await;
     pooled.interpose().await;
     pooled.administer("REVOKE reader FROM app").await;

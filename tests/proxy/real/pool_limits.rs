@@ -139,7 +139,8 @@ async fn idle_clients_are_disconnected() {
 async fn a_pipeline_continues_behind_a_reply_that_the_client_reads_late() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let mut client = sessions::RawClient::connect(pooled.port).await;
-    // After a second the session is due for an inspection, and the proxy stops at each batch boundary.
+    // After a second the session is due for an inspection, and the proxy stops at each batch
+    // boundary.
     assert_eq!(client.exchange(&[(frontend::QUERY, b"BEGIN; SELECT pg_sleep(1.1)\0")]).await, "");
     client.send(&[(frontend::QUERY, &b"SELECT repeat('x', 30000)\0"[..]); 1000]).await;
     let count = "SELECT max(query_start)::text FROM pg_stat_activity WHERE usename = 'app'";

@@ -11,7 +11,8 @@
 //!   persisted.
 //!
 //! Two faults violate these guarantees, for experiments that must be evaluated separately:
-//! reporting a sync without doing it ([`Disk::set_fake_sync`]) and keeping part of a batch ([`Disk::set_torn_writes`]).
+//! reporting a sync without doing it ([`Disk::set_fake_sync`]) and keeping part of a batch
+//! ([`Disk::set_torn_writes`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,8 +1,8 @@
 //! Fault injection: executes the faults and operator actions of a plan.
 //!
-//! [`FaultInjector`] decides when each fault starts and ends and which node it targets. Faults overlap in
-//! any order, so a node's state is always recomputed from all active faults. Every fault ends at
-//! the plan's horizon.
+//! [`FaultInjector`] decides when each fault starts and ends and which node it targets. Faults
+//! overlap in any order, so a node's state is always recomputed from all active faults. Every fault
+//! ends at the plan's horizon.
 //!
 //! Submodules cover network faults, node faults, target and trigger resolution, and operator
 //! actions.

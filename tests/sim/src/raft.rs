@@ -1,8 +1,8 @@
 //! Raft interface of the simulated controllers: production Raft, or a simplified consensus model in
 //! fast runs.
 //!
-//! The production controller and RPC code see one [`RaftHandle`] with the same methods and results as
-//! the real one, and are identical in both modes.
+//! The production controller and RPC code see one [`RaftHandle`] with the same methods and results
+//! as the real one, and are identical in both modes.
 
 mod fast_consensus;
 mod fast_handle;

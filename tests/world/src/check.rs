@@ -2,8 +2,8 @@
 //! applied.
 //!
 //! They check durability and ordering of writes, the single-writer rule, agreement on the
-//! replicated state, and convergence at the end. [`RunChecker`] combines them. No checker depends on
-//! implementation details.
+//! replicated state, and convergence at the end. [`RunChecker`] combines them. No checker depends
+//! on implementation details.
 
 mod agreement;
 mod convergence;

@@ -3,9 +3,10 @@
 //! and crashes.
 //!
 //! The model is pure: it reads no clock and has no randomness of its own. Time is a parameter. Work
-//! that takes time becomes due later ([`server::Server::next_due`]), with durations drawn from a stream
-//! seeded by the world. Servers exchange values ([`replication_protocol::ReplicationMessage`]), and the code that transports
-//! them decides what is delayed or lost.
+//! that takes time becomes due later ([`server::Server::next_due`]), with durations drawn from a
+//! stream seeded by the world. Servers exchange values
+//! ([`replication_protocol::ReplicationMessage`]), and the code that transports them decides what
+//! is delayed or lost.
 //!
 //! Submodules model the data directory, each server process, the external tools (`pg_basebackup`,
 //! `pg_rewind` and single-user mode), the status views and the guard. A test harness connects a few

@@ -155,7 +155,7 @@ impl Maintenance for MockDatabase {
 
 type TestWorker = fixture::TestWorker<MockDatabase>;
 
-/// Member `a` and its simulated disks.
+/// Test harness: the cluster member `a` and its simulated disks.
 struct Harness {
     bench: Bench,
     database: Arc<MockDatabase>,

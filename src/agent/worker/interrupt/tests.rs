@@ -31,11 +31,11 @@ type Outcome<T> = std::result::Result<T, Error>;
 struct HangingDatabase {
     tree: watch::Sender<ProcessTree>,
     hangs_started: watch::Sender<u32>,
-    /// Recorded calls and cancellations.
+    /// Log of the calls made to the mock database, and of their cancellations.
     calls: Mutex<Vec<&'static str>>,
 }
 
-/// Records a cancellation when dropped.
+/// Logs, when dropped, that a hanging call to the mock database was canceled.
 struct DropRecorder<'a>(&'a HangingDatabase);
 
 impl Drop for DropRecorder<'_> {
@@ -190,7 +190,7 @@ impl Maintenance for HangingDatabase {
 
 type TestWorker = fixture::TestWorker<HangingDatabase>;
 
-/// Member `a` and the handles that drive its worker.
+/// Test harness: the cluster member `a` and the handles that drive its reconciliation worker.
 struct Harness {
     bench: Bench,
     database: Arc<HangingDatabase>,

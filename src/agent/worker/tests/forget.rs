@@ -32,7 +32,7 @@ use crate::{disk_usage, lease_renewal};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
-/// Configured behavior and recorded state of the mock.
+/// Configured behavior and recorded state of the mock database.
 struct MockState {
     sealed: Outcome<SealedWalEnd>,
     disk: &'static str,
@@ -151,7 +151,7 @@ fn ample_space() -> DiskUsage {
     DiskUsage { disks, data_path: "/main".to_owned(), ..DiskUsage::default() }
 }
 
-/// Member `a` in a cluster whose primary is `b`, in epoch 2.
+/// Test harness: member `a` in a cluster whose primary is `b`, in epoch 2.
 struct Harness {
     bench: Bench,
     database: Arc<MockDatabase>,

@@ -40,7 +40,8 @@ const GAP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// s.
 const ERROR_GRACE: Duration = Duration::from_secs(45);
 
-/// The two sources of the configuration that the server runs with.
+/// The two sources of a standby cluster's configuration: the backup repository and the local
+/// control plane.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SpecSources {
     pub(super) local: Option<CurrentSpec>,
@@ -48,16 +49,18 @@ pub(super) struct SpecSources {
 }
 
 impl SpecSources {
-    /// The configuration that a promotion would give the cluster. Without both sources the hba rules are unknown.
+    /// The configuration that a promotion would give the cluster. Without both sources the hba
+    /// rules are unknown.
     pub(super) fn merged(&self) -> Option<ClusterSpec> {
         Some(self.stored.as_ref()?.merge_into(self.local.as_ref()?.destination()).spec)
     }
 }
 
-/// The state that the loops share.
+/// State shared by the loops that poll the standby server, the control plane and the backup
+/// repository.
 struct MonitorState {
     sources: SpecSources,
-    /// The merged configuration.
+    /// The cluster configuration, merged from the backup repository and the local control plane.
     spec: Option<ClusterSpec>,
     /// The control plane that owns the repository.
     owner: String,
@@ -67,7 +70,7 @@ struct MonitorState {
     stream_problem: Option<String>,
 }
 
-/// Monitors one run of the server.
+/// Monitors the PostgreSQL server of a standby cluster member from its start until it must stop.
 pub(super) struct StandbyMonitor<'a> {
     pub(super) follower: &'a StandbyClusterTask,
     pub(super) primary: &'a PrimaryCluster,
@@ -293,7 +296,7 @@ pub(super) struct ArchiveEnd {
     pub(super) backup_time: WallMillis,
 }
 
-/// The lag in bytes and in milliseconds.
+/// Returns the standby cluster member's replay lag, in bytes and in milliseconds.
 fn lag(
     sample: &ReplaySample,
     end: ArchiveEnd,

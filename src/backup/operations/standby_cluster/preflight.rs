@@ -29,14 +29,15 @@ use crate::wal::WalRange;
 
 /// How long the agent may take to report the stopped data directory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The adoption's rule against a standby's data. The promotion itself resolves it.
+/// Name of the adoption check that rejects a standby's data directory. The promotion itself
+/// resolves that condition.
 const STANDBY_RULE: &str = "adopt.standby";
 
 /// The configuration that the promoted cluster gets.
 pub(super) struct PromotionConfig {
     current: CurrentSpec,
     stored: Option<StoredSpec>,
-    /// The values of `--set`.
+    /// PostgreSQL parameters given with `--set` for the promoted cluster.
     set: BTreeMap<String, String>,
     /// Parameters in the data directory's files, once they have been read.
     in_files: BTreeMap<String, String>,
@@ -44,7 +45,7 @@ pub(super) struct PromotionConfig {
 }
 
 impl PromotionConfig {
-    /// Reads the repository's configuration and this control plane's.
+    /// Reads the cluster configuration from both the backup repository and this control plane.
     pub(super) async fn load(
         client: &mut Client,
         context: &BackupContext,
@@ -83,7 +84,8 @@ impl PromotionConfig {
         merged
     }
 
-    /// Gives the stopped data directory the stored configuration, and overrides it where the cluster will differ.
+    /// Gives the stopped data directory the stored configuration, and overrides it where the
+    /// cluster will differ.
     pub(super) fn install(&mut self, local: &LocalClusterMember<'_>) -> Result<(), Error> {
         let (data, user) = (&local.member.data_dir, &local.user);
         let stored = self.stored.as_ref().map(|stored| &stored.spec);
@@ -124,7 +126,8 @@ impl PromotionConfig {
     }
 }
 
-/// Refuses a member that the control plane would not grant an epoch, or that could not open for writes.
+/// Refuses a member that the control plane would not grant an epoch, or that could not open for
+/// writes.
 pub(super) fn check_members(
     cluster: &v1::Cluster,
     member: &str,
@@ -150,7 +153,8 @@ fn member_problem(cluster: &v1::Cluster, member: &str, spec: &ClusterSpec) -> Op
         .then_some(Refusal::TooFewStandbys { needed, standbys })
 }
 
-/// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the token's LSN.
+/// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the token's
+/// LSN.
 pub(super) async fn rehearse(
     local: &LocalClusterMember<'_>,
     configuration: &PromotionConfig,
@@ -182,7 +186,7 @@ pub(super) async fn rehearse(
     })
 }
 
-/// Runs the adoption's checks on the stopped standby.
+/// Checks that the control plane could adopt the stopped standby's data directory.
 pub(super) async fn check_adoption(
     client: &mut Client,
     local: &LocalClusterMember<'_>,

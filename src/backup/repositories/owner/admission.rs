@@ -1,7 +1,9 @@
-//! The checks before a write: the location holds the known repository, the cluster owns it, and it has all keys.
+//! The checks before a write: the location holds the known repository, the cluster owns it, and it
+//! has all keys.
 //!
-//! A bucket charges for requests, so a check holds for a few seconds. A directory's file system can be mounted or unmounted at
-//! any time, so its check also ends as soon as its `id` or the names of its keys change.
+//! A bucket charges for requests, so a check holds for a few seconds. A directory's file system can
+//! be mounted or unmounted at any time, so its check also ends as soon as its `id` or the names of
+//! its keys change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -23,12 +25,14 @@ use crate::repositories::repository::Repository;
 use crate::repositories::store_error::{FailureKind, StoreError};
 use crate::{Error, Keys, Repositories};
 
-/// Time for which the result of a check stays valid.
+/// Time for which a check of a repository's identity, owner and keys stays valid for writes.
 const CHECK_TTL: Duration = Duration::from_secs(10);
-/// Timeout for reading a directory's fingerprint. After it, the full check reports the failure.
+/// Timeout for reading the `id` object and key names of a directory repository. After it, the full
+/// pre-write check reports the failure.
 const FINGERPRINT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The content of `id` and the names under `key/`, read directly from a directory. Empty for a bucket.
+/// The content of `id` and the names under `key/`, read directly from a directory. Empty for a
+/// bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Fingerprint {
     id: Vec<u8>,
@@ -45,31 +49,34 @@ impl Fingerprint {
     }
 }
 
-/// A check that a repository has passed.
+/// A cached successful check of a repository's identity, owner and keys.
 #[derive(Debug)]
 struct PassedCheck {
     at: Instant,
     key_count: usize,
-    /// The fingerprint from before the check.
+    /// The repository's `id` content and key names from before the check, to detect later changes.
     fingerprint: Option<Fingerprint>,
 }
 
-/// The results of the checks, by location.
+/// Cached results of the pre-write checks of identity, owner and keys, by repository location.
 #[derive(Debug, Default)]
 pub(super) struct Admissions {
     pub known: RepositoryIdentities,
     passed: BTreeMap<String, PassedCheck>,
     /// When a location was last found not to hold the known repository, and why.
     rejected: BTreeMap<String, (Instant, String)>,
-    /// The location of each admitted repository, by its ID.
+    /// The location of each repository that passed the pre-write check, by repository ID.
     locations: BTreeMap<String, String>,
-    /// An operator has accepted a new repository since this claim was made.
+    /// Whether an operator has accepted a replacement repository since this process claimed the
+    /// repositories.
     is_replaced: bool,
-    /// A check has found another owner, and that has not been handled yet.
+    /// Whether a pre-write check has found that a repository has another owner, and that is not
+    /// handled yet.
     found_other_owner: bool,
     /// When each object under `key/` was verified, by location and name.
     pub verified: BTreeMap<(String, String), Instant>,
-    /// Wrappings whose removal was requested. A repository may refuse it, so each is tried once.
+    /// Wrapped keys whose deletion was requested. A repository may refuse deletions, so each is
+    /// tried only once.
     pub removed: BTreeSet<(String, String)>,
 }
 
@@ -110,7 +117,8 @@ impl OwnershipClaim {
         StoreError::new(FailureKind::Permanent, reason)
     }
 
-    /// Parses an `id` and compares it with the known one, which needs no key.
+    /// Parses a repository's `id` object and compares it with the identity known for that location.
+    /// Needs no encryption key.
     fn check_identity(
         &self,
         repository: &Repository,
@@ -141,7 +149,8 @@ impl OwnershipClaim {
         Err(self.reject(repository, &problem))
     }
 
-    /// Like `check_identity`, and authenticates it.
+    /// Compares a repository's `id` object with the known identity like `check_identity`, and also
+    /// verifies its signature.
     pub(super) fn check_id(
         &self,
         repository: &Repository,
@@ -154,7 +163,8 @@ impl OwnershipClaim {
         }
     }
 
-    /// Records that a repository has passed, unless another address has led to it before.
+    /// Records that a repository has passed the pre-write check, unless the same repository was
+    /// already seen at another address.
     fn record_pass(
         &self,
         repository: &Repository,
@@ -233,7 +243,8 @@ impl OwnershipClaim {
         )
     }
 
-    /// Reads a repository's fingerprint; `None` for a directory whose `id` cannot be read.
+    /// Reads the `id` content and key names that reveal changes to a directory repository; `None`
+    /// if its `id` cannot be read.
     async fn fingerprint(&self, repository: &Repository) -> Option<Fingerprint> {
         let Some(path) = directory(repository) else { return Some(Fingerprint::default()) };
         let prefix = path.join(&self.base);
@@ -243,7 +254,8 @@ impl OwnershipClaim {
             .ok()?
     }
 
-    /// The result of an earlier check, if nothing is known to have changed and a pass is younger than `max_age`.
+    /// Returns the cached result of a repository's pre-write check, if nothing is known to have
+    /// changed. A success must be younger than `max_age`.
     fn recent_result(
         &self,
         repository: &Repository,
@@ -261,7 +273,8 @@ impl OwnershipClaim {
         (is_unchanged && pass.at.elapsed() < max_age).then_some(Ok(()))
     }
 
-    /// Loads the keys of a repository, unless it is not the known one.
+    /// Loads a repository's encryption keys, unless its identity differs from the one known for its
+    /// location.
     async fn inspect(&self, repository: &Repository) -> Result<(), StoreError> {
         let text = repository.get(&self.full_name(ID_OBJECT), None).await?;
         self.check_identity(repository, text.as_deref())?;
@@ -284,7 +297,7 @@ impl OwnershipClaim {
 }
 
 impl Repositories {
-    /// Checks a repository before a write to it.
+    /// Checks a repository's identity, owner and keys before a write to it.
     pub(crate) async fn admit(&self, at: usize) -> Result<(), StoreError> {
         self.admit_within(at, CHECK_TTL).await
     }
@@ -301,7 +314,7 @@ impl Repositories {
         }
     }
 
-    /// Why the owner does not use this location, if it does not hold the known repository.
+    /// Returns why writes to a location are refused, if it does not hold the expected repository.
     pub(crate) fn rejected(&self, repository: &Repository) -> Option<StoreError> {
         let claim = self.claim.as_ref().filter(|claim| claim.owner.is_some())?;
         let reason = claim.admissions().rejected.get(&location(repository))?.1.clone();
@@ -333,7 +346,8 @@ impl Repositories {
         self.rejection().or(failure)
     }
 
-    /// For a reader: the repositories without the locations that are empty or hold another one, and why each was left out.
+    /// Returns a view for reading that omits the locations that are empty or hold an unexpected
+    /// repository, and the reason for each omission.
     pub(crate) async fn known_only(
         &self,
         known: &RepositoryIdentities,
@@ -353,26 +367,28 @@ impl Repositories {
         }
     }
 
-    /// Whether an accepted repository has replaced a known one since the last call.
+    /// Returns whether a repository that an operator accepted has replaced a known one since the
+    /// last call.
     pub(crate) fn take_replacement(&self) -> bool {
         self.claim.as_ref().is_some_and(|claim| std::mem::take(&mut claim.admissions().is_replaced))
     }
 
-    /// Discards the cached check results.
+    /// Discards the cached checks of the repositories' identity, owner and keys.
     pub(crate) fn expire_checks(&self) {
         if let Some(claim) = &self.claim {
             claim.admissions().passed.clear();
         }
     }
 
-    /// The longest time for which a writer relies on a check of these repositories.
+    /// Returns the longest time for which a writer relies on a cached check of the repositories'
+    /// identity, owner and keys.
     pub fn check_interval(&self) -> Duration {
         let has_bucket = self.repositories.iter().any(|repository| directory(repository).is_none());
         if has_bucket { CHECK_TTL } else { Duration::ZERO }
     }
 
-    /// Checks the repositories: all of them, or only directories and rejected locations. Returns the first failure if too few
-    /// are reachable.
+    /// Checks the repositories: all of them, or only directories and rejected locations. Returns
+    /// the first failure if too few are reachable.
     ///
     /// # Errors
     /// The owner has changed, too few locations hold the known repositories, or one was replaced.
@@ -418,8 +434,8 @@ impl Repositories {
         }
     }
 
-    /// Makes the check of the next write now, so that the object is encrypted with the newest key. The write
-    /// reports any failure.
+    /// Runs the repositories' pre-write check early, so that the next object is encrypted with the
+    /// newest key. The write itself reports any failure.
     pub(crate) async fn prepare_write(&self) {
         let check = |at: usize| async move {
             let repository = &self.repositories[at];
@@ -458,8 +474,8 @@ impl Repositories {
         location(&self.repositories[index])
     }
 
-    /// Makes a location a repository of `owner`, whatever it holds now. The signed `id` says when that was, so every member
-    /// prefers it to the identity in `before`.
+    /// Makes a location a repository of `owner`, whatever it holds now. The signed `id` object
+    /// records the time of acceptance, so every member prefers it to the identity in `before`.
     pub(crate) async fn accept(
         &self,
         index: usize,

@@ -14,7 +14,8 @@ use crate::repositories::repository::Repository;
 use crate::repositories::store_error::{FailureKind, StoreError};
 use crate::{Error, Keys, Repositories};
 
-/// How often a writer reads the stored wrappings. Nothing else would notice their damage: members have the keys in memory.
+/// Interval at which a writer verifies the wrapped keys in the repositories. Nothing else would
+/// notice their damage: members have the keys in memory.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 impl OwnershipClaim {
@@ -47,7 +48,8 @@ impl OwnershipClaim {
         Ok(listed)
     }
 
-    /// Reads the records of all keys: printed keys come without them, and one repository may have a damaged copy.
+    /// Reads the records of all keys: printed keys come without them, and one repository may have a
+    /// damaged copy.
     async fn load_records(&self, repository: &Repository, keys: &Keys) -> Result<(), StoreError> {
         for key in keys.cipher().keys() {
             if let Some(name) = record_name(&key) {
@@ -57,7 +59,8 @@ impl OwnershipClaim {
         Ok(())
     }
 
-    /// Writes the wrappings and records that a repository lacks or has damaged, and then removes obsolete wrappings.
+    /// Writes the wrappings and records that a repository lacks or has damaged, and then removes
+    /// obsolete wrappings.
     pub(super) async fn store_keys(
         &self,
         repository: &Repository,
@@ -100,7 +103,8 @@ impl OwnershipClaim {
         };
         let obsolete: Vec<_> =
             listed.iter().filter(is_due).map(|name| self.full_name(name)).collect();
-        // Wrappings that remain only open old keys, so a repository that forbids deletion stays usable.
+        // Wrappings that remain only open old keys, so a repository that forbids deletion stays
+        // usable.
         if !obsolete.is_empty()
             && let Err(store_error) = repository.remove(&obsolete).await
         {
@@ -115,8 +119,8 @@ impl OwnershipClaim {
 }
 
 impl Repositories {
-    /// Adds to `keys` what its secrets unwrap in the reachable repositories. If that is nothing,
-    /// all must respond.
+    /// Adds to `keys` the encryption keys that its secrets unwrap in the reachable repositories. If
+    /// none is found, all repositories must respond.
     pub(crate) async fn load_keys(&self, keys: &Keys) -> Result<(), Error> {
         let claim =
             &OwnershipClaim::new(None, &self.base, Some(keys.clone()), RepositoryIdentities::new());
@@ -135,8 +139,8 @@ impl Repositories {
         failure.filter(|_| !is_enough).map_or(Ok(()), Err)
     }
 
-    /// Searches the repositories for keys that objects have named, since another process may have rotated the key. Returns
-    /// whether there are more than `before` now.
+    /// Searches the repositories for unknown keys that encrypted objects refer to, since another
+    /// process may have rotated the key. Returns whether more than `before` keys are now known.
     pub(crate) async fn learn_keys(&self, before: usize) -> bool {
         let Some(keys) = self.keys() else { return false };
         let wanted = keys.cipher().wanted_keys();

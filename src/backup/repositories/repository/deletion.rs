@@ -1,6 +1,7 @@
 //! Deletion of objects, and repositories that do not allow it.
 //!
-//! A repository that refuses deletions still holds every backup, so the refusal is a warning and not a failure.
+//! A repository that refuses deletions still holds every backup, so the refusal is a warning and
+//! not a failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::repositories::store::StoreClient;
 use crate::repositories::store_error::{StoreError, StoreRefusal};
 use crate::{Error, Repositories};
 
-/// Objects per batch. Each batch has its own timeout.
+/// Number of objects deleted per batch. Each batch has its own timeout.
 const BATCH_SIZE: usize = 200;
 /// How often credentials are read again while deletions are refused.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
@@ -22,7 +23,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
 /// The outcome of the last deletion.
 #[derive(Debug, Default)]
 pub(super) struct DeletionState {
-    /// The store's error code, if it refused.
+    /// The object store's error code, if it refused the last deletion.
     refused: Option<String>,
     reloaded: Option<Instant>,
 }
@@ -33,7 +34,8 @@ impl Repository {
         !self.config.append_only && self.deletion.lock_unpoisoned().refused.is_none()
     }
 
-    /// Deletes objects. It is not an error if one is missing, or if the repository keeps them: see [`Repository::can_delete`].
+    /// Deletes objects. It is not an error if one is missing, or if the repository keeps them: see
+    /// [`Repository::can_delete`].
     pub async fn remove(&self, names: &[String]) -> Result<(), StoreError> {
         if self.config.append_only || names.is_empty() {
             return Ok(());
@@ -84,8 +86,8 @@ impl Repository {
 }
 
 impl Repositories {
-    /// Deletes `first`, and then `rest` except in repositories that have kept `first`. This keeps the data of a backup
-    /// whose manifest cannot be deleted yet.
+    /// Deletes `first`, and then `rest` except in repositories that have kept `first`. This keeps
+    /// the data of a backup whose manifest cannot be deleted yet.
     ///
     /// # Errors
     /// As with [`Repositories::remove`].
@@ -99,8 +101,9 @@ impl Repositories {
         self.remove_where(rest, |repository| first.is_empty() || repository.can_delete()).await
     }
 
-    /// Addresses of the repositories that keep what [`Repositories::remove`] was asked to delete: they are append-only, or
-    /// they refused the last deletion. Neither is an error of `remove`, so call this after it.
+    /// Addresses of the repositories that keep what [`Repositories::remove`] was asked to delete:
+    /// they are append-only, or they refused the last deletion. Neither is an error of `remove`, so
+    /// call this after it.
     pub fn undeletable(&self) -> Vec<String> {
         let keeping = self.repositories.iter().filter(|repository| !repository.can_delete());
         keeping.map(|repository| repository.address().to_owned()).collect()

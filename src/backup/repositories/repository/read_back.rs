@@ -1,7 +1,8 @@
 //! A repository is trusted only after a write to it has been read back.
 //!
-//! The check uses the first real object that a process writes. It therefore needs no permission to delete and leaves
-//! nothing behind. Until it passes, every write to the repository is checked and fails.
+//! The check uses the first real object that a process writes. It therefore needs no permission to
+//! delete and leaves nothing behind. Until it passes, every write to the repository is checked and
+//! fails.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -18,7 +19,7 @@ use super::{RESPONSE_TIMEOUT, Repository, TOTAL_TIMEOUT, transfer_timeout, with_
 use crate::repositories::store::{StoreClient, blocking};
 use crate::repositories::store_error::{FailureKind, StoreError};
 
-/// Smallest object with a range that touches neither of its ends.
+/// Minimum object size for testing a range read that includes neither the first nor the last byte.
 const RANGE_OBJECT_MIN: usize = 3;
 const RANGE_MAX: usize = 4096;
 
@@ -26,7 +27,8 @@ const RANGE_MAX: usize = 4096;
 pub(super) enum ReadBack {
     #[default]
     Pending,
-    /// Kept apart from other failures, which any successful request clears.
+    /// Reading back a written object failed. This is tracked apart from other repository failures,
+    /// which any successful request clears.
     Failed {
         object: String,
         reason: String,
@@ -35,7 +37,8 @@ pub(super) enum ReadBack {
 }
 
 impl Repository {
-    /// Checks an object that has just been written, unless an earlier one has passed.
+    /// Verifies the repository by reading back an object that was just written, unless an earlier
+    /// read-back has succeeded.
     pub(super) async fn read_back(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {
         if matches!(*self.read_back.lock_unpoisoned(), ReadBack::Passed) {
             return Ok(());
@@ -53,7 +56,8 @@ impl Repository {
                 }
                 return Ok(());
             }
-            // Worth a retry: the store may be eventually consistent, or another process may have deleted the object.
+            // Worth a retry: the store may be eventually consistent, or another process may have
+            // deleted the object.
             Ok(Some(fault)) => StoreError::new(FailureKind::Transient, fault),
             Err(store_error) if store_error.kind == FailureKind::Permanent => store_error,
             // An outage says nothing about how the store treats objects.
@@ -67,7 +71,7 @@ impl Repository {
         Err(StoreError { message: reason, ..store_error })
     }
 
-    /// The reason why the last check failed.
+    /// Returns why the last read-back of a written object failed.
     pub(super) fn read_back_failure(&self) -> Option<String> {
         match &*self.read_back.lock_unpoisoned() {
             ReadBack::Failed { reason, .. } => Some(reason.clone()),
@@ -75,7 +79,7 @@ impl Repository {
         }
     }
 
-    /// The failure of the last check, if that was a check of this object.
+    /// Returns the error of the last read-back, if it was for the object `name`.
     pub(super) fn read_back_failure_of(&self, name: &str) -> Option<StoreError> {
         match &*self.read_back.lock_unpoisoned() {
             ReadBack::Failed { object, reason } if object == name => {
@@ -85,7 +89,8 @@ impl Repository {
         }
     }
 
-    /// Uses the object in the three ways that a restore does.
+    /// Accesses a newly written object as a restore would: by full read, range read and listing.
+    /// Returns the first fault of the store.
     async fn find_fault(
         &self,
         name: &str,
@@ -116,7 +121,8 @@ impl Repository {
         })
     }
 
-    /// Compares while reading, so that large objects are not in memory twice.
+    /// Checks whether a stored object equals `content`. It compares while reading, so that large
+    /// objects are not in memory twice.
     async fn has_content(&self, name: &str, content: &Bytes) -> Result<bool, StoreError> {
         let compare = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::Get, 1);
@@ -138,7 +144,8 @@ impl Repository {
         self.tracked_request(transfer_timeout(content.len() as u64), compare).await
     }
 
-    /// Lists from just before `name`, which takes one request however many objects there are.
+    /// Returns an object's size as a listing reports it. The listing starts just before `name`, so
+    /// it takes one request however many objects there are.
     async fn listed_size(&self, name: &str) -> Result<Option<u64>, StoreError> {
         let folder = &name.rsplit_once('/').map(|(folder, _)| ObjectPath::from(folder));
         let last = name.char_indices().next_back().map_or(0, |(at, _)| at);

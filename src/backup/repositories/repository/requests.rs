@@ -6,21 +6,22 @@ use crate::Repositories;
 
 /// Requests that this process has sent to one repository, including retries and failed requests.
 ///
-/// For an object store these are HTTP requests, so each page of a listing counts. For a directory they are operations.
+/// For an object store these are HTTP requests, so each page of a listing counts. For a directory
+/// they are operations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestCounts {
-    /// Writes.
+    /// Number of write requests sent to the repository.
     pub put: u64,
-    /// Listings.
+    /// Number of list requests sent to the repository.
     pub list: u64,
-    /// Reads.
+    /// Number of read requests sent to the repository.
     pub get: u64,
-    /// Deletions.
+    /// Number of delete requests sent to the repository.
     pub delete: u64,
 }
 
 impl RequestCounts {
-    /// Requests of all kinds.
+    /// Returns the total number of requests sent to the repository.
     pub fn total(&self) -> u64 {
         self.put + self.list + self.get + self.delete
     }
@@ -51,7 +52,8 @@ impl RequestCounters {
 }
 
 impl Repositories {
-    /// The address of each repository, and the requests sent to it since [`Repositories::open`]. Clones share the counters.
+    /// The address of each repository, and the requests sent to it since [`Repositories::open`].
+    /// Clones share the counters.
     pub fn requests(&self) -> Vec<(String, RequestCounts)> {
         let counted = |repository: &super::Repository| {
             (repository.address().to_owned(), repository.requests.snapshot())

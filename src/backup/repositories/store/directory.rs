@@ -1,7 +1,8 @@
-//! Writes and deletions in a directory repository, including file systems without hard links. All functions block.
+//! Writes and deletions in a directory repository, including file systems without hard links. All
+//! functions block.
 //!
-//! An object is written to `NAME#NUMBER`, synced, and then published under its name in one step. Listings of every
-//! version hide names of that form.
+//! An object is written to `NAME#NUMBER`, synced, and then published under its name in one step.
+//! Listings of every version hide names of that form.
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -11,9 +12,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// A publish lock is held for two system calls. One of this age belongs to a process that was killed.
+/// Age at which the lock file for publishing an object counts as left by a killed process. The lock
+/// is normally held for only two system calls.
 const LOCK_TTL: Duration = Duration::from_secs(20);
-/// Age at which temporary files and empty folders are swept. It allows for any clock skew of a file server.
+/// Age at which temporary files and empty folders are swept. It allows for any clock skew of a file
+/// server.
 const LEFTOVER_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Writes a file durably. Unless `overwrite` is set, fails with `AlreadyExists` if the file exists.
@@ -42,7 +45,8 @@ pub(super) fn write(root: &Path, path: &Path, content: &[u8], overwrite: bool) -
     published
 }
 
-/// Gives `temporary` the name `path` if that does not exist, in the best way that the file system offers.
+/// Gives `temporary` the name `path` if that does not exist, in the best way that the file system
+/// offers.
 fn publish_new(temporary: &Path, path: &Path) -> io::Result<()> {
     match fs::hard_link(temporary, path) {
         Err(error) if is_unsupported(&error) => {}
@@ -70,7 +74,8 @@ fn rename_noreplace(from: &Path, to: &Path) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Checks and renames while holding `NAME#0`, which is created exclusively.
+/// Renames `temporary` to `path` unless that exists, while holding the exclusively created lock
+/// file `NAME#0`.
 fn rename_under_lock(temporary: &Path, path: &Path) -> io::Result<()> {
     let lock = numbered(path, 0);
     match File::create_new(&lock) {
@@ -94,7 +99,8 @@ fn rename_under_lock(temporary: &Path, path: &Path) -> io::Result<()> {
     renamed
 }
 
-/// Creates a folder and its parents durably, but never `root`: if that is missing, its disk is not mounted.
+/// Creates a folder and its parents durably, but never `root`: if that is missing, its disk is not
+/// mounted.
 fn create_folder(root: &Path, folder: &Path) -> io::Result<()> {
     if folder == root || !folder.starts_with(root) {
         return Ok(());
@@ -132,7 +138,8 @@ pub(super) fn delete(paths: &[PathBuf]) -> io::Result<usize> {
     Ok(deleted)
 }
 
-/// Removes old temporary files and old empty folders below `folder`, and returns their number. Follows no links.
+/// Removes old temporary files and old empty folders below `folder`, and returns their number.
+/// Follows no links.
 pub(super) fn sweep(folder: &Path, now: SystemTime) -> usize {
     let mut removed = 0;
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {

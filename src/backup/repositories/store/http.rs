@@ -1,4 +1,5 @@
-//! The HTTP client for object stores: TLS roots, proxy, request counting, and responses that `object_store` mishandles.
+//! The HTTP client for object stores: TLS roots, proxy, request counting, and responses that
+//! `object_store` mishandles.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -19,12 +20,15 @@ use super::OpenError;
 use crate::repositories::repository::requests::{RequestCounters, RequestKind};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Stores close idle connections after about 20 seconds.
+/// Time after which an idle HTTP connection is dropped. Object stores close idle connections after
+/// about 20 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Metadata services identify the machine by its source address, so a proxy would get its own credentials.
+/// Cloud metadata hosts, which bypass the HTTP proxy. They identify the machine by its source
+/// address, so a proxied request would return the proxy's credentials.
 const METADATA_HOSTS: &str = "169.254.0.0/16,metadata.google.internal";
 
-/// A response that needs a configuration change. `object_store` would report it without the details.
+/// An object store response that calls for a configuration change. `object_store` would report it
+/// without the details.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ResponseError {
     #[error("the bucket is in another region: set `region = \"{0}\"`")]
@@ -52,7 +56,8 @@ pub(super) struct ClientSettings {
 }
 
 impl ClientSettings {
-    /// Sends requests through `url`, with `USER:PASSWORD` if given.
+    /// Routes object store requests through the HTTP proxy at `url`, logging in with
+    /// `USER:PASSWORD` if given.
     pub fn set_proxy(&mut self, url: &str, login: Option<&str>) -> Result<(), OpenError> {
         let mut proxy = Proxy::all(url).map_err(OpenError::Client)?;
         if let Some(login) = login {
@@ -96,7 +101,8 @@ impl ClientSettings {
         if let Ok(client) = builder().tls_certs_merge(self.authorities.clone()).build() {
             return Ok(client);
         }
-        // Loading the system's CA certificates fails where there are none, even if TLS is never used.
+        // Loading the system's CA certificates fails where there are none, even if TLS is never
+        // used.
         let client = builder().tls_certs_only(self.authorities.clone()).build();
         let client = client.map_err(OpenError::Client)?;
         let is_plain = url.is_some_and(|url| url.starts_with("http://"));
@@ -169,9 +175,11 @@ fn header_range(headers: &HeaderMap, name: &str, unit: &str) -> Option<Range<u64
     (!range.is_empty()).then_some(range)
 }
 
-/// Turns a `200 OK` response to a range request into the `206 Partial Content` that it should have been.
+/// Turns a `200 OK` response to a range request into the `206 Partial Content` that it should have
+/// been.
 ///
-/// Some stores send the right bytes with the wrong status. Others ignore the range and send the whole object.
+/// Some stores send the right bytes with the wrong status. Others ignore the range and send the
+/// whole object.
 async fn into_partial(
     response: HttpResponse,
     wanted: Range<u64>,

@@ -1,4 +1,5 @@
-//! Static credentials: a secret alone, or one profile of a file in the format of `~/.aws/credentials`.
+//! Static credentials: a secret alone, or one profile of a file in the format of
+//! `~/.aws/credentials`.
 
 use super::{OpenError, RepositoryConfig};
 
@@ -22,7 +23,7 @@ impl Profile<'_> {
     }
 }
 
-/// The profiles that contain a secret key.
+/// Parses a credentials file and returns the profiles that contain a secret key.
 fn profiles(text: &str) -> Vec<Profile<'_>> {
     let mut profiles = vec![Profile { name: "default", entries: Vec::new() }];
     for line in text.lines().map(str::trim) {

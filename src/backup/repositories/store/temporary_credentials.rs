@@ -1,7 +1,8 @@
-//! Temporary S3 credentials: web identity (STS), container endpoints (ECS, EKS Pod Identity) and EC2 instance metadata.
+//! Temporary S3 credentials: web identity (STS), container endpoints (ECS, EKS Pod Identity) and
+//! EC2 instance metadata.
 //!
-//! Only the source that `credentials` names is asked. There is no fallback from one to another, because that would
-//! silently give a pod the role of its node.
+//! Only the source that `credentials` names is asked. There is no fallback from one to another,
+//! because that would silently give a pod the role of its node.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -20,7 +21,8 @@ use super::http::ClientSettings;
 use super::{OpenError, RepositoryConfig};
 use crate::repositories::store_error::{between, root_cause};
 
-/// Shorter than the timeout of the request that waits for the credentials, so that the error names their source.
+/// Timeout for fetching temporary S3 credentials. It is shorter than that of the request waiting
+/// for them, so that the error names their source.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Credentials are refreshed this long before they expire.
 const REFRESH_MARGIN: Duration = Duration::from_secs(300);
@@ -36,7 +38,7 @@ pub(crate) struct CredentialsError {
     kind: &'static str,
     endpoint: String,
     detail: String,
-    /// False if retrying cannot help.
+    /// Whether another attempt to fetch the credentials may succeed.
     pub is_transient: bool,
 }
 
@@ -63,8 +65,8 @@ pub(super) struct CredentialSource {
 }
 
 impl CredentialSource {
-    /// The source that the settings name, or `None` for static credentials. Options take precedence over the
-    /// environment variables that ECS and EKS set.
+    /// The source that the settings name, or `None` for static credentials. Options take precedence
+    /// over the environment variables that ECS and EKS set.
     pub fn new(
         config: &RepositoryConfig,
         env: impl Fn(&str) -> Option<String>,
@@ -131,7 +133,8 @@ struct CachedCredentials {
     refresh_at: SystemTime,
 }
 
-/// Fetches credentials from a [`CredentialSource`] and caches them until shortly before they expire.
+/// Fetches credentials from a [`CredentialSource`] and caches them until shortly before they
+/// expire.
 pub(super) struct TemporaryCredentials {
     source: CredentialSource,
     client: Client,
@@ -225,7 +228,8 @@ impl TemporaryCredentials {
         parsed.ok_or_else(|| self.source.error("the response contains no credentials", false))
     }
 
-    /// The file is read for every refresh, because Kubernetes rotates it.
+    /// Reads the token file for requesting S3 credentials. It is read for every refresh, because
+    /// Kubernetes rotates it.
     async fn read_token(&self, path: &Path) -> Result<String, CredentialsError> {
         let token = tokio::fs::read_to_string(path).await.map_err(|error| {
             self.source
@@ -311,7 +315,8 @@ fn parse_rfc3339(text: &str) -> Option<SystemTime> {
     Some(UNIX_EPOCH + Duration::from_secs(seconds.try_into().ok()?))
 }
 
-// These tests only resolve settings. They create no client, so they cannot reach the default addresses.
+// These tests only resolve settings. They create no client, so they cannot reach the default
+// addresses.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -56,13 +56,14 @@ impl Fixture {
         self.repository(0).join("main").join(SYSTEM).join(name)
     }
 
-    /// Leaves an empty mount point.
+    /// Simulates unmounting a directory repository, leaving an empty mount point.
     fn unmount(&self, index: usize) {
         fs::rename(self.repository(index), self.path("disk")).unwrap();
         fs::create_dir(self.repository(index)).unwrap();
     }
 
-    /// Fails if anything was written below the mount point.
+    /// Simulates remounting a directory repository. Fails if anything was written below the empty
+    /// mount point.
     fn mount(&self, index: usize) {
         fs::remove_dir(self.repository(index)).unwrap();
         fs::rename(self.path("disk"), self.repository(index)).unwrap();
@@ -430,7 +431,8 @@ async fn running_members_and_readers_follow_a_rotation() {
     let current = fixture.reader(Some(&export(&first).await), None).await.unwrap();
     assert!(can_read(&current, "wal/0").await && can_read(&current, "wal/5").await);
 
-    // A member that has seen a key does not fall back to the leaked one when it is removed, and repairs the repositories.
+    // A member that has seen a key does not fall back to the leaked one when it is removed, and
+    // repairs the repositories.
     let key = first.repository().keys.number();
     for index in 0..2 {
         let folder = fixture.repository(index).join("main/7/key").join(&key);

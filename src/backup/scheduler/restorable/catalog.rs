@@ -32,14 +32,14 @@ pub struct Catalog {
     broken: BTreeSet<String>,
     /// Backups that are used only if no other one reaches the target.
     suspect: BTreeSet<String>,
-    /// The highest LSN that is known to have existed.
+    /// The highest LSN known to have been archived, for detecting that the newest WAL is missing.
     expected: Option<TimelineLsn>,
 }
 
 /// A range of time that can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestorableRange {
-    /// The range's times and LSNs.
+    /// The first and last time and LSN of the restorable range.
     pub window: RecoveryWindow,
     pub end: RangeEnd,
 }
@@ -52,7 +52,7 @@ pub enum RangeEnd {
     EndOfWal,
     /// WAL is missing or damaged.
     Gap,
-    /// A period that belongs to an abandoned timeline.
+    /// The restorable range ends at a fork: the following period belongs to an abandoned timeline.
     Fork,
 }
 
@@ -63,7 +63,7 @@ pub struct RestorePlan {
     pub backup: BackupSummary,
     /// The WAL to replay.
     pub wal_range: WalRange,
-    /// The first and last point that this WAL leads to.
+    /// The first and last recovery target that the planned WAL can reach.
     pub window: RecoveryWindow,
     /// Whether a restore without a target is known to lack later commits.
     pub incomplete: bool,
@@ -89,12 +89,12 @@ pub enum UnreachableTarget {
         target: String,
         /// The timeline that the restore would follow.
         followed: Timeline,
-        /// The timeline that the cluster was on.
+        /// The timeline that the cluster was on at the recovery target.
         timeline: Timeline,
-        /// The ranges of that timeline.
+        /// The restorable ranges of the timeline that contains the target, as text.
         ranges: String,
     },
-    /// Two timelines have different WAL at this LSN.
+    /// The target LSN is ambiguous: two timelines have different WAL there.
     #[error(
         "{target} exists on timeline {followed} and on abandoned timeline {timeline}: add --timeline {timeline} or \
          --timeline {followed}"
@@ -116,7 +116,7 @@ pub enum UnreachableTarget {
         target: String,
         /// The timeline that the restore would follow.
         followed: Timeline,
-        /// The ranges of that timeline.
+        /// The restorable ranges of the timeline that the restore would follow, as text.
         ranges: String,
     },
     /// The LSN also existed on an abandoned timeline that cannot be restored that far.
@@ -134,12 +134,12 @@ pub enum UnreachableTarget {
         /// The ranges of the abandoned timeline.
         ranges: String,
     },
-    /// No range contains the target.
+    /// No restorable range contains the recovery target.
     #[error("{refusal}{}", damage.iter().map(|why| format!(". {why}")).collect::<String>())]
     Outside {
-        /// The target and the ranges.
+        /// The backup selection error, which names the target and the restorable ranges.
         refusal: restore::SelectionError,
-        /// The first damaged objects, which may be the cause.
+        /// The first damaged repository objects, which may be why the target cannot be reached.
         damage: Vec<String>,
     },
 }
@@ -167,10 +167,10 @@ impl OpenRepository {
     }
 }
 
-/// Damage that a listing does not show.
+/// Known damage to backups and WAL that a repository listing does not show.
 #[derive(Debug, Default)]
 pub(crate) struct KnownDamage {
-    /// WAL objects to read before they are relied on.
+    /// WAL objects that may be damaged, and must be read before a restore relies on them.
     pub(crate) suspects: Vec<WalChunk>,
     /// Backups that need a damaged or missing object.
     pub(crate) broken: BTreeSet<String>,
@@ -310,7 +310,8 @@ impl Catalog {
         info.wal_ranges.iter().cloned().chain(older).collect()
     }
 
-    /// The periods that a WAL range skips, oldest first.
+    /// Returns the periods that a restore along this WAL range cannot reach because they belong to
+    /// abandoned timelines, oldest first.
     fn skips(&self, wal_range: &WalRange) -> Vec<SkippedPeriod> {
         let forks = wal_range.lineage.0.iter().filter(|entry| entry.start >= wal_range.from);
         let skip = |entry: &quorate_domain::protocol::lineage::LineageEntry| {
@@ -444,8 +445,8 @@ impl Catalog {
                         && !info.skipped.as_ref().is_some_and(|period| period.contains(at))
                 });
                 match own.wal_ranges.iter().any(|wal_range| self.is_skipped(wal_range, target)) {
-                    // The cluster was on the last one that had begun. If the first WAL of a timeline
-                    // has expired, only its ranges tell whether it had.
+                    // The cluster was on the last one that had begun. If the first WAL of a
+                    // timeline has expired, only its ranges tell whether it had.
                     true => {
                         started.find(|info| info.began.is_some() || self.can_reach(info, target))
                     }

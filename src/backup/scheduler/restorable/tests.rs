@@ -1,3 +1,3 @@
-//! Unit tests that span several modules.
+//! Tests of which recovery targets remain restorable, across several backup modules.
 
 pub(crate) mod expiry;

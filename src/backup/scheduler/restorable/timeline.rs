@@ -24,17 +24,19 @@ pub struct TimelineInfo {
     pub history: TimelineHistory,
     /// The contiguous WAL ranges that lead to the timeline, newest first.
     pub wal_ranges: Vec<WalRange>,
-    /// Time of the promotion; `None` for the first timeline, or if that WAL has expired.
+    /// Time of the promotion that began this timeline; `None` for the first timeline, or if that
+    /// WAL has expired.
     pub began: Option<WallMicros>,
     /// The period before `began` in which the cluster committed on other timelines.
     pub(super) skipped: Option<Range<WallMicros>>,
-    /// Whether the parent has commits after the fork.
+    /// Whether the parent timeline has commits after this timeline forked from it.
     pub(super) abandons_parent: bool,
 }
 
 impl TimelineInfo {
-    /// Finds the times of the fork. `earlier` holds the timelines with lower numbers that have WAL,
-    /// and `all` also those of which only the history file is left.
+    /// Determines when a timeline forked and which period it skips. `earlier` holds the timelines
+    /// with lower numbers that have WAL, and `all` also those of which only the history file is
+    /// left.
     pub(super) async fn read(
         (repositories, cipher): (&Repositories, &Cipher),
         history: TimelineHistory,
@@ -66,7 +68,8 @@ impl TimelineInfo {
         let first_abandoned = match on_parent {
             SearchResult::Found(at) => Some(at),
             SearchResult::Absent if !between.contains(&None) => None,
-            // The cluster continued elsewhere, but when is unknown: assume the earliest possible time.
+            // The cluster continued elsewhere, but when is unknown: assume the earliest possible
+            // time.
             SearchResult::Absent | SearchResult::Unknown => {
                 let last =
                     wal::last_time_before(repositories, cipher, (parent, timeline), fork).await?;
@@ -79,14 +82,15 @@ impl TimelineInfo {
     }
 }
 
-/// A period that a lineage skips, and the LSN of the fork that skips it.
+/// A period that a timeline cannot restore because it belongs to abandoned timelines, and the LSN
+/// of the fork that skips it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SkippedPeriod {
     pub(super) fork: Lsn,
     pub(super) period: Range<WallMicros>,
 }
 
-/// The parts of a window outside the skipped periods, which are in order. Oldest first.
+/// Splits a recovery window into the parts outside `skips`, oldest first. `skips` must be sorted.
 pub(super) fn split_window(window: RecoveryWindow, skips: &[SkippedPeriod]) -> Vec<RecoveryWindow> {
     let (mut parts, mut rest) = (Vec::new(), window);
     for SkippedPeriod { fork, period } in skips {

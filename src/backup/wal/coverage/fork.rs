@@ -1,4 +1,5 @@
-//! Timeline switches as the WAL itself records them: their times, and lost history files.
+//! Reads timeline switches from the archived WAL itself, to find their times and to rebuild lost
+//! history files.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,7 +25,7 @@ pub(crate) enum SearchResult<T> {
     Found(T),
     /// The WAL ends without a match.
     Absent,
-    /// A gap or a damaged object comes first.
+    /// The search hit a gap or a damaged WAL chunk before any match.
     Unknown,
 }
 
@@ -72,7 +73,7 @@ async fn search<T>(
     }
 }
 
-/// Whether a timeline has WAL in a folder after that of `lsn`.
+/// Whether the archive has WAL of a timeline in a later folder than the one that holds `lsn`.
 async fn has_later_folder(
     repositories: &Repositories,
     timeline: Timeline,
@@ -125,7 +126,7 @@ pub(crate) async fn last_time_before(
     Ok(upload_time_before(repositories, cipher, (parent, fork)).await?.map(WallMicros::from))
 }
 
-/// The latest commit time in a part of one slice, up to the first gap or damaged object in it.
+/// Returns the latest commit time in a part of one WAL slice, up to the first gap or damaged chunk.
 async fn last_commit(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -154,7 +155,7 @@ async fn last_commit(
     Ok((latest > 0).then_some(WallMicros(latest)))
 }
 
-/// The upload time of the last readable object that ends at or before an LSN.
+/// Returns the upload time of the last readable WAL chunk that ends at or before an LSN.
 async fn upload_time_before(
     repositories: &Repositories,
     cipher: &Cipher,

@@ -10,7 +10,8 @@ use crate::wal::layout::{
     RecordHeader, SHORT_PAGE_HEADER_BYTES, XLP_FIRST_IS_CONTRECORD, XLP_LONG_HEADER, field,
 };
 
-/// Enough for a record's headers and the fields that are decoded.
+/// Number of leading bytes kept of each WAL record: enough for its headers and the fields that are
+/// decoded.
 const PREFIX_BYTES: usize = 64;
 
 const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
@@ -22,14 +23,14 @@ const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
 const XLR_BLOCK_ID_DATA_LONG: u8 = 254;
 const XLR_BLOCK_ID_ORIGIN: u8 = 253;
 const XLR_BLOCK_ID_TOPLEVEL_XID: u8 = 252;
-/// PostgreSQL counts from 2000-01-01.
+/// PostgreSQL's timestamp epoch, 2000-01-01, in microseconds since 1970.
 const POSTGRES_EPOCH_MICROS: u64 = 946_684_800_000_000;
 
-/// A decoded record.
+/// A commit or timeline switch decoded from a WAL record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WalEvent {
     Commit(WallMicros),
-    /// The end of a recovery. Only a fast promotion records its time.
+    /// A timeline switch at the end of a recovery. Only a fast promotion records its time.
     Switch {
         from: Timeline,
         to: Timeline,
@@ -44,7 +45,7 @@ struct PartialRecord {
     prefix: Vec<u8>,
 }
 
-/// Finds events in consecutive WAL pages.
+/// Finds commits and timeline switches in consecutive WAL pages.
 #[derive(Debug, Default)]
 pub(super) struct EventDecoder {
     partial: Option<PartialRecord>,
@@ -53,8 +54,8 @@ pub(super) struct EventDecoder {
 }
 
 impl EventDecoder {
-    /// The events that end on this page, each with the end of the record before it. Only the last
-    /// page of the WAL may be incomplete.
+    /// Decodes the commit and timeline switch records that end on a WAL page, each with the end LSN
+    /// of the record before it. Only the last page of the WAL may be incomplete.
     pub(super) fn decode_page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, WalEvent)> {
         let mut events = Vec::new();
         let header = PageHeader(page);
@@ -147,7 +148,8 @@ mod tests {
     use super::*;
     use crate::wal::layout::PAGE_BYTES;
 
-    /// Lays out commit records with this much data, from the start of a page.
+    /// Builds test WAL, from the start of a page, with one commit record for each data length in
+    /// `lengths`.
     fn commits(lengths: &[usize]) -> Vec<u8> {
         let mut wal = Vec::new();
         for (time, length) in (0_i64..).zip(lengths) {

@@ -40,7 +40,8 @@ impl EventCursor {
         self.0
     }
 
-    /// Accepts an event. Returns `None` for a duplicate, and otherwise the gap before it, if any.
+    /// Advances the cursor to event `id`. Returns `None` for an event that was already shown, and
+    /// otherwise the range of events missed before it, if any.
     pub(super) fn advance(&mut self, id: u64) -> Option<Option<EventGap>> {
         if id <= self.0 {
             return None;

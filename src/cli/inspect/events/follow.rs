@@ -18,20 +18,21 @@ use crate::CommandContext;
 use crate::failure::Failure;
 use crate::render::output;
 
-/// Time without a message on the watch after which the leader is polled.
+/// Time without a message on the event stream after which the Raft leader is polled for missed
+/// events.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of consecutive polls in which the leader is ahead of the watch before another node is
-/// watched.
+/// Number of consecutive polls that find the Raft leader ahead of the event stream before the
+/// stream is moved to another node.
 const BEHIND_MAX: u32 = 2;
-/// Delay before reconnecting.
+/// Delay before reconnecting an interrupted event stream.
 const RETRY_BACKOFF: Duration = Duration::from_millis(300);
-/// Interval between checks for new clusters.
+/// Interval at which `hactl events --follow` checks for new clusters.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of events queued for printing.
 const QUEUE_CAPACITY: usize = 100;
 
-/// A message from a cluster's task to the printing loop.
+/// A message from the task that follows one cluster's events to the loop that prints them.
 enum EventMessage {
     Event(Box<ClusterEvent>),
     Note(String),
@@ -91,7 +92,7 @@ struct EventFollower {
     sender: mpsc::Sender<EventMessage>,
 }
 
-/// Signals that the task must stop, because the printing loop has exited.
+/// Signals that a task following events must stop, because the loop that prints them has exited.
 struct ReceiverClosed;
 
 impl EventFollower {
@@ -139,7 +140,8 @@ impl EventFollower {
             .await
     }
 
-    /// Forwards events from the stream, and returns why it ended.
+    /// Forwards cluster events from a node's stream to the printing loop, and returns why the
+    /// stream ended.
     async fn watch(
         &mut self,
         mut stream: Streaming<v1::WatchHistoryResponse>,
@@ -168,7 +170,8 @@ impl EventFollower {
         }
     }
 
-    /// Polls the leader for events that the watch missed. Returns whether there were any.
+    /// Polls the Raft leader for cluster events that the event stream missed. Returns whether there
+    /// were any.
     async fn poll_leader(&mut self) -> Result<bool, ReceiverClosed> {
         let request = |after_event, limit| v1::HistoryRequest {
             cluster: self.cluster.clone(),

@@ -10,10 +10,10 @@ use tonic::Streaming;
 
 use crate::failure::Failure;
 
-/// Delay before reconnecting.
+/// Delay before reconnecting an interrupted log stream.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A message from a node's reader to the printing loop.
+/// A message from the task that reads one node's logs to the loop that prints them.
 pub(super) enum LogMessage {
     Lines { node: String, lines: Vec<v1::LogLine>, notes: Vec<String>, caught_up: bool },
     Note { node: String, text: String },
@@ -27,7 +27,7 @@ pub(super) struct LogReader {
     pub(super) sender: mpsc::Sender<LogMessage>,
 }
 
-/// Signals that the reader must stop, because the printing loop has exited.
+/// Signals that a log reader must stop, because the loop that prints the log lines has exited.
 struct ReceiverClosed;
 
 impl LogReader {
@@ -68,8 +68,8 @@ impl LogReader {
         }
     }
 
-    /// Forwards lines from the stream. Returns why it was interrupted, or `None` if it ended
-    /// normally.
+    /// Forwards log lines from a node's stream to the printing loop. Returns why the stream was
+    /// interrupted, or `None` if it ended normally.
     async fn forward(
         &self,
         mut stream: Streaming<v1::ReadLogsResponse>,
@@ -104,25 +104,26 @@ impl LogReader {
     }
 }
 
-/// The last lines shown, so that an interrupted stream resumes without duplicates.
+/// The last log lines shown, so that an interrupted log stream resumes without duplicates.
 #[derive(Debug, Default)]
 struct LogCursor {
-    /// Whether all existing lines have been shown once.
+    /// Whether all log lines that already existed have been shown once.
     caught_up: bool,
     at_ms: u64,
-    /// The lines with the latest timestamp.
+    /// The log lines already shown that have the latest timestamp.
     latest: Vec<v1::LogLine>,
-    /// The previous stream's lines with that timestamp, which the new stream repeats.
+    /// Log lines already shown that a resumed stream will repeat, because it starts at their
+    /// timestamp.
     repeated: Vec<v1::LogLine>,
 }
 
 impl LogCursor {
-    /// Prepares for a new stream, which starts at the latest timestamp.
+    /// Prepares for a resumed log stream, which starts at the timestamp of the last line shown.
     fn restart(&mut self) {
         self.repeated.clone_from(&self.latest);
     }
 
-    /// Returns the lines that have not been shown yet.
+    /// Returns the log lines that have not been shown yet.
     fn filter_new(&mut self, lines: Vec<v1::LogLine>) -> Vec<v1::LogLine> {
         let mut new_lines = Vec::new();
         for line in lines {
@@ -150,8 +151,8 @@ async fn open(
     client.ask(true, request, |mut c, request| async move { c.read_logs(request).await }).await
 }
 
-/// Reads all requested lines of a node without following. Also returns notes about anything
-/// missing.
+/// Reads all requested log lines of a node, without waiting for new ones. Also returns notes about
+/// missing logs.
 pub(crate) async fn read_all(
     client: &mut Client,
     request: &v1::ReadLogsRequest,

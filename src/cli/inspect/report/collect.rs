@@ -1,5 +1,5 @@
-//! Collects the contents of a report. Each part is fetched independently, so one failure does not
-//! lose the others.
+//! Collects the contents of an incident report. Each part is fetched independently, so one failure
+//! does not lose the others.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -22,12 +22,12 @@ use crate::render::table::Screen;
 
 /// Maximum time for one node to send its logs.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of events included per cluster.
+/// Maximum number of events per cluster in an incident report.
 const EVENTS_MAX: u32 = 400;
 /// Screen settings for text written to a file: unlimited width, no colors.
 const FILE_SCREEN: Screen = Screen { width: None, colors: false };
 
-/// A report under construction.
+/// The incident report that `hactl report` is assembling.
 struct ReportBuilder<'a> {
     archive: &'a mut Tarball,
     secrets: Redactor,
@@ -35,7 +35,8 @@ struct ReportBuilder<'a> {
 }
 
 impl ReportBuilder<'_> {
-    /// Adds a value as a JSON file, masking fields whose names suggest a secret.
+    /// Adds a value to the incident report as a JSON file, masking fields whose names suggest a
+    /// secret.
     fn add_json(&mut self, name: &str, value: &impl Serialize) {
         let mut value = serde_json::to_value(value).unwrap_or_default();
         redact::mask(&mut value, HIDDEN);
@@ -43,7 +44,8 @@ impl ReportBuilder<'_> {
         self.archive.add(name, text + "\n");
     }
 
-    /// Returns the response, or records the error in the list of missing parts.
+    /// Returns an API response, or records its error in the incident report's list of missing
+    /// parts.
     fn ok_or_record<T>(&mut self, what: &str, response: Result<T, Error>) -> Option<T> {
         match response {
             Ok(response) => Some(response),
@@ -55,8 +57,8 @@ impl ReportBuilder<'_> {
     }
 }
 
-/// Fills the archive, including logs since `since_ms`. Returns the missing parts, each with its
-/// reason.
+/// Fills the archive of an incident report, including logs since `since_ms`. Returns the missing
+/// parts, each with its reason.
 pub(super) async fn collect_report(
     mut context: CommandContext,
     since_ms: u64,
@@ -118,8 +120,8 @@ pub(super) async fn collect_report(
     Ok(missing)
 }
 
-/// Adds the control plane data that only the leader has. Returns the status with a summary of each
-/// cluster.
+/// Adds to the incident report the control plane data that only the Raft leader has. Returns the
+/// status with a summary of each cluster.
 async fn add_leader_data(
     client: &mut Client,
     report: &mut ReportBuilder<'_>,
@@ -139,7 +141,7 @@ async fn add_leader_data(
     report.ok_or_record("the status", response)?.status
 }
 
-/// Adds the data about a cluster that only the leader has.
+/// Adds to the incident report the data about a cluster that only the Raft leader has.
 async fn add_cluster_data(client: &mut Client, name: &str, report: &mut ReportBuilder<'_>) {
     let cluster = name.to_owned();
     let request = v1::GetSpecRequest { cluster, revision: 0 };
@@ -159,7 +161,7 @@ async fn add_cluster_data(client: &mut Client, name: &str, report: &mut ReportBu
     }
 }
 
-/// The description and logs that one node returned.
+/// The description and logs that one node returned for an incident report.
 struct NodeData {
     name: String,
     description: Result<v1::DescribeNodeResponse, Error>,

@@ -9,28 +9,29 @@ use quorate_pb::v1;
 
 /// Placeholder for a secret.
 pub(super) const HIDDEN: &str = "(hidden)";
-/// Placeholder for statements and user data.
+/// Placeholder for SQL statements and user data removed from the server log in an incident report.
 const OMITTED: &str = "(left out)";
-/// Minimum length of a known secret. Shorter values would match inside ordinary words.
+/// Minimum length at which a known secret value is redacted from a report. Shorter values would
+/// match inside ordinary words.
 const SECRET_CHARS_MIN: usize = 6;
 /// Minimum run of hex digits that is treated as a digest or key. WAL file names have 24.
 const HEX_DIGITS_MIN: usize = 32;
-/// Words that are followed by a secret.
+/// Words after which the next word is redacted as a secret.
 const SECRET_PREFIXES: [&str; 2] = ["bearer", "--key"];
 /// Labels of server log lines that contain statements or user data.
 const USER_DATA_LABELS: [&str; 6] =
     ["STATEMENT", "DETAIL", "QUERY", "CONTEXT", "LOCATION", "BACKTRACE"];
-/// Labels of the server's own messages.
+/// Labels of PostgreSQL server log lines that hold the server's own messages rather than user data.
 const SERVER_LABELS: [&str; 4] = ["LOG", "FATAL", "PANIC", "HINT"];
 /// Prefixes of messages written by `log_statement` or `log_min_duration_statement`.
 const STATEMENT_PREFIXES: [&str; 6] =
     ["statement:", "execute ", "duration:", "parse ", "bind ", "fastpath"];
 
-/// Redacts text, using the secret values collected so far.
+/// Redacts secrets from the text of an incident report, using the secret values collected so far.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Redactor {
     secret_values: Vec<String>,
-    /// Whether statements and user data are kept.
+    /// Whether SQL statements and user data are kept in the server logs of an incident report.
     pub(super) keep_statements: bool,
 }
 
@@ -234,16 +235,18 @@ fn redact_named_values(line: &str) -> String {
     out
 }
 
-/// The separator required between a name and its value.
+/// The separator required between a secret's name and its value for the value to be redacted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Separator {
-    /// Whitespace or punctuation.
+    /// Whitespace or punctuation may separate a secret's name from its value.
     Whitespace,
-    /// `=`, `:` or a quote. Without one, the next word is just part of a sentence.
+    /// `=`, `:` or a quote must separate a secret's name from its value. Without one, the next word
+    /// is just part of a sentence.
     Punctuation,
 }
 
-/// Returns the text before and after the value that follows a name, if there is a value.
+/// Splits the text that follows a secret's name into the parts before and after the value to
+/// redact; `None` if there is no value.
 fn split_around_value(text: &str, separator: Separator) -> Option<(&str, &str)> {
     let signs = |c: char| c.is_whitespace() || matches!(c, '=' | ':' | '"' | '\'' | '\\');
     let begin = text.find(|c| !signs(c))?;
@@ -259,7 +262,7 @@ fn split_around_value(text: &str, separator: Separator) -> Option<(&str, &str)> 
     }
 }
 
-/// Returns the text after an unquoted value.
+/// Skips the unquoted value at the start of `text`, and returns the rest.
 fn skip_unquoted_value(text: &str) -> &str {
     let at = text.find(|c: char| c.is_whitespace() || "&;,)\"'".contains(c)).unwrap_or(text.len());
     text.get(at..).unwrap_or_default()

@@ -12,7 +12,7 @@ const TAR_BLOCK_BYTES: usize = 512;
 const NAME_BYTES_MAX: usize = 100;
 const DIRECTORY_BYTES_MAX: usize = 155;
 
-/// Text files under one top-level directory, in insertion order.
+/// The contents of a tar archive: text files under one top-level directory, in insertion order.
 #[derive(Debug)]
 pub(super) struct Tarball {
     directory: String,
@@ -27,12 +27,13 @@ impl Tarball {
         Self { directory, mtime_s, files: Vec::new() }
     }
 
-    /// Adds a file. Paths are built from node, cluster and member names, which are short and plain.
+    /// Adds a text file to the tar archive. Paths are built from node, cluster and member names,
+    /// which are short and plain.
     pub(super) fn add(&mut self, name: &str, text: String) {
         self.files.push((name.to_owned(), text));
     }
 
-    /// Transforms the text of every file.
+    /// Applies `change` to the text of every file in the archive.
     pub(super) fn map_texts(&mut self, change: impl Fn(&str) -> String) {
         self.files.iter_mut().for_each(|(_, text)| *text = change(text));
     }

@@ -11,11 +11,12 @@ use crate::render::output::{age, time};
 /// Margin before and after a failover within which events and log lines are included, to allow for
 /// clock skew.
 const CLOCK_SKEW_MARGIN_MS: u64 = 2000;
-/// Period shown for a failover that has not completed.
+/// Period of events and log lines that an incident report shows for a failover that has not
+/// completed.
 const UNFINISHED_WINDOW_MS: u64 = 60_000;
-/// Maximum number of log lines per failover.
+/// Maximum number of log lines per failover in an incident report.
 const LINES_MAX: usize = 200;
-/// Width in characters of a bar that spans all phases.
+/// Width in characters of a chart bar that spans all phases of a failover.
 const BAR_WIDTH: u64 = 40;
 
 /// Renders the failovers and switchovers of a cluster, newest first.
@@ -71,7 +72,7 @@ fn render_failover(failover: &v1::Takeover, events: &[v1::Event], logs: &[NodeLo
     out
 }
 
-/// Formats an offset from the start, such as `+120 ms`.
+/// Formats a time as an offset from the start of a failover, such as `+120 ms`.
 fn format_offset(started: u64, at: u64) -> String {
     match at.checked_sub(started) {
         Some(after) => format!("+{after} ms"),

@@ -12,7 +12,7 @@ use crate::confirm::read_line;
 use crate::failure::Failure;
 use crate::render::output;
 
-/// An action bound to a key.
+/// An action bound to a keyboard shortcut of `hactl top`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyAction {
     Switchover,
@@ -24,7 +24,7 @@ pub(super) enum KeyAction {
     Doctor,
 }
 
-/// The shortcuts: key, action, label and help text.
+/// The keyboard shortcuts of `hactl top`: key, action, label and help text.
 pub(super) const SHORTCUTS: [(char, KeyAction, &str, &str); 7] = [
     ('s', KeyAction::Switchover, "switchover", "make a standby the primary"),
     ('r', KeyAction::Restart, "restart", "restart a member, or all one after the other"),
@@ -40,7 +40,7 @@ pub(super) fn action_for_key(key: char) -> Option<KeyAction> {
 }
 
 impl KeyAction {
-    /// Checks whether the action applies to a single cluster.
+    /// Checks whether a keyboard shortcut's action applies to a single cluster.
     pub(super) fn needs_cluster(self) -> bool {
         !matches!(self, Self::Logs | Self::Doctor)
     }
@@ -56,7 +56,8 @@ impl ActionRunner {
         Self { endpoints: context.client.endpoints().join(",") }
     }
 
-    /// Runs an action. The terminal must be in its normal mode.
+    /// Runs the `hactl` command behind a keyboard shortcut. The terminal must be in its normal
+    /// mode.
     pub(super) async fn run(
         &self,
         action: KeyAction,
@@ -86,8 +87,8 @@ impl ActionRunner {
         Ok(())
     }
 
-    /// Prompts for a member, runs a dry run, and then runs the command, which asks for
-    /// confirmation.
+    /// Runs a switchover or restart from `hactl top`: prompts for a member, does a dry run, and
+    /// then runs the command, which asks for confirmation.
     async fn switchover_or_restart(
         &self,
         action: KeyAction,
@@ -118,7 +119,7 @@ impl ActionRunner {
         Ok(())
     }
 
-    /// Prints a command line and runs it.
+    /// Prints a `hactl` command line and runs it.
     async fn hactl(&self, cluster: &str, words: &[&str]) -> Result<ExitStatus, Failure> {
         let mut all: Vec<OsString> = words.iter().map(OsString::from).collect();
         if !cluster.is_empty() {

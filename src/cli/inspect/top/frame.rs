@@ -11,16 +11,16 @@ use crate::render::failover_text::{failover_phases, failover_title};
 use crate::render::output::{age, wrap_lines};
 use crate::render::table::{Screen, Tone, toned};
 
-/// Maximum number of control plane findings shown.
+/// Maximum number of control plane health findings that `hactl top` shows.
 const FINDINGS_MAX: usize = 3;
-/// Minimum number of lines for the cluster list.
+/// Minimum number of screen lines for the cluster list of `hactl top`.
 const LIST_LINES_MIN: usize = 3;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct LatestStatus {
-    /// The status, with its clusters sorted worst first.
+    /// The control plane's status, with the least healthy clusters first.
     pub(super) status: v1::Status,
-    /// Reason why the status is not from the leader; empty if it is.
+    /// Why the displayed status did not come from the Raft leader; empty if it did.
     pub(super) problem: String,
 }
 
@@ -35,7 +35,7 @@ pub(super) fn cluster_names(latest: &LatestStatus) -> Vec<String> {
     latest.status.clusters.iter().map(|cluster| cluster.name.clone()).collect()
 }
 
-/// All inputs needed to render one frame.
+/// All inputs needed to render one screen of `hactl top`.
 pub(super) struct Frame<'a> {
     pub(super) latest: &'a LatestStatus,
     /// The cluster shown in detail. Falls back to the first if none has this name.
@@ -180,8 +180,8 @@ fn role_name(role: v1::MemberRole) -> String {
     text::of::<v1::MemberRole>(role.into())
 }
 
-/// Returns a one-sentence summary of a cluster's health and its tone. An older leader sends a
-/// shorter one.
+/// Returns a one-sentence summary of a cluster's health, and the tone that selects its color. A
+/// leader of an older version sends a shorter summary.
 fn health_summary(cluster: &v1::Cluster) -> (Tone, String) {
     let Some(summary) = &cluster.glance else { return (Tone::Plain, cluster.summary.clone()) };
     let tone = match summary.standing() {
@@ -193,7 +193,8 @@ fn health_summary(cluster: &v1::Cluster) -> (Tone, String) {
     (tone, summary.sentence.clone())
 }
 
-/// Returns the bottom line, with as many shortcuts as fit. Help and quit are always included.
+/// Returns the bottom line of `hactl top`, with as many keyboard shortcuts as fit. Help and quit
+/// are always included.
 fn shortcut_bar(width: usize) -> String {
     let last = "? help  q quit";
     let mut line = String::new();
@@ -207,7 +208,7 @@ fn shortcut_bar(width: usize) -> String {
     truncate_line(&(line + last), width)
 }
 
-/// Accumulates the lines of a frame.
+/// Accumulates the lines of one screen of `hactl top`.
 struct LineBuffer {
     width: usize,
     colors: bool,
@@ -215,7 +216,7 @@ struct LineBuffer {
 }
 
 impl LineBuffer {
-    /// Adds text, wrapping it if it is too wide. Empty text adds nothing.
+    /// Appends text to the screen, wrapping it if it is too wide. Empty text adds nothing.
     fn add(&mut self, text: &str, tone: Tone) {
         if text.is_empty() {
             return;
@@ -225,7 +226,7 @@ impl LineBuffer {
         }
     }
 
-    /// Adds one line, truncating it if it is too wide.
+    /// Appends one line to the screen, truncating it if it is too wide.
     fn row(&mut self, text: &str, tone: Tone) {
         self.all.push(toned(&truncate_line(&sanitize(text), self.width), tone, self.colors));
     }

@@ -12,7 +12,8 @@ use super::frame::LatestStatus;
 
 /// Delay before searching for a leader again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
-/// Maximum interval between status messages, in milliseconds.
+/// Maximum interval between the status messages that the leader streams to `hactl top`, in
+/// milliseconds.
 const HEARTBEAT_MS: u32 = 2000;
 
 /// Spawns a task that watches the status of one cluster, or of all.

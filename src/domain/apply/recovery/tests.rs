@@ -32,7 +32,8 @@ fn recovery(lost: &[&str], proven: bool) -> Recovery {
     }
 }
 
-/// Builds a cluster that was active in epoch 2 with `ANY 1 (b c)` and was then recovered.
+/// Builds a test cluster that was active in epoch 2 with `ANY 1 (b c)` before its control plane was
+/// manually recovered.
 fn recovered(lost: &[&str]) -> (Bench, TestLeader) {
     let mut bench = Bench::active("a b c", 1);
     recover(&mut bench.control, &recovery(lost, false));
@@ -262,7 +263,8 @@ fn higher_known_epoch_closes_an_inactive_epoch() {
     assert!(bench.state().verify.is_some());
 }
 
-/// `a b c` report, while `d`, which joined later, has the acknowledged commits.
+/// A recovered member list that may be incomplete requires accepting data loss: `a b c` report, but
+/// a member `d` that joined later could have the acknowledged commits.
 #[test]
 fn incomplete_member_list_requires_accepting_data_loss() {
     let mut bench = Bench::active("a b c", 1);

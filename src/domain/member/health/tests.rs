@@ -24,21 +24,21 @@ const SLACK_MS: u64 = PROBE_INTERVAL_MS + 3 * SAMPLE_INTERVAL_MS + STEP_MS;
 /// Simulated behavior of one server process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProcessBehavior {
-    /// Responds immediately.
+    /// The simulated process responds immediately.
     Works,
-    /// Makes progress but never responds.
+    /// The simulated process makes progress but never responds.
     Slow,
-    /// Is runnable but gets no CPU.
+    /// The simulated process is runnable but gets no CPU.
     Starved,
-    /// Was stopped by a signal.
+    /// The simulated process was stopped by a signal.
     Stopped,
-    /// Sleeps and never wakes up.
+    /// The simulated process sleeps and never wakes up.
     Asleep,
-    /// Waits for the disk, with spurious wakeups.
+    /// The simulated process waits for the disk, with spurious wakeups.
     Throttled,
-    /// Waits for the disk.
+    /// The simulated process waits for the disk.
     Disk,
-    /// Does not respond and cannot be inspected.
+    /// The simulated process does not respond and cannot be inspected.
     Hidden,
 }
 
@@ -537,8 +537,8 @@ fn any_server() -> impl Strategy<Value = FakeServer> {
 }
 
 proptest! {
-    /// A server that makes progress in every interval is never declared failed, whatever happens in
-    /// between.
+    /// A server that makes progress in every interval is never declared failed by the health
+    /// monitor, whatever happens in between.
     #[test]
     fn progress_in_every_interval_is_enough(
         phases in proptest::collection::vec((any_server(), 250u64..7_000, any::<bool>()), 1..20)
@@ -557,7 +557,7 @@ proptest! {
         }
     }
 
-    /// A permanent stall is detected in time, whatever came before.
+    /// The health monitor detects a permanent stall of PostgreSQL in time, whatever came before.
     #[test]
     fn permanent_stall_is_detected_in_time(
         before in any_server(), ms in 0u64..9_000, part in 0usize..3, how in 0usize..2

@@ -31,7 +31,7 @@ fn replaced(mut report: MemberReport) -> MemberReport {
     report
 }
 
-/// `ANY 1 (b, c)`, and the primary has crashed.
+/// Builds a test cluster with synchronous standbys `ANY 1 (b, c)` whose primary has crashed.
 fn crashed() -> (Bench, TestLeader) {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     leader.observed.level = FeatureLevel::THIRD;
@@ -40,7 +40,8 @@ fn crashed() -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Evidence for the next epoch with WAL of epoch 2.
+/// Builds the failover evidence of a member that is sealed for the next epoch, with WAL of epoch 2
+/// up to `lsn`.
 fn sealed_at(bench: &Bench, name: &str, lsn: u64) -> SealedState {
     let state = bench.state();
     SealedState { lineage: state.lineage.clone(), ..sealed(name, state.epoch.0 + 1, 2, lsn) }
@@ -51,7 +52,8 @@ fn report_sealed(bench: &Bench, leader: &mut TestLeader, b: u64, c: u64) {
     leader.receive("c", sealed_report(&sealed_at(bench, "c", c)));
 }
 
-/// Applies the planned grant, lets the promotion fail, and returns who was granted.
+/// Applies the planner's grant of the next epoch, lets the promotion fail, and returns the name of
+/// the member that was granted the epoch.
 fn fail_promotion(bench: &mut Bench, leader: &mut TestLeader) -> String {
     let change = leader.plan(bench).proposal;
     bench.ok(change.clone().unwrap());

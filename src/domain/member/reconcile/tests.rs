@@ -15,7 +15,7 @@ use crate::state::observation::{ConfirmedSync, DataDirState};
 
 const NOW_MS: u64 = 10_000;
 
-/// The committed lineage: epoch 1, then 4 from LSN 100, then 5 from LSN 200.
+/// Returns the test cluster's timeline history: epoch 1, then 4 from LSN 100, then 5 from LSN 200.
 fn lineage() -> Lineage {
     Lineage::root(Epoch(1)).with(Epoch(4), Lsn(100)).with(Epoch(5), Lsn(200))
 }
@@ -29,7 +29,7 @@ fn duty(epoch: u64, active: bool) -> StandbyDuty {
     StandbyDuty { lineage: lineage(), active, others, ..standby_duty(epoch) }
 }
 
-/// Builds a follow duty for a cascading standby.
+/// Builds the desired state of a cascading standby in `epoch`.
 fn cascaded(epoch: u64) -> StandbyDuty {
     let upstream = Upstream { member: m("c"), address: "c.example:5432".to_owned() };
     StandbyDuty { upstream: Some(upstream), counted: false, ..duty(epoch, true) }
@@ -88,7 +88,7 @@ fn next_action(desired: &DesiredState, local: &LocalState) -> Action {
     reconcile(&m("a"), desired, local, at_ms(NOW_MS))
 }
 
-/// Returns the variant name of an action, for tables.
+/// Returns the variant name of an agent's action, for table-driven tests.
 fn action_name(action: &Action) -> String {
     let text = format!("{action:?}");
     let end = text.find(['(', ' ']).unwrap_or(text.len());
@@ -371,7 +371,8 @@ fn copied(source: u64) -> DataMark {
     DataMark::Copied { source: Epoch(source), until: None }
 }
 
-/// An unproven clone is checked by lineage once it is consistent without its source.
+/// A clone that does not count in quorums yet survives a failover: once it is consistent without
+/// its source, its timeline history decides whether it can follow the new primary.
 #[test]
 fn consistent_clone_survives_failover() {
     // (process, source epoch of the clone, action under Sealed for 6, action under Follow of 5,

@@ -61,7 +61,8 @@ fn closed() -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Reports all other members as sealed with complete WAL.
+/// Reports all members other than the restoring one to the test leader, as sealed with complete
+/// WAL.
 fn seal_others(leader: &mut TestLeader) {
     leader.receive("a", sealed_report(&holder("a", 3, 2, 500, 2)));
     leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));

@@ -145,7 +145,8 @@ proptest! {
         }
     }
 
-    /// A configuration that is implied by a newer one is covered whenever the newer one is.
+    /// If a newer synchronous configuration implies an older one, every read quorum of the newer is
+    /// also one of the older.
     #[test]
     fn implied_config_is_covered(
         older in config(5), newer in config(6), bits in 0u32..32,
@@ -160,7 +161,7 @@ proptest! {
         }
     }
 
-    /// Sealing more members never loses coverage.
+    /// A read quorum that is met stays met when more members are sealed.
     #[test]
     fn coverage_is_monotonic(first in config(5), second in config(5), bits in 0u32..32, more in 0u32..32) {
         let in_force = [first, second];

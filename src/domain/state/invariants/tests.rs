@@ -31,7 +31,8 @@ fn subset(bits: u8, without: &MemberName) -> Vec<MemberName> {
     chosen.filter(|x| x != without).collect()
 }
 
-/// Builds mostly valid evidence: the members in `bits`, plus `who`, sealed for the next epoch.
+/// Builds mostly valid failover evidence: the sealed states, for the next epoch, of the members in
+/// `bits` and of `who`.
 fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<SealedState> {
     let epoch = bench.state().epoch;
     let holder = bench.state().tenure.as_ref().map(|t| t.member.clone());

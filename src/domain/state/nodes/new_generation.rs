@@ -10,7 +10,7 @@ use super::{Nodes, RaftMember};
 const RECOVERY_ID_GAP: u64 = 1000;
 
 impl Nodes {
-    /// Describes the other node that has or had this ID, if node `name` cannot use it.
+    /// If node `name` cannot use this Raft ID, describes the other node that has or had the ID.
     pub fn conflicting_id_owner(&self, id: NodeId, name: &str) -> Option<String> {
         if let Some(node) = self.members.get(&id).filter(|node| node.name != name) {
             return Some(format!("node {}", node.name));

@@ -15,7 +15,7 @@ pub enum NodesRejection {
     ChangeUnderWay {
         id: NodeId,
         name: String,
-        /// "added" or "removed".
+        /// Kind of node change, as a word for the error message: "added" or "removed".
         what: String,
     },
     #[error("node id {id} cannot be handed out: the next one is {next}, and no id is used twice")]
@@ -38,7 +38,7 @@ pub enum NodesRejection {
 }
 
 impl NodesRejection {
-    /// Returns the violated rule.
+    /// Returns the rule that the rejected node command violated.
     pub fn rule(&self) -> Rule {
         match self {
             Self::ChangeUnderWay { .. } => rule!("node.one-change"),

@@ -160,7 +160,7 @@ impl GroupModel {
         self.configs.last().unwrap().clone()
     }
 
-    /// Applies one half of a step.
+    /// Applies one half of a Raft membership step to the simulated group.
     fn apply_step(&mut self, step: MembershipStep) {
         match step {
             MembershipStep::AddLearner(id) => _ = self.learners.insert(id),

@@ -10,7 +10,8 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of missing Raft log entries above which a controller is reported as lagging.
 const MAX_LAG_ENTRIES: u64 = 1000;
 
-/// A controller that answers but accepts no entry for this long is reported.
+/// Time after which a controller that responds but accepts no Raft log entries is reported as
+/// stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A voter of the control plane, as the leader sees it.
@@ -18,7 +19,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Voter {
     /// Node name.
     pub name: String,
-    /// Host part of the address.
+    /// Host part of the controller's address.
     pub host: String,
     pub is_leader: bool,
     /// Time since the last response to the leader; `None` if unknown.
@@ -27,13 +28,13 @@ pub struct Voter {
     pub lag_entries: Option<u64>,
     /// Time for which the voter has responded without accepting the entries that it lacks.
     pub stalled: Option<Duration>,
-    /// The address at which the leader contacts it.
+    /// Address at which the Raft leader contacts this controller.
     pub address: String,
-    /// The address that the agent on its node advertises, while that agent reports.
+    /// Address that the agent on this controller's node advertises, while that agent reports.
     pub advertised: Option<String>,
 }
 
-/// Runs the checks of the controllers.
+/// Runs the doctor checks of the controllers: their number, hosts and Raft replication.
 pub fn check_controllers(voters: &[Voter]) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
     voter_count(voters, &mut findings);

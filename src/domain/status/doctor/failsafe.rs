@@ -75,7 +75,8 @@ fn shared_hosts(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Checks that every peer can give its promise, and that enough peers remain for a failover.
+/// Checks that every failsafe peer can give the promise that extends the primary's lease, and that
+/// enough peers remain for a failover.
 fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>) {
     for peer in &tenure.peers {
         let Some(reason) = peer_problem(input, tenure, peer) else { continue };
@@ -108,7 +109,8 @@ fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>
     }
 }
 
-/// Returns the reason why this peer would not give its promise now, if one is known.
+/// Returns the known reason, if any, why this failsafe peer would not give the promise that extends
+/// the primary's lease.
 fn peer_problem(input: &DoctorInput<'_>, tenure: &Tenure, peer: &MemberName) -> Option<String> {
     if input.state.members.get(peer).is_none_or(|m| m.agent_address.is_none()) {
         return Some(

@@ -12,7 +12,8 @@ const LISTED_PROXIES_MAX: usize = 5;
 
 /// A rule of `pg_hba.conf` for TCP connections.
 struct HostRule {
-    /// The fields up to the method. Options are left out because they can hold secrets.
+    /// Fields of the `pg_hba.conf` rule up to the authentication method. Options are left out
+    /// because they can hold secrets.
     fields: Vec<String>,
 }
 
@@ -118,7 +119,8 @@ impl HostRule {
         self.fields.last().map_or("", String::as_str)
     }
 
-    /// Whether this rule matches every connection that `later` would, by type, database and user.
+    /// Whether this `pg_hba.conf` rule matches every connection that `later` would, by type,
+    /// database and user.
     fn shadows(&self, later: &Self) -> bool {
         let (own, later) = (&self.fields, &later.fields);
         let replicates = later[1].split(',').any(|database| database == "replication");
@@ -127,7 +129,7 @@ impl HostRule {
             && (own[2] == "all" || own[2] == later[2])
     }
 
-    /// The address and the mask, if the rule has an IP range.
+    /// Returns the address and mask of the `pg_hba.conf` rule, if it has an IP range.
     fn range(&self) -> Option<(IpAddr, u128)> {
         match self.fields[3].split_once('/') {
             Some((address, length)) => {

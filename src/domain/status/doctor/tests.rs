@@ -92,7 +92,7 @@ impl Fixture {
         })
     }
 
-    /// Returns the only finding of this check.
+    /// Returns the only finding that the named doctor check reports.
     fn finding(&self, check: &str) -> Diagnosis {
         let all = self.findings();
         let mut found = all.iter().filter(|d| d.check == check).cloned();

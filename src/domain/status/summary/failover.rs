@@ -5,7 +5,7 @@ use quorate_types::{Epoch, MemberName, WallMillis};
 use crate::state::event::EventKind;
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
-/// Maximum number of records returned, newest first.
+/// Maximum number of recent failovers and switchovers that are listed, newest first.
 pub const FAILOVERS_MAX: usize = 12;
 
 /// One failover or switchover, from the close of an epoch until the next primary accepts writes.
@@ -18,24 +18,28 @@ pub struct FailoverRecord {
     /// The old primary.
     pub from: MemberName,
     pub reason: CloseReason,
-    /// The requester; empty for an automatic failover.
+    /// Who requested the switchover or failover; empty for an automatic failover.
     pub by: String,
     /// When the epoch was closed.
     pub started: WallMillis,
-    /// Time before the close during which the old primary was already stepping down: since the
-    /// request, or since its last lease renewal.
+    /// Milliseconds before its epoch was closed during which the old primary was already stepping
+    /// down: since the request, or since its last lease renewal.
     pub before_ms: Option<u64>,
-    /// When the old primary's stop was proven. Without that proof, its lease had to expire.
+    /// Milliseconds from the close of the epoch until the old primary was proven stopped. Without
+    /// that proof, its lease had to expire.
     pub stopped_ms: Option<u64>,
-    /// When the next epoch was granted. With several grants, the last one.
+    /// Milliseconds from the close of the old epoch until the next was granted. With several
+    /// grants, the last one counts.
     pub granted_ms: Option<u64>,
-    /// The grantee.
+    /// Member chosen as the new primary.
     pub to: Option<MemberName>,
-    /// When the grantee was promoted.
+    /// Milliseconds from the close of the old epoch until the new primary was promoted.
     pub promoted_ms: Option<u64>,
-    /// When the new primary opened for writes; `None` while the failover is in progress.
+    /// Milliseconds from the close of the old epoch until the new primary opened for writes; `None`
+    /// while the failover is in progress.
     pub active_ms: Option<u64>,
-    /// Number of grants. More than one if a grantee failed to become active.
+    /// Number of epochs granted during the failover. More than one if a chosen member failed to
+    /// become the active primary.
     pub grants: u32,
     /// Whether an epoch was granted although acknowledged commits may be missing.
     pub loss_accepted: bool,
@@ -97,7 +101,7 @@ pub fn recent_failovers(state: &ClusterState) -> Vec<FailoverRecord> {
     records
 }
 
-/// Whether the operation makes the primary step down from its start.
+/// Whether this kind of operation makes the primary step down as soon as the operation starts.
 fn hands_over(kind: &OperationKind) -> bool {
     matches!(kind, OperationKind::Switchover { .. } | OperationKind::RestartPrimary { .. })
 }

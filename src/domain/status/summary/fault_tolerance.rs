@@ -9,9 +9,10 @@ use crate::status::doctor::DoctorInput;
 
 /// Time without a response after which a controller counts as lost.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of simultaneous losses examined. The number of combinations grows binomially.
+/// Maximum number of simultaneous node losses examined when computing fault tolerance. The number
+/// of combinations grows binomially.
 const LOSSES_MAX: usize = 3;
-/// With more nodes than this, only single losses are examined.
+/// Number of nodes above which the fault tolerance computation examines only single-node losses.
 const NODES_MAX: usize = 12;
 
 /// Returns how many arbitrary nodes can be lost while the cluster still accepts writes and loses no

@@ -128,7 +128,7 @@ fn summarize_failover(
     ClusterSummary::new(urgency, format!("{head}: {step}"))
 }
 
-/// Describes what the grant after a closed epoch waits for.
+/// Describes what a failover is waiting for before it can grant the next epoch.
 fn next_step(input: &DoctorInput<'_>, tenure: &Tenure, findings: &[Finding]) -> String {
     let awaited_lease = |finding: &Finding| match finding {
         Finding::AwaitingExpiry { member, remaining } => Some((member.clone(), *remaining)),

@@ -21,8 +21,8 @@ fn with_good(good: Option<KnownGoodSettings>) -> SettingsValidator {
     }
 }
 
-/// Creates a validator in which `first` has started once and `second` was accepted by a later
-/// reload.
+/// Creates a settings validator for which PostgreSQL has started once with `first` and accepted
+/// `second` in a later reload.
 fn with_two_known_good(first: &ServerSettings, second: &ServerSettings) -> SettingsValidator {
     let record = SettingsRecord {
         good: good(4, second),

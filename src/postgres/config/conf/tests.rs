@@ -105,7 +105,8 @@ fn sealed_standby_has_no_wal_source() {
     }
 }
 
-/// Returns a standby of the primary at `host`. With fast retries, it also has spare WAL space.
+/// Builds the role of a standby of the primary at `host`, for tests. `fast_retry` also marks it as
+/// having spare WAL space.
 fn standby(host: &str, fast_retry: bool) -> ReplicationRole {
     ReplicationRole::Standby {
         epoch: Epoch(7),
@@ -340,7 +341,8 @@ fn default_log_rotation_yields_to_operator() {
     assert_eq!(value(&text, "log_filename"), None);
 }
 
-/// Cluster configurations from before these settings were managed may contain them, and stay valid.
+/// Older cluster configurations may contain settings that Quorate has since begun to manage, and
+/// must stay valid.
 #[test]
 fn newly_managed_settings_are_accepted_but_ignored() {
     let mut given =

@@ -10,7 +10,7 @@ use crate::process::autostart::undo_script::{self, UndoStep};
 use crate::process::autostart::{HostServices, UNDO_SCRIPT};
 use crate::process::os_user::OsUser;
 
-/// Maximum number of saved versions of one file.
+/// Maximum number of saved versions of one original configuration file of an adopted server.
 pub(super) const SAVED_VERSIONS_MAX: usize = 9;
 
 /// Saves the configuration and its includes in `dir`. An included file is named after its path,
@@ -18,8 +18,8 @@ pub(super) const SAVED_VERSIONS_MAX: usize = 9;
 /// was adopted before, gets a numeric suffix.
 ///
 /// The files are read as `postgres`, because that user may have placed symlinks there. The copies
-/// belong to `owner`. An undo script next to them restores the files of the data directory, and runs
-/// the `controldata` program to find the limits that the data needs at that time.
+/// belong to `owner`. An undo script next to them restores the files of the data directory, and
+/// runs the `controldata` program to find the limits that the data needs at that time.
 ///
 /// # Errors
 /// A file has too many saved versions, or cannot be read or saved.
@@ -53,7 +53,8 @@ pub fn save_original_config(
     Ok(())
 }
 
-/// Saves `content` unless an identical copy exists. Returns the path of the copy.
+/// Saves a version of an original configuration file, unless an identical copy exists. Returns the
+/// path of the copy.
 fn save_version(path: &Path, content: &[u8], owner: &OsUser) -> Result<PathBuf, Error> {
     for number in 1..=SAVED_VERSIONS_MAX {
         let mut to = path.as_os_str().to_owned();
@@ -74,16 +75,17 @@ fn save_version(path: &Path, content: &[u8], owner: &OsUser) -> Result<PathBuf, 
     Err(Error::Conf { path: path.to_path_buf(), why })
 }
 
-/// A configuration file to save.
+/// An original configuration file to back up before adoption replaces it.
 struct OriginalFile {
-    /// File name of the copy.
+    /// File name of the configuration file's saved copy.
     name: String,
-    /// Original path.
+    /// Path of the original configuration file.
     from: PathBuf,
     content: Vec<u8>,
 }
 
-/// Returns the files to save: all that differ from what we generate.
+/// Returns the configuration files to back up before adoption: all that differ from what Quorate
+/// generates.
 fn files_to_save(pgdata: &Path) -> Result<Vec<OriginalFile>, Error> {
     let paths = &locate_config(pgdata, &HostServices::default());
     let ours =

@@ -96,7 +96,7 @@ fn contents(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files.map(|entry| (entry.file_name().into(), fs::read(entry.path()).unwrap())).collect()
 }
 
-/// The values that PostgreSQL would use.
+/// Returns the parameter values that PostgreSQL would read from the configuration files in `data`.
 fn effective_settings(data: &Path) -> BTreeMap<String, String> {
     let files = [BASE, SPEC, MANAGED_FILE, FLOOR_FILE, AUTO];
     values(&files.map(|name| fs::read(data.join(name)).unwrap()).concat())

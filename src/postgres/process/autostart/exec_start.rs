@@ -5,7 +5,8 @@ use std::path::Path;
 
 use super::{DebianCluster, canonical};
 
-/// The data directory to match, and the context in which a command runs.
+/// The data directory that a systemd unit's command is checked against, and the context in which
+/// the command runs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MatchContext<'a> {
     /// Canonical path of the data directory.
@@ -79,7 +80,7 @@ const WRAPPERS: &[Wrapper] = &[
 /// Programs that pass a command line to a shell.
 const SHELLS: &[&str] = &["sh", "bash", "dash", "su", "runuser"];
 
-/// Whether a line of `ExecStart` starts a server on the directory.
+/// Whether a systemd `ExecStart` line starts PostgreSQL on the given data directory.
 pub(super) fn starts_server(line: &str, context: &MatchContext<'_>) -> bool {
     // Strip systemd's special prefixes. With `@`, the second word is the program's `argv[0]`.
     let bare = line.trim_start_matches(['-', '@', ':', '+', '!', '|']);
@@ -91,8 +92,8 @@ pub(super) fn starts_server(line: &str, context: &MatchContext<'_>) -> bool {
     command_starts_server(&all, context, 0)
 }
 
-/// Checks whether a command starts a server on the directory. `depth` counts the enclosing wrappers
-/// and shells.
+/// Checks whether a command starts PostgreSQL on the given data directory. `depth` counts the
+/// enclosing wrappers and shells.
 fn command_starts_server(words: &[String], context: &MatchContext<'_>, depth: usize) -> bool {
     const DEPTH_MAX: usize = 8;
     let Some((program, arguments)) = words.split_first().filter(|_| depth < DEPTH_MAX) else {
@@ -147,7 +148,7 @@ fn shell_command<'a>(name: &str, arguments: &'a [String]) -> Option<&'a str> {
     })
 }
 
-/// Returns the wrapped command and its arguments.
+/// Returns the command that a wrapper program runs, with its arguments.
 fn wrapped_command<'a>(arguments: &'a [String], wrapper: &Wrapper) -> &'a [String] {
     let mut before = wrapper.positional_args;
     let mut rest = arguments;

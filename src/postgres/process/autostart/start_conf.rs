@@ -10,10 +10,11 @@ use std::path::Path;
 use crate::files;
 use crate::process::os_user::OsUser;
 
-/// Valid modes.
+/// Valid start modes in Debian's `start.conf`.
 const MODES: [&str; 3] = ["auto", "manual", "disabled"];
 
-/// Reads the mode. Returns `None` if the file does not exist, which means `auto`.
+/// Reads the start mode from Debian's `start.conf`. Returns `None` if the file does not exist,
+/// which means `auto`.
 ///
 /// # Errors
 /// The file cannot be read or has an unknown mode.
@@ -26,7 +27,8 @@ pub(super) fn read_mode(path: &Path) -> Result<Option<&'static str>, files::Erro
     })
 }
 
-/// Parses the first word outside a comment as the mode. Defaults to `auto` if there is none.
+/// Parses the start mode of Debian's `start.conf`: the first word outside a comment. Defaults to
+/// `auto` if there is none.
 pub(super) fn parse_mode(text: &str) -> Option<&'static str> {
     let lines = text.lines().map(|l| l.split('#').next().unwrap_or_default());
     match lines.flat_map(str::split_whitespace).next() {
@@ -35,7 +37,8 @@ pub(super) fn parse_mode(text: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns the OS user as which to change the file, or `None` if neither user may.
+/// Returns the OS user as which to change `start.conf`, ours or PostgreSQL's, or `None` if neither
+/// may.
 ///
 /// Our own user is chosen only if no other user can replace a directory on the path: from `root`
 /// downward, each must belong to root and not be a symlink.
@@ -55,7 +58,8 @@ pub(super) fn writer_for<'a>(
     std::fs::metadata(dir).is_ok_and(|m| m.uid() == postgres.uid()).then_some(postgres)
 }
 
-/// Sets the mode to `disabled`, with a comment that names the `undo` script.
+/// Sets the mode in Debian's `start.conf` to `disabled`, with a comment that names the `undo`
+/// script.
 pub(super) fn disable(path: &Path, undo: &Path, writer: &OsUser) -> Result<(), files::Error> {
     let text = render_disabled(undo);
     files::as_user(writer, path, || files::write_atomic(path, text.as_bytes(), 0o644, writer))

@@ -95,7 +95,8 @@ fn read(path: &Path) -> Result<Option<String>, files::Error> {
     Ok(content.map(|content| String::from_utf8_lossy(&content).into_owned()))
 }
 
-/// The relevant settings of a service unit.
+/// The settings of a systemd service that determine whether it starts PostgreSQL on a data
+/// directory.
 #[derive(Debug, Default)]
 struct ServiceUnit {
     /// The last `PGDATA` in `Environment`.

@@ -8,11 +8,13 @@ use quorate_types::shell;
 use crate::files;
 use crate::process::os_user::OsUser;
 
-/// Prefixes of the script's step lines: its function names and the `systemctl` command.
+/// Prefixes that identify the step lines in the adoption undo script: its function names and the
+/// `systemctl` command.
 const STEP_PREFIXES: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back ", "limits "];
 
-/// The script's preamble. It reads no commands from files that the PostgreSQL OS user can write,
-/// and changes that user's files as that user. The script is idempotent.
+/// Preamble of the shell script that undoes an adoption. The script reads no commands from files
+/// that the PostgreSQL OS user can write, and changes that user's files as that user. It is
+/// idempotent.
 const PREAMBLE: &str = r#"#!/bin/sh
 # Gives back to the distribution what Quorate has turned off, and to the data directory the
 # configuration that it had. Run as root, once Quorate does not manage this data directory any more.
@@ -68,11 +70,11 @@ limits() {
 }
 "#;
 
-/// One step of the undo script.
+/// One step of the shell script that undoes an adoption.
 pub(crate) enum UndoStep<'a> {
     /// Restores the mode in `start.conf`, or removes the file for `None`.
     StartConf { path: &'a Path, mode: Option<&'static str>, by: &'a OsUser },
-    /// Unmasks a unit.
+    /// Unmasks a systemd unit.
     Unmask(&'a str),
     /// Restores the data directory's file `path` from its saved copy.
     File { saved: &'a Path, path: &'a Path, by: &'a OsUser },
@@ -82,7 +84,7 @@ pub(crate) enum UndoStep<'a> {
 }
 
 impl UndoStep<'_> {
-    /// Returns the end of the step's line, which identifies the step.
+    /// Returns the end of this step's line in the undo script, which identifies the step.
     fn target_suffix(&self) -> String {
         match self {
             Self::StartConf { path, .. }
@@ -113,7 +115,7 @@ impl UndoStep<'_> {
     }
 }
 
-/// Adds steps to the script, replacing earlier steps with the same target.
+/// Adds steps to the adoption undo script, replacing earlier steps with the same target.
 pub(crate) fn add_steps(
     script: &Path,
     steps: &[UndoStep<'_>],

@@ -178,7 +178,8 @@ fn a_write_torn_by_a_power_loss_is_not_damage() {
 
 #[test]
 fn a_new_timeline_without_its_first_segment_is_found() {
-    // A standby that waits for the rest of a record at a segment boundary streams the new timeline from there.
+    // A standby that waits for the rest of a record at a segment boundary streams the new timeline
+    // from there.
     let (mut promoted, replayed) = WalBuilder::replayed();
     let mut old = promoted.clone();
     old.append(2 * SEGMENT_BYTES as usize);

@@ -26,9 +26,10 @@ pub(crate) enum AuthChallenge {
 /// The party that authenticates the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Authenticator {
-    /// The server's challenge is strict enough.
+    /// PostgreSQL authenticates the client, because its method is strict enough for the client's
+    /// `pg_hba.conf` rule.
     Server,
-    /// The server asks for nothing, so the proxy has to verify the password.
+    /// PostgreSQL asks the proxy for no password, so the proxy has to verify the client's.
     Proxy,
 }
 
@@ -38,7 +39,8 @@ pub(crate) struct Admission(Option<Arc<HbaDecision>>);
 
 #[derive(Debug)]
 struct HbaDecision {
-    /// The client's method, or the refusal that applies unless the server uses the client's rule for the proxy too.
+    /// The authentication method of the client's `pg_hba.conf` rule, or the error to send unless
+    /// PostgreSQL applies that rule to the proxy's connection too.
     method: Result<AuthMethod, ErrorResponse>,
     rules: Arc<HbaRules>,
     candidates: CandidateRules,
@@ -91,13 +93,13 @@ impl Admission {
         Ok(Self(Some(Arc::new(HbaDecision { method, rules, candidates, login }))))
     }
 
-    /// Whether a SCRAM exchange with the proxy satisfies the client's rule.
+    /// Whether a SCRAM exchange with the proxy satisfies the client's `pg_hba.conf` rule.
     pub(crate) fn accepts_scram(&self) -> bool {
         self.check_scram().is_ok()
     }
 
-    /// Checks that a SCRAM exchange with the proxy satisfies the client's rule, and returns the
-    /// error if not.
+    /// Checks that a SCRAM exchange with the proxy satisfies the client's `pg_hba.conf` rule, and
+    /// returns the error if not.
     pub(crate) fn check_scram(&self) -> Result<(), ErrorResponse> {
         self.0.as_ref().map_or(Ok(()), |verdict| verdict.method.clone().map(drop))
     }
@@ -123,7 +125,8 @@ impl Admission {
         }
     }
 
-    /// The refusal for [`Authenticator::Proxy`] if the proxy cannot read verifiers.
+    /// Returns the error for a client whose password the proxy must verify
+    /// ([`Authenticator::Proxy`]) but cannot, because it cannot read SCRAM verifiers.
     pub(crate) fn unverifiable() -> ErrorResponse {
         authorization_error(
             "the client's pg_hba.conf rule requires a password, which the server does not ask of the proxy \
@@ -135,7 +138,8 @@ impl Admission {
 }
 
 impl HbaDecision {
-    /// Whether the server's decision for the proxy's connection is the one that it would make for the client.
+    /// Whether PostgreSQL's `pg_hba.conf` decision for the proxy's connection is the one that it
+    /// would make for the client.
     async fn is_applied_by(&self, server: &MessageStream, challenge: AuthChallenge) -> bool {
         let Ok((own, peer)) = server.stream.addresses() else { return false };
         let host = ServerHost::Remote(vec![peer.to_string()]);
@@ -159,7 +163,7 @@ impl HbaDecision {
     }
 }
 
-/// Whether a server that applies `method` can begin with `challenge`.
+/// Whether a server that uses authentication `method` can send `challenge` as its first request.
 fn can_issue(method: AuthMethod, challenge: AuthChallenge) -> bool {
     match method {
         AuthMethod::Trust => challenge == AuthChallenge::None,

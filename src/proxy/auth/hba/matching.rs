@@ -1,7 +1,8 @@
 //! Finds the rule that PostgreSQL would apply to a connection.
 //!
-//! Some facts may be unavailable, such as role membership while the local member is down. A rule that depends on
-//! one is neither applied nor skipped: it becomes a candidate, and the search continues.
+//! Some facts may be unavailable, such as role membership while the local member is down. A rule
+//! that depends on one is neither applied nor skipped: it becomes a candidate, and the search
+//! continues.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use super::rules::{AddressEntry, HbaRule, HbaRules, NameEntry, Subnet, Transport
 use crate::auth::local_catalog::LocalCatalog;
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 
-/// Why it is unknown whether a rule matches.
+/// Why the proxy cannot tell whether a `pg_hba.conf` rule matches a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Uncertainty {
     #[error("role membership is unknown without a running member on the proxy's host")]
@@ -31,7 +32,8 @@ pub(super) enum Uncertainty {
 }
 
 impl Uncertainty {
-    /// Whether the answer can differ between the client's connection and the proxy's.
+    /// Whether the unknown `pg_hba.conf` match depends on the source address, and so can differ
+    /// between the client's connection and the proxy's.
     fn depends_on_address(self) -> bool {
         matches!(self, Self::HostName | Self::Networks | Self::Syntax)
     }
@@ -71,7 +73,8 @@ impl LoginAttempt {
         roles.map(|roles| roles.contains(role)).ok_or(Uncertainty::Membership)
     }
 
-    /// Whether one entry of a list matches `own`, which is the user or the database.
+    /// Whether an entry in a `pg_hba.conf` list of users or databases matches the connection's
+    /// name, `own`.
     async fn is_listed(&self, list: &[NameEntry], own: &[u8]) -> MatchResult {
         let mut found = Ok(false);
         for name in list {
@@ -119,9 +122,9 @@ fn both(first: MatchResult, second: MatchResult) -> MatchResult {
 /// The host that `samehost` and `samenet` refer to.
 #[derive(Debug)]
 pub(super) enum ServerHost {
-    /// This host, which has a member.
+    /// The proxy's own host, which also runs a member.
     Local,
-    /// The hosts of these servers, as `host:port`.
+    /// The hosts of remote PostgreSQL servers, given as `host:port`.
     Remote(Vec<String>),
 }
 
@@ -136,7 +139,8 @@ pub(super) struct ConnectionOrigin {
 
 impl ConnectionOrigin {
     pub(super) fn new(address: IpAddr, is_encrypted: bool, server: ServerHost) -> Self {
-        // PostgreSQL listens on each address family separately, so it never sees an IPv4-mapped address.
+        // PostgreSQL listens on each address family separately, so it never sees an IPv4-mapped
+        // address.
         Self { address: address.to_canonical(), is_encrypted, server, host_name: OnceCell::new() }
     }
 
@@ -177,7 +181,8 @@ impl ConnectionOrigin {
         found
     }
 
-    /// A name counts only if it resolves back to the address: the owner of an address controls its reverse lookup.
+    /// Checks whether the connection's source address has the host name `wanted`. The name must
+    /// resolve back to the address, because the owner of an address controls its reverse lookup.
     async fn has_name(&self, wanted: &str) -> MatchResult {
         let found = self.host_name.get_or_init(|| network::host_name(self.address)).await;
         let Some(name) = found.as_ref().ok_or(Uncertainty::HostName)? else { return Ok(false) };
@@ -190,17 +195,19 @@ impl ConnectionOrigin {
     }
 }
 
-/// The rules that can be the first to match, by index.
+/// Indexes of the `pg_hba.conf` rules that could be the first to match a connection.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CandidateRules {
-    /// Rules that may match.
+    /// Indexes of the `pg_hba.conf` rules that may match, each with the reason why that is unknown.
     pub(super) uncertain: Vec<(usize, Uncertainty)>,
-    /// The first rule after those that does match.
+    /// Index of the first `pg_hba.conf` rule that definitely matches. It follows all uncertain
+    /// ones.
     pub(super) certain: Option<usize>,
 }
 
 impl CandidateRules {
-    /// `login` is `None` if user and database are encrypted.
+    /// Finds the `pg_hba.conf` rules that could be the first to match a connection. `login` is
+    /// `None` if TLS passthrough hides the user and database.
     pub(super) async fn find(
         rules: &HbaRules,
         origin: &ConnectionOrigin,
@@ -218,7 +225,8 @@ impl CandidateRules {
                 |list: &[NameEntry]| list.iter().any(|name| matches!(name, NameEntry::All));
             let names = match login {
                 Some(login) => login.matches(rule).await,
-                // `all` does not cover physical replication, which the server checks for the proxy's address.
+                // `all` does not cover physical replication, which the server checks for the
+                // proxy's address.
                 None if is_for_all(&rule.databases) && is_for_all(&rule.users) => Ok(true),
                 None => Err(Uncertainty::Login),
             };
@@ -238,8 +246,8 @@ impl CandidateRules {
         self.uncertain.iter().map(|(index, _)| *index).chain(self.certain)
     }
 
-    /// Returns a reason for uncertainty that the server cannot resolve, because it does not see the
-    /// client's address.
+    /// Returns a reason why a `pg_hba.conf` match is uncertain that PostgreSQL cannot resolve
+    /// either, because it does not see the client's address.
     pub(super) fn address_uncertainty(&self) -> Option<Uncertainty> {
         self.uncertain.iter().map(|(_, reason)| *reason).find(|reason| reason.depends_on_address())
     }

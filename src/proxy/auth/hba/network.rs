@@ -43,6 +43,8 @@ pub(super) fn interfaces() -> Option<Vec<Subnet>> {
     Some(subnets)
 }
 
+/// Converts a C socket address to an IP address.
+///
 /// # Safety
 /// `address` is null, or points to a complete socket address of the family that it names.
 unsafe fn sockaddr_to_ip(address: *const libc::sockaddr) -> Option<IpAddr> {
@@ -73,7 +75,8 @@ async fn run_lookup<T: Send + 'static>(
     timeout(LOOKUP_TIMEOUT, run).await.ok()?
 }
 
-/// The name of an address in lower case, by reverse lookup: `Some(None)` if it has none, `None` if the lookup failed.
+/// The name of an address in lower case, by reverse lookup: `Some(None)` if it has none, `None` if
+/// the lookup failed.
 pub(super) async fn host_name(address: IpAddr) -> Option<Option<String>> {
     run_lookup(move || {
         let address = SockAddr::from(SocketAddr::new(address, 0));

@@ -1,14 +1,15 @@
 //! Regular expressions in `pg_hba.conf`.
 //!
-//! PostgreSQL's dialect (ARE) and that of `regex-automata` agree on the POSIX core. An expression that uses anything
-//! on which they differ is not compiled, so that it is never given another meaning.
+//! PostgreSQL's dialect (ARE) and that of `regex-automata` agree on the POSIX core. An expression
+//! that uses anything on which they differ is not compiled, so that it is never given another
+//! meaning.
 
 use regex_automata::Input;
 use regex_automata::dfa::{Automaton as _, dense};
 use regex_automata::nfa::thompson;
 use regex_automata::util::syntax;
 
-/// Memory limit of one compiled expression.
+/// Memory limit in bytes of one compiled regular expression from `pg_hba.conf`.
 const BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]

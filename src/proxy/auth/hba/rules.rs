@@ -6,11 +6,12 @@ use std::net::IpAddr;
 
 use super::pattern::Pattern;
 
-/// The rules for TCP connections, in order.
+/// The `pg_hba.conf` rules for TCP connections, in file order.
 #[derive(Debug)]
 pub(super) struct HbaRules {
     pub(super) rules: Vec<HbaRule>,
-    /// Whether the rules have all options of their methods. The control plane omits those that may be secret.
+    /// Whether the `pg_hba.conf` rules include all authentication options. The control plane omits
+    /// those that may be secret.
     pub(super) has_options: bool,
 }
 
@@ -24,7 +25,7 @@ pub(super) struct HbaRule {
     pub(super) options: Vec<Vec<u8>>,
 }
 
-/// The connections that a rule's type admits. The proxy never uses GSSAPI encryption.
+/// The connection type of a `pg_hba.conf` rule. The proxy never uses GSSAPI encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
     Any,
@@ -32,17 +33,18 @@ pub(super) enum Transport {
     Plain,
 }
 
-/// One entry of a list of databases or users.
+/// One entry in the database or user field of a `pg_hba.conf` rule.
 #[derive(Debug)]
 pub(super) enum NameEntry {
     All,
     SameUser,
     SameRole,
     Replication,
-    /// `+role`.
+    /// A `+role` entry in `pg_hba.conf`, which matches the members of that role.
     MemberOf(Vec<u8>),
     Exact(Vec<u8>),
-    /// `/expression`; `None` if it uses syntax that the proxy does not implement.
+    /// A `/expression` entry in `pg_hba.conf`; `None` if the regular expression uses syntax that
+    /// the proxy does not implement.
     Pattern(Option<Box<Pattern>>),
 }
 
@@ -54,7 +56,7 @@ pub(super) enum AddressEntry {
     Subnet(Subnet),
     /// A host name in lower case, or a suffix if it begins with a dot.
     Host(String),
-    /// The line could not be parsed, so it may match any connection.
+    /// The `pg_hba.conf` line could not be parsed, so it may match any connection.
     Unreadable,
 }
 
@@ -85,7 +87,7 @@ pub(super) enum AuthMethod {
     Scram,
     Cert,
     Ident,
-    /// A method that only the server can apply, by name.
+    /// The name of an authentication method that only PostgreSQL can apply, not the proxy.
     External(&'static str),
 }
 
@@ -140,7 +142,7 @@ impl HbaRule {
     }
 }
 
-/// Parsing options, which depend on the source of the rules.
+/// Options for parsing `pg_hba.conf` rules, which depend on where the rules come from.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Dialect {
     /// Whether a name that begins with a slash is a regular expression, as from PostgreSQL 16 on.
@@ -149,7 +151,8 @@ pub(super) struct Dialect {
 }
 
 impl HbaRules {
-    /// Parses a file. A line that cannot be parsed becomes a rule that may match anything, and is never skipped.
+    /// Parses `pg_hba.conf`. A line that cannot be parsed becomes a rule that may match anything,
+    /// and is never skipped.
     pub(super) fn parse(text: &[u8], dialect: Dialect) -> Self {
         let (mut rules, mut line) = (Vec::new(), Vec::new());
         for part in text.split(|b| *b == b'\n').chain([&b""[..]]) {
@@ -180,7 +183,7 @@ struct Token {
     is_quoted: bool,
 }
 
-/// Splits a line into fields, each a list of tokens that commas join.
+/// Splits a `pg_hba.conf` line into fields, each a comma-separated list of tokens.
 fn split_fields(line: &[u8]) -> Vec<Vec<Token>> {
     let (mut fields, mut field) = (Vec::new(), Vec::new());
     let (mut token, mut in_quotes) = (None::<Token>, false);
@@ -268,7 +271,7 @@ fn name(token: &Token, dialect: Dialect) -> NameEntry {
     }
 }
 
-/// Takes the address, and its mask if that is a field of its own.
+/// Parses the address field of a `pg_hba.conf` rule, and the mask if that is a separate field.
 fn address<'a>(fields: &mut impl Iterator<Item = Option<&'a Token>>) -> Option<AddressEntry> {
     let token = fields.next()??;
     let text = std::str::from_utf8(&token.text).ok()?;
@@ -291,7 +294,8 @@ fn address<'a>(fields: &mut impl Iterator<Item = Option<&'a Token>>) -> Option<A
         let mask: IpAddr = std::str::from_utf8(&fields.next()??.text).ok()?.parse().ok()?;
         return Some(AddressEntry::Subnet(Subnet { address, mask }));
     }
-    // An address in a notation that only libc knows is followed by its mask, which is then no method.
+    // An address in a notation that only libc knows is followed by its mask, which is then no
+    // method.
     Some(AddressEntry::Host(text.to_ascii_lowercase()))
 }
 

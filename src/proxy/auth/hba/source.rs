@@ -9,14 +9,17 @@ use tracing::warn;
 use super::rules::{Dialect, HbaRules};
 use crate::auth::local_catalog::{LocalCatalog, unhex};
 
-/// Changes with every reload and restart.
+/// Query for the time at which PostgreSQL loaded its configuration. The result changes with every
+/// reload and restart.
 const LOAD_TIME_QUERY: &str = "SELECT extract(epoch FROM pg_conf_load_time())";
-/// The file itself is read because `pg_hba_file_rules` drops the quotes that distinguish `"all"` from `all`. A row
-/// without a type is an error for which PostgreSQL has refused the file.
+/// Query for the content and validity of `pg_hba.conf`. The file itself is read because
+/// `pg_hba_file_rules` drops the quotes that distinguish `"all"` from `all`. A row without a type
+/// is an error for which PostgreSQL has refused the file.
 const FILE_QUERY: &str = "SELECT current_setting('server_version_num')::int >= 160000, \
                     (SELECT bool_and(type IS NOT NULL) FROM pg_hba_file_rules), \
                     encode(pg_read_binary_file(current_setting('hba_file')), 'hex')";
-/// The rules as PostgreSQL has parsed them, as lines. Used for a file with includes or with an unusual notation.
+/// Query for the `pg_hba.conf` rules as PostgreSQL has parsed them, one line each. Used for a file
+/// with includes or an unusual notation.
 const EXPANDED_RULES_QUERY: &str = r#"
     SELECT concat_ws(' ', type,
         (SELECT string_agg(CASE WHEN n ~ '^[a-z]+$' THEN n ELSE '"' || replace(n, '"', '""') || '"' END, ',')
@@ -27,7 +30,7 @@ const EXPANDED_RULES_QUERY: &str = r#"
         (SELECT string_agg('"' || replace(n, '"', '""') || '"', ' ') FROM unnest(options) n))
     FROM pg_hba_file_rules"#;
 
-/// The rules of the local member, as of its last reload.
+/// The local member's `pg_hba.conf` rules, as of its last reload.
 #[derive(Debug, Default)]
 pub(crate) struct MemberRules(Mutex<LoadedRules>);
 
@@ -38,7 +41,8 @@ struct LoadedRules {
 }
 
 impl MemberRules {
-    /// The rules in force; `None` if the member is unreachable, or has had no valid file since the proxy started.
+    /// Returns the `pg_hba.conf` rules in force on the local member; `None` if it is unreachable,
+    /// or has had no valid file since the proxy started.
     pub(super) async fn current(&self, member: &LocalCatalog) -> Option<Arc<HbaRules>> {
         let load_time = member.query(LOAD_TIME_QUERY.to_owned()).await?.pop()?.pop()?;
         let cached = self.0.lock_unpoisoned().clone();
@@ -65,16 +69,17 @@ impl MemberRules {
         rules
     }
 
-    /// The rules that the member had when it last answered.
+    /// Returns the `pg_hba.conf` rules that the local member had when it was last reachable.
     pub(super) fn last_known(&self) -> Option<Arc<HbaRules>> {
         self.0.lock_unpoisoned().rules.clone()
     }
 }
 
-/// Lines of the control plane, and the rules parsed from them.
+/// The `pg_hba.conf` lines received from the control plane, and the rules parsed from them.
 type CachedRules = (Option<Vec<String>>, Option<Arc<HbaRules>>);
 
-/// Parses the control plane's rules for a cluster. `None` if it sends none, which is logged once.
+/// Parses the `pg_hba.conf` rules that the control plane sends for a cluster. Returns `None` if it
+/// sends none, which is logged once.
 pub(super) fn from_control_plane(
     cluster: &str,
     lines: &Option<Vec<String>>,

@@ -28,11 +28,14 @@ use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
 use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
 
-/// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.
+/// The proxy's own statements are canceled after this time, and the connection counts as lost after
+/// twice as long.
 const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest client pause through which it keeps its connection while others wait.
+/// Longest idle time between transactions for which a client keeps its pooled connection while
+/// other clients wait.
 const LINGER_MAX: Duration = Duration::from_millis(20);
-/// How long a connection is kept after an INSERT, where clients are known to follow it with `lastval`.
+/// How long a connection is kept after an INSERT, where clients are known to follow it with
+/// `lastval`.
 const LASTVAL_LINGER: Duration = Duration::from_millis(50);
 
 /// Identifies the backend on which the proxy's own statements run.
@@ -43,7 +46,8 @@ struct BackendRef {
 }
 
 impl BackendRef {
-    /// Bounds work on the connection by [`INTERNAL_TIMEOUT`] and by the end of the epoch.
+    /// Runs the proxy's own work on a server connection, and aborts it after [`INTERNAL_TIMEOUT`]
+    /// or when the server's epoch ends.
     async fn with_timeout<T>(
         self,
         port: &ProxyPort,
@@ -72,7 +76,7 @@ impl Attachment<'_> {
         BackendRef { address, key: self.server.cancel_key.clone(), epoch: self.server.epoch }
     }
 
-    /// Runs statements of the proxy.
+    /// Runs a batch of the proxy's own statements on the client's server connection.
     pub(super) async fn run_internal(&mut self, batch: InternalBatch) -> Result<(), Error> {
         let (backend, server, mut notifications) = (self.backend(), &mut *self.server, Vec::new());
         let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
@@ -172,7 +176,8 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Inspects the session unless that has been done since it was last used, and publishes the result.
+    /// Queries the backend's session state unless it is unused since the last query, and publishes
+    /// whether the session can migrate.
     async fn update_mobility(&mut self) -> Result<(), AttachmentEnd> {
         if self.uninspected_since.is_some()
             && let Err(error) = self.inspect(false).await
@@ -194,7 +199,8 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Inspects a session that keeps its connection, unless the allocator asks for it in the meantime.
+    /// Queries the session state of a client that keeps its server connection, unless the allocator
+    /// asks for the connection in the meantime.
     pub(super) async fn inspect_in_place(&mut self) -> Result<(), AttachmentEnd> {
         if !self.claim() {
             return self.release().await;
@@ -223,7 +229,7 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Releases the connection unless the session needs it.
+    /// Returns the server connection to the pool, unless the client's session state pins it.
     pub(super) async fn release(&mut self) -> Result<(), AttachmentEnd> {
         self.lingers_until = None;
         self.update_mobility().await?;
@@ -233,7 +239,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// After a transaction, keeps the connection for a moment if the client is about to use it again.
+    /// After a transaction, keeps the connection for a moment if the client is about to use it
+    /// again.
     pub(super) fn linger_or_offer(&mut self) {
         let (client, slot, now) = (&*self.client, &self.server.slot, self.client.idle_since);
         let has_inserted = std::mem::take(&mut self.exchange.observed.insert);
@@ -274,9 +281,11 @@ impl Attachment<'_> {
         }
     }
 
-    /// Runs the commit guard's barrier, if the guard cannot open a connection for it.
+    /// Lends the client's idle server connection to the commit guard, if that cannot open one of
+    /// its own to run its WAL barrier.
     pub(super) async fn offer_barrier(&mut self) -> Result<(), AttachmentEnd> {
-        // The client may be waiting for this very barrier. It would lose notifications that arrive during it.
+        // The client may be waiting for this very barrier. It would lose notifications that arrive
+        // during it.
         let is_spare = self.exchange.is_settled()
             && self.exchange.status == transaction_status::IDLE
             && self.to_server.is_empty()
@@ -293,7 +302,8 @@ impl Attachment<'_> {
         if is_done { Ok(()) } else { Err(self.on_server_lost(Vec::new()).await) }
     }
 
-    /// Decides whether the next batch runs on this connection.
+    /// Decides whether the client's next batch of messages runs on this server connection or on
+    /// another member.
     pub(super) async fn route(&mut self) -> Result<(), AttachmentEnd> {
         let (port, is_standby) = (self.port, self.server.epoch.is_none());
         self.client.request_lsn_polling(port);
@@ -326,7 +336,8 @@ impl Attachment<'_> {
         self.move_to_other_member().await
     }
 
-    /// On a standby, admits the next batch if the catalog check of its names passes.
+    /// Checks in a standby's catalog whether the names in the client's next statements allow
+    /// running them there. If so, admits the statements; otherwise routes them to the primary.
     pub(super) async fn check_names(&mut self) -> Result<(), AttachmentEnd> {
         let in_transaction = self.phase == ClientPhase::InTransaction;
         let unchecked = match self.client.route(self.port, in_transaction) {
@@ -361,7 +372,7 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Ends a movable transaction on the server, to be resumed later.
+    /// Ends the client's read-only transaction on a standby, so that the proxy can resume it later.
     async fn suspend_transaction(&mut self) -> Result<(), Error> {
         self.client.resume = Some(if self.exchange.status == transaction_status::FAILED {
             ResumeTransaction::Failed
@@ -372,7 +383,8 @@ impl Attachment<'_> {
         self.roll_back().await
     }
 
-    /// Leaves the connection for one to another member, unless the session turns out to be pinned.
+    /// Releases the server connection so that the client can use another member, unless its session
+    /// state turns out to pin it.
     async fn move_to_other_member(&mut self) -> Result<(), AttachmentEnd> {
         if self.phase == ClientPhase::InTransaction
             && let Err(error) = self.suspend_transaction().await

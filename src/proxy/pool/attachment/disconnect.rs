@@ -17,12 +17,14 @@ use crate::session::wait_for_epoch_end;
 
 /// Timeout for sending the final error to the client, so that it cannot delay the cleanup.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
-/// Interval between cancel requests for a backend that is still running.
+/// Interval between cancel requests for a backend that is still running after its client has
+/// disconnected.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before the next cancel request once one has taken effect. The client may have pipelined
 /// more statements.
 const NEXT_CANCEL_DELAY: Duration = Duration::from_millis(50);
-/// Maximum time for which a backend that is still running counts against the pool limits.
+/// Maximum time for which a disconnected client's backend that is still running counts against the
+/// pool limits.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Attachment<'_> {
@@ -40,12 +42,14 @@ impl Attachment<'_> {
             return self.clean_for_reuse().await || self.terminate().await;
         }
         self.terminate().await;
-        // Closing with unread input would reset the connection, and the client could lose its error.
+        // Closing with unread input would reset the connection, and the client could lose its
+        // error.
         send_and_close(&mut self.client.wire.stream, &[]).await;
         false
     }
 
-    /// Rolls back and inspects. Returns whether nothing is left that a reset could not remove.
+    /// Rolls back a disconnected client's transaction and queries its session state. Returns
+    /// whether a reset can make the connection reusable.
     async fn clean_for_reuse(&mut self) -> bool {
         let is_pinned = matches!(self.client.session.mobility, Mobility::Pinned(_));
         if self.is_broken || is_pinned || !self.exchange.is_settled() || self.exchange.resetting > 0
@@ -94,7 +98,8 @@ impl Attachment<'_> {
             if let Some(key) =
                 server.cancel_key.as_ref().filter(|_| is_running && !self.awaits_standbys)
             {
-                // A commit that waits for standbys is not canceled. Its backend counts until it has finished.
+                // A commit that waits for standbys is not canceled. Its backend counts until it has
+                // finished.
                 self.awaits_standbys =
                     client.guard.cancel(&server.slot.pool.address, key, may_commit).await.is_err();
             }

@@ -68,8 +68,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// Runs a reset in its own round trip. Used when the client's batch could not be retried after
-    /// a failed reset.
+    /// Resets a pooled connection to the client's session state in a separate round trip. Used when
+    /// the client's batch could not be retried after a failed reset.
     pub(super) async fn reset_now(&mut self, handoff: InternalBatch) -> Result<(), AttachmentEnd> {
         match self.run_internal(handoff).await {
             Ok(()) => Ok(()),
@@ -78,7 +78,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// Puts the current batch back into the client's input. Returns `false` if it cannot be repeated.
+    /// Puts the current batch back into the client's input. Returns `false` if it cannot be
+    /// repeated.
     fn requeue_batch(&mut self) -> bool {
         let Some(mut replay) = self.replay.take() else { return false };
         let client = &mut *self.client;
@@ -96,8 +97,8 @@ impl Attachment<'_> {
         true
     }
 
-    /// Tries another connection. If the state cannot be restored on any, the statement fails and
-    /// the session continues.
+    /// Handles a failure to restore the client's session state by trying another connection. If it
+    /// cannot be restored on any, the statement fails and the session continues.
     fn on_reset_failure(&mut self, error: Vec<u8>) -> AttachmentEnd {
         let client = &mut *self.client;
         if self.is_canceled && sqlstate(&error) == QUERY_CANCELED {
@@ -260,7 +261,8 @@ impl Attachment<'_> {
     }
 }
 
-/// Whether the statement at the start of the input resets all settings, and whether it replaces the role.
+/// Whether the statement at the start of the input resets all settings, and whether it replaces the
+/// role.
 fn classify_reset(input: &[u8]) -> (bool, bool) {
     let text = match frames::parse_header(input) {
         Ok(Some((frontend::QUERY, length))) => input.get(HEADER_BYTES..length),

@@ -23,24 +23,25 @@ use crate::session::registry::signals;
 use crate::session::relay::transaction_lost_response;
 use crate::sql::statement_effects::is_rollback;
 
-/// Buffers that have grown beyond this are not kept.
+/// Maximum size in bytes of a message buffer that is kept for reuse.
 const BUFFER_MAX: usize = 128 * 1024;
-/// Maximum size of a batch that the proxy answers itself in a transaction that was lost.
+/// Maximum size in bytes of a batch of client messages that the proxy rejects itself because their
+/// transaction was lost.
 const REJECT_MAX: usize = 16 * 1024 * 1024;
 
 thread_local! {
     static OUTPUT_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An event that interrupts forwarding.
+/// An event that interrupts message forwarding between a pooled client and its server.
 pub(super) enum ForwardEvent {
     Signals(u8),
     Timer,
     /// A transaction has ended, and the session needs attention before the next one.
     TransactionEnd,
-    /// The allocator wants the connection.
+    /// The pool's allocator asks the client to release its server connection.
     Release,
-    /// The next batch may belong on another member.
+    /// The client's next batch of messages may have to run on another member.
     Route,
     Interrupted(Interruption),
     ServerLost,
@@ -69,7 +70,7 @@ impl Attachment<'_> {
         .await
     }
 
-    /// Makes as much progress as possible without blocking.
+    /// Forwards as many messages between client and server as possible without blocking.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -275,7 +276,7 @@ impl Attachment<'_> {
         Poll::Ready(self.send(cx, out))
     }
 
-    /// Decides whether the next batch can be sent now.
+    /// Decides whether the client's next batch of messages can be sent to the server now.
     fn begin_batch(&mut self) -> Result<bool, ForwardEvent> {
         let next = self.client.peek_input();
         self.is_blocked = next != NextInput::Incomplete;
@@ -311,7 +312,8 @@ impl Attachment<'_> {
         Ok(true)
     }
 
-    /// Keeps the allocator from asking for the connection. Returns `false` if it has asked already.
+    /// Claims the client's idle server connection, so that the allocator cannot reclaim it. Returns
+    /// `false` if the allocator has already asked for it.
     pub(super) fn claim(&self) -> bool {
         let status = &self.server.slot.status;
         status.change(SlotUsage::Idle, SlotUsage::Active) || status.usage() != SlotUsage::Releasing
@@ -379,7 +381,8 @@ impl Attachment<'_> {
         let first = frames::parse_header(input).ok().flatten();
         let rolls_back = first
             .and_then(|(tag, length)| Some(is_rollback(tag, input.get(HEADER_BYTES..length)?)));
-        // A client that wants a reply within its batch gets it from the server, which rejects it too.
+        // A client that wants a reply within its batch gets it from the server, which rejects it
+        // too.
         if rolls_back == Some(true) || has_flush(input) || input.len() > REJECT_MAX {
             self.is_lost = false;
             return true;

@@ -13,8 +13,8 @@ use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
 use crate::session::commit_guard::needs_body;
 
-/// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers recognize it by its
-/// routine, and prepare the statement again.
+/// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers
+/// recognize it by its routine, and prepare the statement again.
 const RESULT_TYPE_CHANGED: &[u8] =
     b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
     Fplancache.c\0RRevalidateCachedQuery\0\0";
@@ -24,18 +24,19 @@ const RESULT_TYPE_CHANGED: &[u8] =
 pub(crate) enum Interruption {
     /// The server ends the session with this ErrorResponse.
     Fatal(Vec<u8>),
-    /// The reset has failed with this ErrorResponse, and the server has skipped the client's messages.
+    /// Resetting the backend's session for this client failed with this ErrorResponse, and the
+    /// server has skipped the client's messages.
     ResetFailed(Vec<u8>),
     /// The server raised an error with one of the SQLSTATEs that the caller intercepts.
     Refused,
-    /// A reply does not match the requests.
+    /// A server reply does not match the oldest pending request.
     OutOfSync,
 }
 
 impl Exchange {
-    /// Moves the replies in `input` that are meant for the client to `out`, and returns how many bytes are
-    /// consumed. An error with one of the SQLSTATEs in `refusals` interrupts.
-    /// `observe` is shown the messages that the commit guard needs.
+    /// Moves the replies in `input` that are meant for the client to `out`, and returns how many
+    /// bytes are consumed. An error with one of the SQLSTATEs in `refusals` interrupts. `observe`
+    /// is shown the messages that the commit guard needs.
     pub(crate) fn receive(
         &mut self,
         input: &[u8],
@@ -93,7 +94,8 @@ impl Exchange {
         Ok(at)
     }
 
-    /// Matches a reply with the oldest request. Returns whether it is for the client; `None` if it does not match.
+    /// Matches a reply with the oldest request. Returns whether it is for the client; `None` if it
+    /// does not match.
     fn match_reply(
         &mut self,
         tag: u8,
@@ -119,7 +121,8 @@ impl Exchange {
                 }
             }
             backend::COPY_IN_RESPONSE => {
-                // The server reads what was sent behind the COPY as part of it, and ignores only Sync.
+                // The server reads what was sent behind the COPY as part of it, and ignores only
+                // Sync.
                 let behind = self.pending.split_off(1);
                 behind
                     .iter()
@@ -232,7 +235,8 @@ impl Exchange {
         Some(is_for_client)
     }
 
-    /// Records the effects that a command tag reveals.
+    /// Records the side effects, such as DDL or `RESET`, that the tag of a CommandComplete message
+    /// reveals.
     fn command_complete(
         &mut self,
         tag: &[u8],
@@ -296,7 +300,8 @@ impl Exchange {
         session.parameters = Arc::new(current);
     }
 
-    /// The `application_name` of the client's login, if a `RESET` has replaced it with the backend's default.
+    /// The `application_name` of the client's login, if a `RESET` has replaced it with the
+    /// backend's default.
     pub(crate) fn application_to_restore<'a>(
         &self,
         session: &'a SessionState,
@@ -360,7 +365,8 @@ impl Exchange {
         Ok(!is_rejection)
     }
 
-    /// Counts ReadyForQuery up to the CloseComplete. All but the last one answer the client.
+    /// Resynchronizes the protocol after a failed COPY by counting ReadyForQuery messages until the
+    /// proxy's Close is answered. All but the last one answer the client.
     fn resynchronize(&mut self, tag: u8, body: &[u8], out: &mut Vec<u8>) -> bool {
         match (tag, &mut self.resync) {
             (backend::READY_FOR_QUERY, Some(count)) => {

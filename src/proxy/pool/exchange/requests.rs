@@ -15,7 +15,8 @@ use crate::pool::statements::{
 };
 use crate::sql::statement_effects::StatementEffect;
 
-/// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives, and pins the session.
+/// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives,
+/// and pins the session.
 pub(crate) const TEXT_MAX: usize = 64 * 1024 * 1024;
 
 /// Why [`Exchange::send`] has stopped.
@@ -23,7 +24,8 @@ pub(crate) const TEXT_MAX: usize = 64 * 1024 * 1024;
 pub(crate) enum SendStop {
     /// The next message has not arrived, or not enough of it.
     NeedsInput,
-    /// The next message has to wait for replies.
+    /// The client's next message cannot be forwarded until the server has answered earlier
+    /// requests.
     NeedsReplies,
     /// The next message is Terminate.
     Terminate,
@@ -43,7 +45,7 @@ fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
     message(tag, &[&[target::STATEMENT], name, b"\0"].concat())
 }
 
-/// Decision about a client message.
+/// Whether to forward, drop or delay a client's protocol message.
 enum MessageAction {
     Forward,
     Drop,
@@ -54,14 +56,14 @@ enum MessageAction {
 #[derive(Clone, Copy)]
 struct ClientMessage<'a> {
     tag: u8,
-    /// As much of the body as has arrived.
+    /// The part of the message body that has arrived so far.
     body: &'a [u8],
     is_whole: bool,
 }
 
 impl Exchange {
-    /// Moves the client's messages from `input` to `out`, and returns how many bytes are consumed. With
-    /// `one_batch`, a new batch or query waits until the previous one is answered.
+    /// Moves the client's messages from `input` to `out`, and returns how many bytes are consumed.
+    /// With `one_batch`, a new batch or query waits until the previous one is answered.
     pub(crate) fn send(
         &mut self,
         input: &[u8],
@@ -116,7 +118,8 @@ impl Exchange {
         self.pending.push_back(request);
     }
 
-    /// Runs a query of the proxy within the client's transaction, beside its statements and portals.
+    /// Queues an internal query of the proxy inside the client's transaction, without disturbing
+    /// the client's prepared statements and portals.
     fn push_query(&mut self, sql: &str, out: &mut Vec<u8>) {
         const NAME: &str = "quorate_proxy_load";
         let close =
@@ -177,7 +180,8 @@ impl Exchange {
         if self.is_skipping {
             let was_loading = std::mem::take(&mut self.is_loading);
             if tag == frontend::QUERY && was_loading {
-                // The error of the load is the result of this query, and ReadyForQuery has to follow it.
+                // The error of the load is the result of this query, and ReadyForQuery has to
+                // follow it.
                 out.extend(frames::message(frontend::SYNC, b""));
                 (self.is_skipping, self.in_batch) = (false, false);
                 self.push(PendingRequest::Sync);
@@ -286,7 +290,8 @@ impl Exchange {
         Ok(MessageAction::Forward)
     }
 
-    /// Asks for the types of a statement, which may be used again after the client has moved.
+    /// Sends a Describe to record a prepared statement's types, which are needed to prepare it
+    /// again after the client has moved to another server connection.
     fn record_types(&mut self, message: ClientMessage<'_>, out: &mut Vec<u8>) {
         if message.tag != frontend::PARSE || !message.is_whole {
             return;
@@ -296,7 +301,8 @@ impl Exchange {
         self.push(PendingRequest::Record(name.into()));
     }
 
-    /// Prepares those of the referenced statements that the backend lacks. Returns whether the client has to wait.
+    /// Prepares those of the referenced statements that the backend lacks. Returns whether the
+    /// client has to wait.
     fn load(
         &mut self,
         referenced: &[StatementReference],

@@ -18,16 +18,19 @@ use crate::session::registry::signals;
 
 /// Delay before retrying a barrier that failed or could not be started.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// The name of the prepared statement and its portal. A simple query would destroy a client's unnamed statement.
+/// Name of the prepared statement and portal that run a barrier commit. A simple query would
+/// destroy a client's unnamed statement.
 const STATEMENT_NAME: &str = "quorate_barrier";
-/// A commit waits for standbys only if its transaction wrote WAL. Every role may call these functions by default; the
-/// second is for databases where the first was revoked.
+/// Function calls that make a barrier transaction write WAL, without which its commit would not
+/// wait for standbys. Every role may call them by default; the second is for databases where the
+/// first was revoked.
 const WAL_WRITERS: [&str; 2] = [
     "pg_catalog.pg_logical_emit_message(true, 'quorate', 'barrier')",
     "pg_catalog.lo_unlink(pg_catalog.lo_create(0))",
 ];
 
-/// One attempt at a barrier. Dropping it reports the result to the gate.
+/// One attempt at a barrier: a synchronous commit that proves that the standbys have flushed all
+/// earlier WAL. Dropping it reports the result to the cluster's reply gate.
 pub(crate) struct Barrier {
     cluster: Arc<ClusterHandle>,
     epoch: u64,
@@ -51,8 +54,8 @@ impl Barrier {
         Self { cluster: handle, epoch, started, wal_writer, ready_count: 0, has_failed: false }
     }
 
-    /// Returns the messages to send on a connection that is outside a transaction. They leave no
-    /// state in the session.
+    /// Returns the messages that run the barrier commit on a connection that is outside a
+    /// transaction. They leave no state in the session.
     pub(crate) fn messages(&self) -> Vec<u8> {
         let sql = format!(
             "SELECT pg_catalog.set_config('synchronous_commit', 'on', true), \
@@ -74,7 +77,7 @@ impl Barrier {
         .concat()
     }
 
-    /// Processes one reply message.
+    /// Processes one of the server's replies to the barrier commit.
     pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         match tag {
             backend::READY_FOR_QUERY => self.ready_count += 1,
@@ -91,8 +94,8 @@ impl Barrier {
         }
     }
 
-    /// Runs the barrier on a connection that belongs to no client. It waits as long as the standbys do, so the caller
-    /// must drop it, and the connection, when the epoch ends.
+    /// Runs the barrier on a connection that belongs to no client. It waits as long as the standbys
+    /// do, so the caller must drop it, and the connection, when the epoch ends.
     pub(crate) async fn run(mut self, server: &mut MessageStream) -> std::io::Result<()> {
         server.send(&self.messages()).await?;
         while self.ready_count < Self::READY_COUNT {
@@ -119,7 +122,8 @@ impl Drop for Barrier {
     }
 }
 
-/// Runs barriers until no hold is left or the epoch ends. It outlives the session that closed the gate.
+/// Runs barrier commits until the primary's replies need no longer be held or the epoch ends.
+/// Outlives the session that caused them to be held.
 pub(super) async fn run_until_open(origin: Arc<SideConnector>, epoch: u64) {
     let handle = &origin.cluster;
     tokio::select! {
@@ -166,7 +170,8 @@ async fn run_barriers(origin: &SideConnector, epoch: u64) {
     }
 }
 
-/// Opens a connection to the primary as one of the affected clients.
+/// Opens a connection to the primary for a barrier commit, logging in as one of the clients whose
+/// replies are held.
 async fn connect(handle: &ClusterHandle, epoch: u64) -> Option<MessageStream> {
     let routes = handle.snapshot();
     let primary = routes.cluster.primary.as_ref().filter(|_| routes.cluster.epoch == epoch)?;

@@ -1,4 +1,5 @@
-//! The gate that holds a primary's replies to all clients of a cluster.
+//! The reply gate, which holds a primary's replies to all clients of a cluster while a commit may
+//! not have reached the synchronous standbys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,14 +11,17 @@ use tokio::time::Instant;
 use super::side_connection::{SideConnections, SideConnector};
 use crate::routing::routes::ClusterRoutes;
 
-/// Maximum number of logins remembered for running a barrier.
+/// Maximum number of client logins remembered for connecting to the primary to run a barrier
+/// commit.
 const CONNECTORS_MAX: usize = 4;
 
-/// Identifies one reason for a closed gate. Later holds have higher numbers.
+/// Identifies a hold: one reason to keep the primary's replies from clients. Later holds have
+/// higher numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HoldId(u64);
 
-/// The reply gate of one cluster.
+/// Holds back a primary's replies to all clients of one cluster while they could reveal a commit
+/// that a failover would lose.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyGate {
     /// Replies from primaries of lower epochs are held. This is all that the hot path reads.
@@ -28,15 +32,18 @@ pub(crate) struct ReplyGate {
 
 #[derive(Debug, Default)]
 pub(super) struct GateState {
-    /// The latest epoch in which the gate was closed. It stays closed for all earlier ones.
+    /// The latest epoch in which the primary's replies were held. Replies from all earlier epochs
+    /// stay held.
     pub(super) epoch: u64,
     /// Whether `epoch` has ended, in which case its holds are never released.
     pub(super) has_ended: bool,
     is_cut_off: bool,
-    /// Each hold ends with a barrier that starts at this time or later.
+    /// The active reasons to hold replies, each with the earliest start time of a barrier commit
+    /// that releases it.
     holds: BTreeMap<HoldId, Instant>,
     next_hold: HoldId,
-    /// Logins of the clients that are affected, the latest last.
+    /// Logins of the clients whose replies are held, newest last, for opening a connection that
+    /// runs a barrier commit.
     pub(super) connectors: Vec<Arc<SideConnector>>,
     has_worker: bool,
     pub(super) wants_volunteer: bool,
@@ -45,7 +52,7 @@ pub(super) struct GateState {
 }
 
 impl GateState {
-    /// Moves on to `epoch`. Returns `false` if that epoch is over.
+    /// Advances the reply gate to `epoch`. Returns `false` if that epoch has already ended.
     fn enter(&mut self, epoch: u64) -> bool {
         if epoch > self.epoch {
             *self = Self { epoch, next_hold: self.next_hold, ..Self::default() };
@@ -66,12 +73,12 @@ impl GateState {
         self.holds.values().min().copied()
     }
 
-    /// Ends the holds that a barrier covers.
+    /// Releases the holds on replies that were due when the completed barrier commit `started`.
     pub(super) fn barrier_completed(&mut self, started: Instant) {
         self.holds.retain(|_, due| *due > started);
     }
 
-    /// Lets the worker exit if it has nothing to do.
+    /// Returns whether the task that runs barrier commits may exit because it has nothing to do.
     pub(super) fn retire_worker(&mut self) -> bool {
         self.has_worker = !self.holds.is_empty();
         !self.has_worker
@@ -117,7 +124,8 @@ impl ReplyGate {
         });
     }
 
-    /// Adds a hold, or sets a new due time for one. Also returns whether the caller must start the barrier worker.
+    /// Adds a reason to hold the primary's replies, or sets a new due time for an existing one.
+    /// Also returns whether the caller must start the task that runs barrier commits.
     pub(super) fn hold(
         &self,
         epoch: u64,
@@ -137,7 +145,7 @@ impl ReplyGate {
         })
     }
 
-    /// Ends a hold that turned out to be unnecessary.
+    /// Removes a reason to hold the primary's replies that turned out to be unnecessary.
     pub(super) fn dismiss(&self, id: HoldId) {
         self.update(|state| _ = state.holds.remove(&id));
     }
@@ -170,7 +178,8 @@ impl ReplyGate {
         }
     }
 
-    /// Whether the caller is the one session that runs the barrier.
+    /// Returns `true` to exactly one session when a barrier commit has to run on a client's own
+    /// server connection.
     pub(super) fn accept_volunteer(&self, epoch: u64) -> bool {
         let is_wanted = |state: &GateState| state.epoch == epoch && state.wants_volunteer;
         if self.is_open(epoch) || !is_wanted(&self.state.borrow()) {

@@ -22,14 +22,16 @@ use crate::session::ProxyPort;
 use crate::session::registry::SessionRegistry;
 use crate::session::relay::{Row, run_internal_query};
 
-/// Time limit for a login.
+/// Timeout for logging in on one of the commit guard's own connections to the primary.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for one inspection, including a login.
+/// Timeout for looking up a backend in `pg_stat_activity`, including a login.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections that inspect backends of one cluster. When standbys fail, all clients cancel at once.
+/// Maximum number of connections that inspect backends of one cluster. When standbys fail, all
+/// clients cancel at once.
 const INSPECTING_MAX: usize = 2;
 
-/// Settings of a side connection. They override `ALTER ROLE ... SET` and `ALTER DATABASE ... SET`.
+/// Settings of the commit guard's own connections to the primary. They override `ALTER ROLE ...
+/// SET` and `ALTER DATABASE ... SET`.
 const SETTINGS: [(&str, &str); 6] = [
     ("application_name", "hanode proxy"),
     ("search_path", "pg_catalog, pg_temp"),
@@ -40,7 +42,7 @@ const SETTINGS: [(&str, &str); 6] = [
     ("default_transaction_isolation", "read committed"),
 ];
 
-/// Opens connections as one client's user.
+/// Opens the commit guard's own connections to the primary, as one client's user.
 pub(super) struct SideConnector {
     pub(super) cluster: Arc<ClusterHandle>,
     pub(super) backend_connector: Arc<BackendConnector>,
@@ -49,7 +51,8 @@ pub(super) struct SideConnector {
     user: String,
     database: String,
     keys: Option<ScramKeys>,
-    /// The server wants credentials that the proxy does not have. Retries would only fill the server log.
+    /// The server wants credentials that the proxy does not have. Retries would only fill the
+    /// server log.
     is_rejected: AtomicBool,
 }
 
@@ -73,7 +76,8 @@ impl SideConnector {
         }
     }
 
-    /// Logs in. Without keys that works only if the server asks for no password.
+    /// Logs in at `address` as the client's user. Without SCRAM keys that works only if the server
+    /// asks for no password.
     pub(super) async fn connect(&self, address: &str) -> Option<MessageStream> {
         if self.is_rejected.load(Ordering::Relaxed) {
             return None;
@@ -138,7 +142,8 @@ impl BackendActivity {
     }
 }
 
-/// The connections that concurrent inspections of a cluster share. They close when the last inspection ends.
+/// The connections shared by concurrent `pg_stat_activity` lookups on a cluster's primary. They
+/// close when the last lookup ends.
 #[derive(Debug)]
 pub(super) struct SideConnections {
     permits: Semaphore,
@@ -184,7 +189,8 @@ impl<'a> BackendInspector<'a> {
         }
     }
 
-    /// Uses the proxy's superuser connection, if the local member is this primary: an epoch is a timeline ID.
+    /// Uses the proxy's superuser connection, if the local member is this primary: an epoch is a
+    /// timeline ID.
     async fn query_local_member(&self, sql: &str) -> BackendActivity {
         let Some(local) = &self.connector.cluster.verifiers else {
             return BackendActivity::Unknown;

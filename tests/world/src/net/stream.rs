@@ -2,8 +2,8 @@
 //!
 //! Data is retransmitted until the other machine acknowledges it. While the forward direction is
 //! cut, nothing arrives. While only the return direction is cut, everything arrives but the sender
-//! does not know. A sender that gets no acknowledgment for [`SEND_TIMEOUT`] aborts the connection. A
-//! side that only waits never notices a cut.
+//! does not know. A sender that gets no acknowledgment for [`SEND_TIMEOUT`] aborts the connection.
+//! A side that only waits never notices a cut.
 //!
 //! When a process exits, its kernel notifies the peer after all data already sent. A machine that
 //! is off sends nothing, and a rebooted one resets connections that it does not know.

@@ -142,8 +142,8 @@ pub struct BackupLabel {
     pub redo: Lsn,
     /// Timeline of the checkpoint and the redo LSN.
     pub timeline: Timeline,
-    /// Whether a [`RecordKind::BackupEnd`] record marks the end of the backup. Otherwise the control
-    /// file's minimum recovery point does.
+    /// Whether a [`RecordKind::BackupEnd`] record marks the end of the backup. Otherwise the
+    /// control file's minimum recovery point does.
     pub end_by_record: bool,
 }
 

@@ -70,7 +70,8 @@ impl Harness {
         self.servers.get(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }
 
-    /// Returns a server for changes that bypass the harness. Call [`Harness::run_until_idle`] afterwards.
+    /// Returns a server for changes that bypass the harness. Call [`Harness::run_until_idle`]
+    /// afterwards.
     pub fn server_mut(&mut self, name: &str) -> &mut Server {
         self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
     }

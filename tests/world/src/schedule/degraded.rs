@@ -1,8 +1,8 @@
 //! Plans with faults that leave most of the cluster working: slow replies, one broken link, blocked
 //! replication, short outages and reverted controllers.
 //!
-//! Healing after the faults end proves little here, so each plan states how many failovers must have
-//! happened by its horizon.
+//! Healing after the faults end proves little here, so each plan states how many failovers must
+//! have happened by its horizon.
 
 use super::fault::{Fault, FaultKind};
 use super::fault_target::{Links, NodeSelector, Traffic};

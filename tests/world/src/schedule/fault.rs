@@ -119,7 +119,8 @@ pub enum FaultKind {
     /// A disk's contents are erased. The machine is off until the fault ends.
     WipeDisk { node: NodeSelector, what: WipeScope },
 
-    /// A WAL record that recovery needs fails its checksum. The machine is off until the fault ends.
+    /// A WAL record that recovery needs fails its checksum. The machine is off until the fault
+    /// ends.
     DamageWal {
         node: NodeSelector,
         /// Maximum distance from the end of WAL, in records.
@@ -127,11 +128,13 @@ pub enum FaultKind {
     },
     /// Takes a snapshot of a member's data directory and record.
     Snapshot { node: NodeSelector },
-    /// Reverts a member to its last snapshot, if it has one. The machine is off until the fault ends.
+    /// Reverts a member to its last snapshot, if it has one. The machine is off until the fault
+    /// ends.
     Revert { node: NodeSelector },
     /// Takes a snapshot of a controller's Raft store.
     SnapshotStore { node: NodeSelector },
-    /// Reverts a Raft store to its last snapshot, if it has one. The machine is off until the fault ends.
+    /// Reverts a Raft store to its last snapshot, if it has one. The machine is off until the fault
+    /// ends.
     RevertStore { node: NodeSelector },
     /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's
     /// name. Lasting, at most until the member has its slot back.

@@ -1,8 +1,9 @@
 //! Plans in which a standby does not have the WAL that was acknowledged in its name.
 //!
-//! Each plan makes one standby the only witness of some commits, takes those commits from it, and crashes the primary. The
-//! failover has to wait for the primary. The faults stay within what the protocol detects: a revert or a recent clone is
-//! noticed only by a leader that outlives it, so the controllers have nodes of their own.
+//! Each plan makes one standby the only witness of some commits, takes those commits from it, and
+//! crashes the primary. The failover has to wait for the primary. The faults stay within what the
+//! protocol detects: a revert or a recent clone is noticed only by a leader that outlives it, so
+//! the controllers have nodes of their own.
 
 use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;

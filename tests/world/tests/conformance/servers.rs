@@ -124,8 +124,8 @@ pub trait Servers {
     fn launch(&mut self, name: Name);
     /// Checks whether the postmaster is running.
     fn is_running(&mut self, name: Name) -> bool;
-    /// Checks whether a new session can be opened. Unlike [`Servers::accepts_queries`], it never reuses
-    /// one.
+    /// Checks whether a new session can be opened. Unlike [`Servers::accepts_queries`], it never
+    /// reuses one.
     fn can_connect(&mut self, name: Name) -> bool;
     /// Checks whether the server accepts queries.
     fn accepts_queries(&mut self, name: Name) -> bool;
