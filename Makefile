@@ -109,7 +109,7 @@ lint: ## check format and run clippy
 	cargo clippy $(ALL) $(LINT_FEATURES) --all-targets -- -D warnings
 
 verify: lint ## also check the API documentation and the scripts; never writes to the checkout
-	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps
+	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps --lib
 	@if command -v shellcheck >/dev/null; then \
 		echo shellcheck $(SCRIPTS); shellcheck -x $(SCRIPTS); \
 	else echo "shellcheck is not installed: scripts are not checked"; fi
