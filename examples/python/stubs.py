@@ -106,9 +106,9 @@ def switchover(args):
     if response.problems:
         sys.exit(1)
     if response.HasField("operation"):
-        print(f"operation {answer.operation.id}: {answer.operation.primary} is primary")
+        print(f"operation {response.operation.id}: {response.operation.primary} is primary")
     else:
-        print(f"nothing stands against it: {answer.target} would be promoted")
+        print(f"nothing stands against it: {response.target} would be promoted")
 
 
 def main():
