@@ -322,6 +322,11 @@ async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
     primary_sees_b_streaming(&served.fake, true);
     let mut condition = MemberCondition::Unknown;
     swap_condition_of_b(&mut condition);
+    served.fake.update_view(|view| {
+        let state = view.state.cluster(&main_cluster()).unwrap();
+        let observed = &view.clusters[&main_cluster()].observations;
+        assert!(quorate_domain::plan::standby_is_reconnecting(state, observed, view.now));
+    });
     let report = async {
         checks_have_begun(&served.fake).await;
         swap_condition_of_b(&mut condition);
