@@ -4,12 +4,13 @@
 //! overlap in any order, so a node's state is always recomputed from all active faults. Every fault
 //! ends at the plan's horizon.
 //!
-//! Submodules cover network faults, node faults, target and trigger resolution, and operator
-//! actions.
+//! Submodules cover network faults, node faults, target and trigger resolution, operator actions,
+//! and wipes that rule out an automatic failover.
 
 mod machines;
 mod network;
 mod operations;
+mod read_quorum;
 mod roles;
 
 use std::collections::BTreeMap;
@@ -19,11 +20,11 @@ use quorate_types::lock::MutexExt;
 use quorate_world::exec::{self, MachineId, Nanos};
 use quorate_world::net::LinkQuality;
 use quorate_world::schedule::{
-    self, FaultKind, FaultPlan, NodeSelector, Roles, Traffic, Trigger, TriggerEvent,
+    self, FaultKind, FaultPlan, NodeSelector, Roles, Traffic, Trigger, TriggerEvent, WipeScope,
 };
 
 use crate::node::SimNode;
-use crate::world::Observer;
+use crate::world::{Observer, cluster_name};
 use machines::MachineFaults;
 use network::{LinkEffect, LinkRule, NetworkFaults};
 
@@ -154,6 +155,11 @@ impl FaultInjector {
         let at = roles::target_node(&kind);
         crate::trace(|| format!("fault {index} begins: {kind}"));
         self.0.observer.log_fault(index, at, || format!("begins: {kind}"));
+        if let (FaultKind::WipeDisk { what, .. }, Some(node)) = (&kind, at)
+            && *what != WipeScope::Raft
+        {
+            self.record_data_wipe(index, node);
+        }
         {
             let mut state = self.state();
             let state = &mut *state;
@@ -170,6 +176,18 @@ impl FaultInjector {
         if let (true, Some(length)) = (fault.what.lasts(), fault.for_ms) {
             let injector = self.clone();
             exec::at(exec::now() + length * MILLI, move || injector.end(index));
+        }
+    }
+
+    /// Records whether the wipe of this node's data, which is about to start, loses the read
+    /// quorum.
+    fn record_data_wipe(&self, index: usize, node: schedule::NodeIndex) {
+        let observer = &self.0.observer;
+        let newest = observer.observed().newest.clone();
+        let Some(cluster) = newest.state.cluster(&cluster_name()) else { return };
+        if read_quorum::is_lost_by_wipe(cluster, node, self.0.nodes[node].databases()) {
+            observer.observed().read_quorum_lost = true;
+            observer.log_fault(index, Some(node), || "leaves no read quorum".to_owned());
         }
     }
 

@@ -49,6 +49,8 @@ pub struct Observed {
     pub newest: Arc<AppliedState>,
     /// Human-readable record of events.
     pub event_log: EventLog,
+    /// Whether a wipe has made a read quorum impossible, so that a failover needs the operator.
+    pub read_quorum_lost: bool,
 }
 
 type Listener = Arc<dyn Fn(TriggerEvent) + Send + Sync>;
@@ -75,6 +77,7 @@ impl Observer {
             applied: BTreeMap::new(),
             newest: Arc::default(),
             event_log: EventLog::default(),
+            read_quorum_lost: false,
         };
         Self { node: 0, observed: Arc::new(Mutex::new(observed)), listener: Arc::default() }
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_agent::driver::{Error, RunState};
-use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_types::disk_space::SetAsideDir;
 use quorate_types::{Epoch, GuardId};
@@ -70,6 +70,18 @@ pub(super) struct WriteOrder {
 }
 
 impl Machine {
+    /// Checks whether the member has a data directory that counts in quorums.
+    pub fn has_intact_data(&self) -> bool {
+        let inner = self.lock();
+        inner.host.server.dir().is_some()
+            && inner.files.record().is_some_and(|record| record.data == DataMark::Intact)
+    }
+
+    /// Checks whether the member's record lists an epoch that it held as primary.
+    pub fn was_primary(&self) -> bool {
+        self.lock().files.record().is_some_and(|record| !record.led.is_empty())
+    }
+
     /// Writes the record, and returns once it is on disk.
     pub(super) async fn write_record(
         &self,

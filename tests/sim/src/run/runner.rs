@@ -219,6 +219,10 @@ impl ActiveRun {
             };
         }
         let Some(final_states) = self.query_members() else { return ControlFlow::Break(()) };
+        if self.sim.observer().observed().read_quorum_lost {
+            // Refusing to promote is the only safe outcome.
+            return ControlFlow::Continue(());
+        }
         let describe = |last: FinalState| match last.response {
             Ok((Some(epoch), _)) => format!("m{} is open in epoch {epoch}", last.node),
             Ok((None, _)) => format!("m{} is not open for writes", last.node),
