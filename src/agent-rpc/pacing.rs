@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::plan::REPORT_TTL;
+use quorate_domain::state::observation::REPORT_TTL;
 
 /// RPC pacing, given by the number of clusters in the control plane (0 if unknown).
 #[derive(Debug, Clone, Copy, Default)]

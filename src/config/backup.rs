@@ -1,12 +1,14 @@
 //! Section `[backup]`, in a node's configuration or in a separate file on a restore-only host.
 
+pub mod repository;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use toml::Table;
 
-use crate::repository::{self, RepositoryConfig};
-use crate::section::Section;
+use crate::backup::repository::RepositoryConfig;
+use crate::parse::section::Section;
 use crate::{ConfigProblem, Error};
 
 /// Repositories, schedule and retention for the backups of this node's members.

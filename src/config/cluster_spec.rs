@@ -15,8 +15,9 @@ use quorate_types::{ClusterName, MemberName};
 use serde::Serialize;
 use toml::{Table, Value};
 
-use crate::section::{Section, describe_type};
-use crate::{ConfigProblem, timing};
+use crate::ConfigProblem;
+use crate::control_plane::timing;
+use crate::parse::section::{Section, describe_type};
 
 /// Cluster options that cannot be changed and so must not appear in an edited cluster
 /// configuration, each with the reason.

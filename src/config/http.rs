@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::parse::is_host;
-use crate::section::Section;
+use crate::parse::section::Section;
 use crate::{Config, ConfigProblem};
 
 /// Default HTTP port, the one that tools written for Patroni use.

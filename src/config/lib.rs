@@ -11,57 +11,46 @@
 //!
 //! Relative paths are resolved against the directory of the configuration file.
 
-mod address;
 mod backup;
-mod cidr;
 mod cluster_spec;
+mod control_plane;
 mod error;
-mod hooks;
-mod host_check;
 mod http;
-mod join;
+mod member;
+mod network;
 mod parse;
-mod peer_cache;
-mod pool;
 mod proxy;
-mod proxy_settings;
-pub mod repository;
 mod secret;
-mod secret_set;
-mod section;
-mod stream;
 #[cfg(test)]
 mod tests;
-mod timing;
-mod units;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-pub use address::Address;
-pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig};
-pub use cidr::Network;
+pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig, repository};
 pub use cluster_spec::{
     parse_cluster_definition, parse_spec_document, spec_keys, spec_to_document,
 };
-pub use error::Error;
-pub use hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
-pub use host_check::{check_data_dirs, check_machine};
-pub use http::{HTTP_PORT, HttpConfig};
-pub use join::{JoinError, JoinFile, JoinOptions, JoiningNode};
-pub use peer_cache::{
+pub use control_plane::join::{JoinError, JoinFile, JoinOptions, JoiningNode};
+pub use control_plane::peer_cache::{
     KnownController, PEER_CACHE_FILE, peer_cache_path, read_peer_cache, write_peer_cache,
 };
-pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
-pub use proxy_settings::{
+pub use control_plane::timing::RaftConfig;
+pub use error::Error;
+pub use http::{HTTP_PORT, HttpConfig};
+pub use member::hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
+pub use member::stream::StreamConfig;
+pub use network::address::Address;
+pub use network::cidr::Network;
+pub use proxy::settings::{
     Consistency, Encryption, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
 };
+pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
+pub use secret::rotation::{NodeSecrets, known_secrets};
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
-pub use secret_set::{NodeSecrets, known_secrets};
-pub use stream::StreamConfig;
-pub use timing::RaftConfig;
+pub use validate::host_check::{check_data_dirs, check_machine};
 pub use validate::{absent_addresses, machine_warnings};
 
 use quorate_domain::protocol::lease::LeaseTiming;

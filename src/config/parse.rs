@@ -3,6 +3,9 @@
 //! Defaults and ranges of single options are defined here. Rules that involve several sections are
 //! checked afterwards.
 
+pub(crate) mod section;
+mod units;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,10 +16,11 @@ use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName};
 use toml::Table;
 
-use crate::section::Section;
+use crate::control_plane::timing;
+use crate::parse::section::Section;
 use crate::{
     Address, Config, ConfigProblem, ControllerConfig, FencingPolicy, Hooks, LogFormat,
-    MemberConfig, NodeConfig, Role, Tags, TlsFiles, VirtualAddress, cluster_spec, timing, validate,
+    MemberConfig, NodeConfig, Role, Tags, TlsFiles, VirtualAddress, cluster_spec, validate,
 };
 
 /// Reads the whole configuration, returning all problems at once.
@@ -47,7 +51,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
     let controllers: Vec<_> =
         controllers.into_iter().map(|s| read_controller(s, &mut problems)).collect();
     let clusters = read_clusters(clusters, timing, &mut problems);
-    let hooks = crate::hooks::read(hooks, &mut problems);
+    let hooks = crate::member::hooks::read(hooks, &mut problems);
     let members: Vec<_> = members
         .into_iter()
         .map(|s| read_member(s, base, node.as_ref(), &hooks, &mut problems))
@@ -345,15 +349,17 @@ fn read_member(
         let problem = "is for a member that follows another data centre";
         s.refuse("stream", "", problem, "write follow = true, or remove the section");
     }
-    let stream = stream.and_then(|stream| crate::stream::read(stream, base, problems));
+    let stream = stream.and_then(|stream| crate::member::stream::read(stream, base, problems));
     let failover_priority = s.number_or("failover_priority", 0..=1000, 0);
     let aside_count_max = s.number_or("aside_count_max", 0..=100, 2);
     let aside_bytes_max = s.number_or("aside_bytes_max", 0..=i64::MAX as u64, 0);
     // A member's hooks replace all of the node's; mixing the two would be surprising.
     let member_hooks = s.has("hooks").then(|| s.table("hooks"));
     let clean = s.is_clean();
-    let hooks = member_hooks
-        .map_or_else(|| hooks.clone(), |member_hooks| crate::hooks::read(member_hooks, problems));
+    let hooks = member_hooks.map_or_else(
+        || hooks.clone(),
+        |member_hooks| crate::member::hooks::read(member_hooks, problems),
+    );
     s.finish(problems);
     if !clean {
         return None;

@@ -1,5 +1,8 @@
 //! Section `[proxy]`, in a node's configuration or in a separate file on a proxy-only host.
 
+mod pool;
+pub(crate) mod settings;
+
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
@@ -8,7 +11,7 @@ use std::path::Path;
 use quorate_types::ClusterName;
 use toml::{Table, Value};
 
-use crate::section::{Section, describe_type};
+use crate::parse::section::{Section, describe_type};
 use crate::{
     Address, ConfigProblem, Consistency, Encryption, Error, Network, PoolSettings, PrimaryReads,
     ServerEncryption, TlsFiles,
@@ -240,8 +243,8 @@ pub(super) fn read(
     let clients_max = s.number_or("clients_max", 1..=1_000_000, 5000);
     let user_clients_max = s.number("user_clients_max", 1..=1_000_000);
     let address_clients_max = s.number("address_clients_max", 1..=1_000_000);
-    let pool_size = s.number_or("pool_size", crate::pool::POOL_SIZE, 20);
-    let pool = crate::pool::read(&mut s, problems);
+    let pool_size = s.number_or("pool_size", crate::proxy::pool::POOL_SIZE, 20);
+    let pool = crate::proxy::pool::read(&mut s, problems);
     let wait_ms = s.number_or("wait_ms", 0..=600_000, 10_000);
     let login_ms = s.number_or("login_ms", 100..=600_000, 30_000);
     let drain_ms = s.number_or("drain_ms", 0..=60_000, 1000);

@@ -3,6 +3,8 @@
 //! This module also reads secret files. Secrets are never printed: `Debug` hides the content of
 //! both types.
 
+pub(crate) mod rotation;
+
 use std::fmt;
 use std::fs::File;
 use std::io::Read;

@@ -1,5 +1,7 @@
 //! Validation across configuration sections: uniqueness, consistency and warnings.
 
+pub(crate) mod host_check;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::ErrorKind;

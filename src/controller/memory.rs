@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use quorate_domain::ControlState;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::plan::{Finding, REPORT_TTL};
+use quorate_domain::plan::Finding;
 use quorate_domain::protocol::lease::{LeaderLedger, RenewalTicket};
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::state::command::Rejection;
 use quorate_domain::state::feature_level::FeatureLevel;
-use quorate_domain::state::observation::{MemberCondition, MemberReport, Observations};
+use quorate_domain::state::observation::{MemberCondition, MemberReport, Observations, REPORT_TTL};
 use quorate_domain::status::view::{ClusterView, MemberPresence};
 use quorate_host::clock::Clock;
 use quorate_raft::Role;

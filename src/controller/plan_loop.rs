@@ -10,7 +10,7 @@ use quorate_domain::state::TenureStage;
 use quorate_domain::state::clusters::ClustersChange;
 use quorate_domain::state::command::{Change, Command, CommandReply};
 use quorate_domain::state::membership::MembershipChange;
-use quorate_domain::state::observation::MemberCondition;
+use quorate_domain::state::observation::{MemberCondition, REPORT_TTL};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime as _};
 use quorate_raft::ProposeError;
@@ -306,7 +306,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let Some(leadership) = &*memory else { return false };
         let now = self.clock.now();
         let reports = leadership.observations.values().flat_map(|o| o.members.values());
-        reports.filter(|o| now.since(o.at) <= plan::REPORT_TTL).all(|o| {
+        reports.filter(|o| now.since(o.at) <= REPORT_TTL).all(|o| {
             !matches!(
                 o.report.condition,
                 MemberCondition::Rewinding

@@ -35,9 +35,9 @@ use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
 
 use crate::protocol::lease::LeaderLedger;
 use crate::state::command::Change;
-use crate::state::observation::{MemberCondition, Observations, ReceivedReport};
+use crate::state::live_status::LiveStatus;
+use crate::state::observation::{MemberCondition, Observations, REPORT_TTL, ReceivedReport};
 use crate::state::{ClusterPhase, ClusterState, Tenure};
-use crate::status::live_status::LiveStatus;
 pub use adoption::check_adoption;
 pub use finding::Finding;
 pub use jobs::describe_progress;
@@ -53,8 +53,6 @@ pub use restore::check_restore;
 pub use slots::slots_missing_on;
 pub use successors::{Successor, successors};
 
-/// Maximum age at which the planner still treats a member's status report as current.
-pub const REPORT_TTL: Duration = Duration::from_secs(2);
 /// How long to wait for an epoch's initial synchronous standbys before choosing others.
 pub const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a promoted member that has not passed its barrier accepts any reachable

@@ -17,6 +17,7 @@ pub mod event;
 pub mod feature_level;
 pub mod generation;
 pub mod invariants;
+pub mod live_status;
 pub mod membership;
 pub mod nodes;
 pub mod observation;

@@ -2,7 +2,6 @@
 
 pub mod doctor;
 pub mod explain;
-pub mod live_status;
 pub mod local_member;
 pub mod summary;
 pub mod view;

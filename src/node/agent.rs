@@ -13,10 +13,11 @@ use quorate_host::watch::Receiver;
 use quorate_net::NodeIdentity;
 use tokio::task::JoinHandle;
 
-use crate::controller_cache::{ControllerCache, load_cached_controllers};
+use crate::controller::cache::{ControllerCache, load_cached_controllers};
 use crate::rpc::agent_client::GrpcTransport;
+use crate::security::secret;
 use crate::view::AgentAccessors;
-use crate::{Error, dial_options, secret};
+use crate::{Error, dial_options};
 
 /// Maximum time that proxies get to drain before a switchover. Slightly longer than the largest
 /// `drain_ms`.

@@ -1,13 +1,16 @@
 //! Starts and stops the proxy and backup processes.
 
+mod backup;
+mod proxy;
+mod supervisor;
+
 use quorate_config::Config;
 use quorate_host::watch::Receiver;
 use quorate_net::NodeIdentity;
 use tokio::task::JoinHandle;
 
-use crate::backup::BackupProcess;
-use crate::proxy;
-use crate::shutdown::SHUTDOWN_TIMEOUT;
+use crate::child_processes::backup::BackupProcess;
+use crate::lifecycle::shutdown::SHUTDOWN_TIMEOUT;
 
 /// The supervisors of the node's child processes. Dropping this value leaves the processes running.
 pub(super) struct ChildProcesses {

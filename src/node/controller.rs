@@ -4,6 +4,8 @@
 //! stops participating immediately and everything that uses the store is shut down. The gRPC server
 //! and the agent keep running, and the store is reopened until that succeeds.
 
+pub(crate) mod cache;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -27,9 +29,9 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::{error, info, warn};
 
 use crate::alarms::NodeAlarms;
-use crate::controller_cache::{ControllerCache, load_cached_controllers};
-use crate::server::ControllerSlots;
-use crate::shutdown::wait_for_shutdown;
+use crate::controller::cache::{ControllerCache, load_cached_controllers};
+use crate::lifecycle::shutdown::wait_for_shutdown;
+use crate::rpc::server::ControllerSlots;
 use crate::view::RunningController;
 use crate::{Error, Raft, dial_options};
 

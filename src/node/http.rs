@@ -1,6 +1,8 @@
 //! Starts the node's HTTP listeners, and builds the snapshots that health checks and metrics are
 //! served from.
 
+pub mod web_ui;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -28,8 +30,8 @@ use quorate_types::{BootTime, ClusterName, WallMillis};
 use tracing::{error, info, warn};
 
 use crate::alarms::NodeAlarms;
+use crate::http::web_ui::NodeWebUi;
 use crate::isolation::{self, Primaries};
-use crate::web_ui::NodeWebUi;
 
 /// Delay before retrying a port that could not be bound.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);

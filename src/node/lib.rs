@@ -9,34 +9,17 @@
 
 mod agent;
 mod alarms;
-mod api_source;
-mod backup;
-mod blocking_pool;
-mod certificate;
+mod api;
 mod child_processes;
 mod controller;
-mod controller_cache;
-mod diagnostics;
-mod encryption;
 mod error;
 mod http;
 mod isolation;
-pub mod join;
-mod logs;
-mod preflight;
-mod proxy;
+mod lifecycle;
 pub mod rpc;
-mod secret;
-mod server;
-mod shutdown;
-mod startup;
-pub mod stop;
-mod supervisor;
+mod security;
 pub mod telemetry;
-#[cfg(feature = "otel")]
-mod traces;
 mod view;
-pub mod web_ui;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,10 +39,14 @@ use crate::agent::AgentHandles;
 use crate::alarms::NodeAlarms;
 use crate::child_processes::ChildProcesses;
 use crate::controller::ControllerRunner;
-use crate::controller_cache::ControllerCache;
+use crate::controller::cache::ControllerCache;
 pub use crate::error::Error;
-use crate::server::ControllerSlots;
-use crate::startup::NodeContext;
+pub use crate::http::web_ui;
+use crate::lifecycle::startup::NodeContext;
+pub use crate::lifecycle::{join, stop};
+use crate::lifecycle::{preflight, shutdown, startup};
+use crate::rpc::server::ControllerSlots;
+use crate::security::secret;
 use crate::telemetry::{Journal, JournalFile};
 
 type Raft = RaftHandle<BootRuntime>;

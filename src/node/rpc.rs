@@ -1,5 +1,7 @@
-//! gRPC transports between nodes: Raft messages, and the requests of agents to the Raft leader.
+//! The node's gRPC server, and the transports between nodes: Raft messages, and the requests of
+//! agents to the Raft leader.
 
 pub mod agent_client;
 pub mod agent_server;
 pub mod raft;
+pub(crate) mod server;

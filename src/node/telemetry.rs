@@ -5,6 +5,8 @@
 
 mod journal;
 mod journal_file;
+#[cfg(feature = "otel")]
+pub(crate) mod trace_export;
 #[cfg(any(test, feature = "otel"))]
 mod traces;
 

@@ -7,13 +7,13 @@ use quorate_domain::member::standby_cluster::{StandbyCluster, StandbyClusterMemb
 use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::live_status::{LiveStatus, Reachability};
 use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
 };
 use quorate_domain::state::{
     ClusterPhase, ClusterSpec, ClusterState, Member, Tags, Tenure, TenureStage,
 };
-use quorate_domain::status::live_status::{LiveStatus, Reachability};
 use quorate_pb::v1::{self, MemberRole};
 use quorate_types::disk_space::{DiskSpace, SetAsideDir, SpaceLevel};
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::plan::{Finding, REPORT_TTL};
+use quorate_domain::plan::Finding;
+use quorate_domain::state::observation::REPORT_TTL;
 use quorate_domain::status::doctor::{self, DoctorInput, Voter};
 use quorate_domain::status::view::{ClusterView, ControllerInfo, NodeView};
 use quorate_domain::{ClusterState, ControlState};

@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_domain::plan::REPORT_TTL;
 use quorate_domain::rule::Rule;
 use quorate_domain::state::access::{AccessChange, CallerAuth};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::nodes::{
     NodeChange, Nodes, NodesAction, NodesCommand, NodesRejection, wait_reason,
 };
+use quorate_domain::state::observation::REPORT_TTL;
 use quorate_domain::status::view::NodeView;
 use quorate_domain::{CommandReply, ControlState, Rejection, rule};
 use quorate_pb::v1;

@@ -8,7 +8,7 @@ use quorate_domain::plan::{self, OperationProblem, SlotPolicy};
 use quorate_domain::state::access::Role;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
-use quorate_domain::state::observation::MemberCondition;
+use quorate_domain::state::observation::{MemberCondition, REPORT_TTL};
 use quorate_domain::state::operation::ScheduledAction;
 use quorate_domain::state::request_token::RequestToken;
 use quorate_domain::status::view::NodeView;
@@ -72,13 +72,13 @@ impl Operations {
             };
             let reports = |m: &MemberName| {
                 !state.members.contains_key(m)
-                    || observed.get(m).is_some_and(|o| view.now.since(o.at) <= plan::REPORT_TTL)
+                    || observed.get(m).is_some_and(|o| view.now.since(o.at) <= REPORT_TTL)
             };
             let all_reported = state.members.keys().all(|m| observed.contains_key(m));
-            (all_reported || view.now.since(view.leadership.since) > plan::REPORT_TTL)
+            (all_reported || view.now.since(view.leadership.since) > REPORT_TTL)
                 && about.is_none_or(reports)
         };
-        poll_until(POLL_INTERVAL, plan::REPORT_TTL, || has_reports().then_some(())).await;
+        poll_until(POLL_INTERVAL, REPORT_TTL, || has_reports().then_some(())).await;
 
         let connected = || {
             let view = self.source.view();
@@ -98,11 +98,11 @@ impl Operations {
             let Some(observed) = view.clusters.get(cluster) else { return true };
             let primary_reports = observed.observations.members.values().any(|o| {
                 matches!(o.report.condition, MemberCondition::Primary(_))
-                    && view.now.since(o.at) <= plan::REPORT_TTL
+                    && view.now.since(o.at) <= REPORT_TTL
             });
             observed.lease_age.is_some() || !primary_reports
         };
-        poll_until(POLL_INTERVAL, plan::REPORT_TTL, || is_known().then_some(())).await;
+        poll_until(POLL_INTERVAL, REPORT_TTL, || is_known().then_some(())).await;
     }
 
     pub(crate) async fn switchover(

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::section::Section;
+use crate::parse::section::Section;
 pub use validate::is_container_endpoint;
 
 /// The settings of one backup repository.
@@ -91,7 +91,7 @@ pub struct RepositoryAddress {
 impl RepositoryConfig {
     /// Reads a `[[backup.site]]` section. Secrets must be in separate files, because the
     /// configuration file is shown to people.
-    pub(super) fn read(s: &mut Section, base: &Path) -> Self {
+    pub(crate) fn read(s: &mut Section, base: &Path) -> Self {
         Self {
             address: s.required_text("address", "\"s3://BUCKET/PATH\"").unwrap_or_default(),
             endpoint: s.text("endpoint", "\"https://10.0.0.5:9000\""),

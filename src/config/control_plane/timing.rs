@@ -13,7 +13,7 @@ use quorate_domain::spec::KILL_MARGIN_MS_MIN;
 use quorate_types::NodeId;
 
 use crate::ConfigProblem;
-use crate::section::Section;
+use crate::parse::section::Section;
 
 /// Section `[raft]`: this node's Raft ID, and the heartbeat and election timing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ fn reelection_ms(raft: &RaftConfig) -> u64 {
 }
 
 /// Reads the `[raft]` section of the configuration file.
-pub(super) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<RaftConfig> {
+pub(crate) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<RaftConfig> {
     let raft = RaftConfig {
         join: s.flag("join", false),
         node_id: s.number("node_id", 1..=i64::MAX as u64),
@@ -52,7 +52,7 @@ pub(super) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Op
 }
 
 /// Reads `[timing]`: the lease timing, and the members' report interval in milliseconds.
-pub(super) fn read_timing(
+pub(crate) fn read_timing(
     mut s: Section,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<(LeaseTiming, u64)> {
@@ -72,7 +72,7 @@ pub(super) fn read_timing(
 }
 
 /// Checks the constraints between the timing options. Each message shows its arithmetic.
-pub(super) fn check_timing(
+pub(crate) fn check_timing(
     raft: &RaftConfig,
     timing: &LeaseTiming,
     report_ms: u64,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use crate::section::Section;
+use crate::parse::section::Section;
 use crate::{Config, ConfigProblem, MemberConfig, RUN_AS_DEFAULT};
 
 /// Default timeout of a hook, in milliseconds.
@@ -66,7 +66,7 @@ impl Hooks {
 }
 
 /// Reads a `[hooks]` or `[member.hooks]` section of the configuration file.
-pub(super) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
+pub(crate) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
     let mut program = |key: &'static str| {
         let text = s.text(key, "\"/etc/quorate/hooks/program\"")?;
         if !text.starts_with('/') {
@@ -105,7 +105,7 @@ pub(super) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
 
 /// Checks that every hook is a program that its user can execute and that other users cannot
 /// modify.
-pub(super) fn check_machine(config: &Config) -> Vec<ConfigProblem> {
+pub(crate) fn check_machine(config: &Config) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     for member in &config.members {
         let key = |name: &str| format!("{}.hooks.{name}", member.key());

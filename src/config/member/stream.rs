@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::section::Section;
+use crate::parse::section::Section;
 use crate::{Address, ConfigProblem};
 
 /// The upstream members in the other data center, and the credentials for them.
@@ -21,7 +21,7 @@ pub struct StreamConfig {
 }
 
 /// Reads the `[member.stream]` section. Relative paths are resolved against `base`.
-pub(super) fn read(
+pub(crate) fn read(
     mut s: Section,
     base: &Path,
     problems: &mut Vec<ConfigProblem>,

@@ -10,10 +10,10 @@ use quorate_domain::spec::settings_catalog::edit_distance;
 use toml::{Table, Value};
 
 use crate::ConfigProblem;
-use crate::units::{self, BaseUnit};
+use crate::parse::units::{self, BaseUnit};
 
 /// A TOML table being read, with its path in the file and the keys requested so far.
-pub(super) struct Section {
+pub(crate) struct Section {
     path: String,
     table: Table,
     known_keys: Vec<&'static str>,
@@ -22,39 +22,39 @@ pub(super) struct Section {
 
 impl Section {
     /// Wraps a table at the dotted path `path`, which is empty for the root.
-    pub(super) fn new(path: impl Into<String>, table: Table) -> Self {
+    pub(crate) fn new(path: impl Into<String>, table: Table) -> Self {
         Self { path: path.into(), table, known_keys: Vec::new(), problems: Vec::new() }
     }
 
     /// Dotted path of `key` in this table.
-    pub(super) fn key(&self, key: &str) -> String {
+    pub(crate) fn key(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
     /// Returns the string at `key` without consuming it, for naming the section in messages.
-    pub(super) fn peek(&self, key: &str) -> Option<&str> {
+    pub(crate) fn peek(&self, key: &str) -> Option<&str> {
         self.table.get(key).and_then(Value::as_str)
     }
 
     /// Checks whether `key` is present, and registers it as a known key.
-    pub(super) fn has(&mut self, key: &'static str) -> bool {
+    pub(crate) fn has(&mut self, key: &'static str) -> bool {
         self.known_keys.push(key);
         self.table.contains_key(key)
     }
 
     /// Sets the name under which error messages refer to this configuration section, to one that
     /// the operator recognizes.
-    pub(super) fn rename(&mut self, path: String) {
+    pub(crate) fn rename(&mut self, path: String) {
         self.path = path;
     }
 
     /// Returns true if no problem has been found in this configuration section so far.
-    pub(super) fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         self.problems.is_empty()
     }
 
     /// Records a validation problem for the configuration option `key`.
-    pub(super) fn refuse(
+    pub(crate) fn refuse(
         &mut self,
         key: &str,
         value: impl Display,
@@ -82,7 +82,7 @@ impl Section {
     }
 
     /// Reads an optional string option from this configuration section.
-    pub(super) fn text(&mut self, key: &'static str, example: &str) -> Option<String> {
+    pub(crate) fn text(&mut self, key: &'static str, example: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(s) if s.trim().is_empty() => {
                 self.refuse(key, "\"\"", "is empty", form_hint(key, example));
@@ -105,7 +105,7 @@ impl Section {
     }
 
     /// Reads a required string option from this configuration section.
-    pub(super) fn required_text(&mut self, key: &'static str, example: &str) -> Option<String> {
+    pub(crate) fn required_text(&mut self, key: &'static str, example: &str) -> Option<String> {
         if self.table.contains_key(key) {
             return self.text(key, example);
         }
@@ -115,7 +115,7 @@ impl Section {
     }
 
     /// Reads an optional string option from this configuration section and parses it as `T`.
-    pub(super) fn parsed<T>(&mut self, key: &'static str, example: &str) -> Option<T>
+    pub(crate) fn parsed<T>(&mut self, key: &'static str, example: &str) -> Option<T>
     where
         T: FromStr,
         T::Err: Display,
@@ -125,7 +125,7 @@ impl Section {
     }
 
     /// Reads a required string option from this configuration section and parses it as `T`.
-    pub(super) fn required<T>(&mut self, key: &'static str, example: &str) -> Option<T>
+    pub(crate) fn required<T>(&mut self, key: &'static str, example: &str) -> Option<T>
     where
         T: FromStr,
         T::Err: Display,
@@ -135,7 +135,7 @@ impl Section {
     }
 
     /// Parses `text`, a value of `key`, and records a problem on failure.
-    pub(super) fn parse<T>(&mut self, key: &str, text: String, example: &str) -> Option<T>
+    pub(crate) fn parse<T>(&mut self, key: &str, text: String, example: &str) -> Option<T>
     where
         T: FromStr,
         T::Err: Display,
@@ -155,7 +155,7 @@ impl Section {
     }
 
     /// Reads an optional path. A relative one is resolved against `base`.
-    pub(super) fn path(
+    pub(crate) fn path(
         &mut self,
         key: &'static str,
         example: &str,
@@ -165,7 +165,7 @@ impl Section {
     }
 
     /// Reads a required path. A relative one is resolved against `base`.
-    pub(super) fn required_path(
+    pub(crate) fn required_path(
         &mut self,
         key: &'static str,
         example: &str,
@@ -176,7 +176,7 @@ impl Section {
 
     /// Reads a configuration option whose value is one of a fixed set of words; `default` if the
     /// key is absent.
-    pub(super) fn choice<T: Copy>(
+    pub(crate) fn choice<T: Copy>(
         &mut self,
         key: &'static str,
         words: &[(&str, T)],
@@ -194,7 +194,7 @@ impl Section {
     }
 
     /// Reads an optional integer. Durations and sizes may be strings with a unit.
-    pub(super) fn number(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
+    pub(crate) fn number(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
         let unit = BaseUnit::from_option_name(key);
         let converted = unit.zip(value.as_str()).and_then(|(unit, text)| unit.convert(text));
@@ -241,7 +241,7 @@ impl Section {
     }
 
     /// Reads an integer configuration option, with a default.
-    pub(super) fn number_or(
+    pub(crate) fn number_or(
         &mut self,
         key: &'static str,
         range: RangeInclusive<u64>,
@@ -251,7 +251,7 @@ impl Section {
     }
 
     /// Reads a boolean configuration option, with a default.
-    pub(super) fn flag(&mut self, key: &'static str, default: bool) -> bool {
+    pub(crate) fn flag(&mut self, key: &'static str, default: bool) -> bool {
         match self.take(key) {
             None => default,
             Some(Value::Boolean(b)) => b,
@@ -270,7 +270,7 @@ impl Section {
     }
 
     /// Reads a list of strings; empty if the key is absent.
-    pub(super) fn texts(&mut self, key: &'static str, example: &str) -> Vec<String> {
+    pub(crate) fn texts(&mut self, key: &'static str, example: &str) -> Vec<String> {
         let items = match self.take(key) {
             None => return Vec::new(),
             Some(Value::Array(items)) => items,
@@ -297,7 +297,7 @@ impl Section {
     }
 
     /// Reads a subtable; empty if the key is absent.
-    pub(super) fn table(&mut self, key: &'static str) -> Section {
+    pub(crate) fn table(&mut self, key: &'static str) -> Section {
         let path = self.key(key);
         match self.take(key) {
             None => Section::new(path, Table::new()),
@@ -316,7 +316,7 @@ impl Section {
     }
 
     /// Reads an array of tables; empty if the key is absent.
-    pub(super) fn tables(&mut self, key: &'static str) -> Vec<Section> {
+    pub(crate) fn tables(&mut self, key: &'static str) -> Vec<Section> {
         let path = self.key(key);
         let items = match self.take(key) {
             None => return Vec::new(),
@@ -350,13 +350,13 @@ impl Section {
     }
 
     /// Takes all remaining keys, for tables with free-form keys such as PostgreSQL parameters.
-    pub(super) fn take_remaining(&mut self) -> Table {
+    pub(crate) fn take_remaining(&mut self) -> Table {
         std::mem::take(&mut self.table)
     }
 
     /// Finishes reading a configuration section and reports every key that was not requested as
     /// unknown. Their values are not shown, because one may be a misplaced password.
-    pub(super) fn finish(mut self, problems: &mut Vec<ConfigProblem>) {
+    pub(crate) fn finish(mut self, problems: &mut Vec<ConfigProblem>) {
         let unknown: Vec<String> = self.table.keys().cloned().collect();
         for key in unknown {
             let closest = self.known_keys.iter().min_by_key(|k| edit_distance(k, &key));
@@ -379,7 +379,7 @@ fn form_hint(key: &str, example: &str) -> String {
 
 /// Resolves `path` against `base`. Removes `.` and `..` lexically, without accessing the file
 /// system.
-pub(super) fn resolve(base: &Path, path: &str) -> PathBuf {
+pub(crate) fn resolve(base: &Path, path: &str) -> PathBuf {
     use std::path::Component;
     let mut out = PathBuf::new();
     for part in base.join(path).components() {
@@ -395,7 +395,7 @@ pub(super) fn resolve(base: &Path, path: &str) -> PathBuf {
 }
 
 /// Returns the type of a TOML value in words.
-pub(super) fn describe_type(value: &Value) -> &'static str {
+pub(crate) fn describe_type(value: &Value) -> &'static str {
     match value {
         Value::String(_) => "a text",
         Value::Integer(_) => "a whole number",

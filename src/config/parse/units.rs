@@ -25,16 +25,16 @@ const DECIMALS_MAX: usize = 2;
 
 /// The unit of a configuration option's value when it is given as a bare number.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BaseUnit {
+pub(crate) struct BaseUnit {
     /// Plural name of the unit, for error messages.
-    pub(super) name: &'static str,
+    pub(crate) name: &'static str,
     size: u64,
     units: &'static [(&'static str, u64)],
 }
 
 impl BaseUnit {
     /// Derives a configuration option's unit from its name; `None` for a plain number.
-    pub(super) fn from_option_name(key: &str) -> Option<Self> {
+    pub(crate) fn from_option_name(key: &str) -> Option<Self> {
         key.split('_').find_map(|word| {
             let (name, size, units) = match word {
                 "ms" => ("milliseconds", 1, TIME_UNITS),
@@ -48,13 +48,13 @@ impl BaseUnit {
     }
 
     /// Lists the units that a configuration option accepts, for error messages.
-    pub(super) fn units(&self) -> String {
+    pub(crate) fn units(&self) -> String {
         self.units.iter().map(|(unit, _)| *unit).collect::<Vec<_>>().join(", ")
     }
 
     /// Converts a value with a unit, such as `4h`, to the option's base unit. `None` unless the
     /// result is a whole number: nothing is rounded.
-    pub(super) fn convert(&self, text: &str) -> Option<u64> {
+    pub(crate) fn convert(&self, text: &str) -> Option<u64> {
         let (number, unit) = split(text)?;
         let (_, size) = self.units.iter().find(|(name, _)| *name == unit)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -69,7 +69,7 @@ impl BaseUnit {
 
 /// Splits a configuration value into a number and an optional unit. Returns `None` for other text,
 /// which could be a misplaced password.
-pub(super) fn split(text: &str) -> Option<(&str, &str)> {
+pub(crate) fn split(text: &str) -> Option<(&str, &str)> {
     let text = text.trim();
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = text.get(number.len()..)?;
@@ -84,7 +84,7 @@ mod tests {
     use quorate_types::NodeName;
 
     use crate::ConfigProblem;
-    use crate::section::Section;
+    use crate::parse::section::Section;
 
     fn read<T>(line: &str, get: impl FnOnce(&mut Section) -> T) -> (T, Vec<ConfigProblem>) {
         let mut section = Section::new("", line.parse().unwrap());

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use crate::section::Section;
+use crate::parse::section::Section;
 use crate::{ConfigProblem, PoolOverride, PoolSettings};
 
 /// Allowed range of the server connection limits that span several pools, such as `servers_max`.
 const SERVERS: RangeInclusive<u64> = 1..=1_000_000;
 /// Allowed range of `pool_size`, the number of server connections in one pool.
-pub(super) const POOL_SIZE: RangeInclusive<u64> = 1..=10_000;
+pub(crate) const POOL_SIZE: RangeInclusive<u64> = 1..=10_000;
 /// Allowed range of `pinned_max`, the number of pinned server connections that do not count against
 /// the pool size.
 const PINNED: RangeInclusive<u64> = 0..=10_000;
@@ -19,7 +19,7 @@ const PINNED: RangeInclusive<u64> = 0..=10_000;
 const TIMEOUT_MS: RangeInclusive<u64> = 100..=2_592_000_000;
 
 /// Reads the pooling options from `[proxy]`.
-pub(super) fn read(s: &mut Section, problems: &mut Vec<ConfigProblem>) -> PoolSettings {
+pub(crate) fn read(s: &mut Section, problems: &mut Vec<ConfigProblem>) -> PoolSettings {
     let default = PoolSettings::default();
     PoolSettings {
         pinned_max: count(s, "pinned_max", PINNED).unwrap_or(default.pinned_max),

@@ -49,7 +49,7 @@ pub fn check_machine(config: &Config) -> Vec<ConfigProblem> {
             problems.extend(config.password(member, role, secret).err());
         }
     }
-    problems.extend(crate::hooks::check_machine(config));
+    problems.extend(crate::member::hooks::check_machine(config));
     problems
 }
 

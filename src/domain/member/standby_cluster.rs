@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::ClusterPhase;
 use crate::state::backup::BackupCoverage;
+use crate::state::live_status::LiveStatus;
 use crate::state::observation::MemberReport;
-use crate::status::live_status::LiveStatus;
 
 /// Maximum age of the backup process's status. It reports every second, so an older one means that
 /// it hangs or has exited.

@@ -10,13 +10,15 @@ use super::ranking::{is_unreachable, readiness_failures};
 use super::slots::{format_slot_names, slots_missing_on};
 use super::version::is_outdated;
 use super::{
-    FAILOVER_DEADLINE, Finding, PlanPass, REPORT_TTL, SWITCHOVER_DEADLINE,
-    SWITCHOVER_LAG_BYTES_MAX, fresh_report,
+    FAILOVER_DEADLINE, Finding, PlanPass, SWITCHOVER_DEADLINE, SWITCHOVER_LAG_BYTES_MAX,
+    fresh_report,
 };
 use crate::protocol::candidate::CandidateRefusal;
 use crate::rule::Rule;
 use crate::state::command::Change;
-use crate::state::observation::{DataDirState, MemberCondition, Observations, PrimaryView};
+use crate::state::observation::{
+    DataDirState, MemberCondition, Observations, PrimaryView, REPORT_TTL,
+};
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, Tenure, operation};
 
 impl PlanPass<'_> {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use super::{Finding, PlanPass, REPORT_TTL};
+use super::{Finding, PlanPass};
 use crate::mutant::{Mutant, without};
 use crate::protocol::candidate::{self, GrantProof};
 use crate::state::command::Change;
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{PrimaryView, SealedState};
+use crate::state::observation::{PrimaryView, REPORT_TTL, SealedState};
 use crate::state::{CloseReason, Tenure};
 
 /// Minimum time for which commits wait before an unreachable primary is replaced.

@@ -6,11 +6,11 @@ use quorate_types::{BootTime, MemberName};
 
 use super::operation::ensure_idle;
 use super::version::is_outdated;
-use super::{Finding, OperationProblem, PlanPass, REPORT_TTL, fresh_report};
+use super::{Finding, OperationProblem, PlanPass, fresh_report};
 use crate::protocol::candidate;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{Observations, RestoredData, SealedState};
+use crate::state::observation::{Observations, REPORT_TTL, RestoredData, SealedState};
 use crate::state::{CloseReason, ClusterState, Operation, OperationOutcome, Tenure};
 
 /// How long the restoring member may be unreachable, or fail to report on its restored data, before

@@ -10,8 +10,7 @@ use std::time::Duration;
 use quorate_types::{BootTime, Lsn, MemberName};
 
 use crate::mutant::{self, Mutant};
-use crate::plan::REPORT_TTL;
-use crate::state::observation::{MemberCondition, PrimaryView, ReceivedReport};
+use crate::state::observation::{MemberCondition, PrimaryView, REPORT_TTL, ReceivedReport};
 
 /// How long the primary's and a standby's reports of the standby's flush LSN must disagree before
 /// another server is assumed to stream in its name. A late report or a reconnecting standby

@@ -3,18 +3,18 @@
 //!
 //! The replicated state says who may be primary, not who is: a host that lost power holds its epoch
 //! until that is closed. Status, explain and doctor all use this module, so they never disagree
-//! about one moment. No decision is based on it.
+//! about one moment. The planner uses it only for alarms and findings, never for a decision.
 
 use std::fmt;
 use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use crate::plan::REPORT_TTL;
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::alarm::{Alarm, AlarmCode};
 use crate::state::observation::{
-    MemberCondition, Observations, PrimaryView, PromotionProgress, ReceivedReport, StandbyView,
+    MemberCondition, Observations, PrimaryView, PromotionProgress, REPORT_TTL, ReceivedReport,
+    StandbyView,
 };
 use crate::state::{ClusterState, Tenure, TenureStage};
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::{
@@ -26,6 +27,9 @@ use crate::state::archive::ArchiveProgress;
 use crate::state::backup::BackupCoverage;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::{CloseReason, ClusterState, TenureStage};
+
+/// Maximum age at which a member's status report still counts as current.
+pub const REPORT_TTL: Duration = Duration::from_secs(2);
 
 /// State of a sealed member: it accepts no WAL from an epoch below its promise, and its LSN is
 /// final.

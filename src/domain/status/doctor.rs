@@ -24,8 +24,8 @@ use std::time::Duration;
 use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
 
 use crate::state::ClusterState;
+use crate::state::live_status::LiveStatus;
 use crate::state::observation::{Observations, ReceivedReport};
-use crate::status::live_status::LiveStatus;
 
 pub use controllers::{Voter, check_controllers};
 pub use proxy::proxies;

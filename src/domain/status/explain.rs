@@ -13,9 +13,9 @@ use crate::rule::Rule;
 use crate::state::TenureStage;
 use crate::state::alarm::NoticeCode;
 use crate::state::event::EventKind;
+use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::status::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED};
-use crate::status::live_status::{PrimaryStatus, Reachability};
 
 /// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
 /// primary.

@@ -11,10 +11,10 @@ const THREADS_MAX: usize = 4;
 
 /// Limits concurrent blocking operations. Clones share the limit.
 #[derive(Clone)]
-pub(super) struct BlockingPool(Arc<Semaphore>);
+pub(crate) struct BlockingPool(Arc<Semaphore>);
 
 impl BlockingPool {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Arc::new(Semaphore::new(THREADS_MAX)))
     }
 
@@ -22,7 +22,7 @@ impl BlockingPool {
     ///
     /// # Errors
     /// Fails if no thread becomes free within the timeout, or if the operation itself exceeds it.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         time_limit: Duration,
         operation: impl FnOnce() -> T + Send + 'static,

@@ -9,7 +9,7 @@ use quorate_api::{FileSystemUsage, NodeDescription};
 use quorate_config::Config;
 use quorate_host::disk;
 
-use crate::blocking_pool::BlockingPool;
+use crate::api::blocking_pool::BlockingPool;
 
 /// Timeout for one file system operation while collecting diagnostics.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const PROC_FILES: [(&str, &str); 5] = [
 const MEMINFO_FIELDS: [&str; 3] = ["MemTotal", "MemAvailable", "SwapFree"];
 
 /// Source of the node's diagnostic information.
-pub(super) struct HostDiagnostics {
+pub(crate) struct HostDiagnostics {
     file: PathBuf,
     dirs: Vec<PathBuf>,
     started_ms: u64,
@@ -35,14 +35,14 @@ pub(super) struct HostDiagnostics {
 }
 
 impl HostDiagnostics {
-    pub(super) fn new(config: &Config, started_ms: u64, blocking_pool: BlockingPool) -> Self {
+    pub(crate) fn new(config: &Config, started_ms: u64, blocking_pool: BlockingPool) -> Self {
         let members = config.members.iter();
         let members = members.flat_map(|m| [m.data_dir.clone(), m.log_dir.clone()]);
         let dirs = [config.node.data_dir.clone()].into_iter().chain(members).collect();
         Self { file: config.file.clone(), dirs, started_ms, blocking_pool }
     }
 
-    pub(super) async fn describe(&self) -> NodeDescription {
+    pub(crate) async fn describe(&self) -> NodeDescription {
         let mut file_systems = Vec::new();
         for path in &self.dirs {
             file_systems.push(self.file_system(path).await);

@@ -8,28 +8,28 @@ use quorate_config::Config;
 use quorate_postgres::process::server_log;
 use quorate_types::{ClusterName, MemberName};
 
-use crate::blocking_pool::BlockingPool;
+use crate::api::blocking_pool::BlockingPool;
 use crate::telemetry::Journal;
 
 /// Timeout for reading a member's log files.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The log sources of a node.
-pub(super) struct NodeLogs {
+pub(crate) struct NodeLogs {
     journal: Journal,
     members: Vec<(ClusterName, MemberName, PathBuf)>,
     blocking_pool: BlockingPool,
 }
 
 impl NodeLogs {
-    pub(super) fn new(config: &Config, journal: Journal, blocking_pool: BlockingPool) -> Self {
+    pub(crate) fn new(config: &Config, journal: Journal, blocking_pool: BlockingPool) -> Self {
         let members = config.members.iter();
         let members = members.map(|m| (m.cluster.clone(), m.name.clone(), m.log_dir.clone()));
         Self { journal, members: members.collect(), blocking_pool }
     }
 
     /// Opens a reader for the requested logs.
-    pub(super) fn open(&self, query: LogFilter) -> Result<Box<dyn LogReader>, String> {
+    pub(crate) fn open(&self, query: LogFilter) -> Result<Box<dyn LogReader>, String> {
         let is_wanted = |cluster: &ClusterName, name: &MemberName| match &query.member {
             Some((c, m)) => c == cluster && m == name,
             None => true,

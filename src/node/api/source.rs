@@ -27,10 +27,11 @@ use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::http;
 
-use crate::diagnostics::HostDiagnostics;
-use crate::logs::NodeLogs;
+use crate::Raft;
+use crate::api::diagnostics::HostDiagnostics;
+use crate::api::logs::NodeLogs;
+use crate::security::secret;
 use crate::view::{ControllerAvailability, leader};
-use crate::{Raft, secret};
 
 /// Timeout for a Raft proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +40,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Gives the API access to the node's view of the cluster state, and to its controller while that
 /// is running.
-pub(super) struct DaemonSource {
+pub(crate) struct DaemonSource {
     view: Receiver<Arc<NodeView>>,
     controller: Receiver<ControllerAvailability>,
     join_terms: JoinSettings,
@@ -54,7 +55,7 @@ pub(super) struct DaemonSource {
 }
 
 impl DaemonSource {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &Config,
         clock: Arc<BootClock>,
         (view, controller): (Receiver<Arc<NodeView>>, Receiver<ControllerAvailability>),
@@ -179,7 +180,9 @@ impl NodeSource for DaemonSource {
     }
 
     fn plaintext_nodes(&self) -> Vec<String> {
-        self.identity.tls_policy().plaintext_peers_within(crate::encryption::PLAINTEXT_PEER_TTL)
+        self.identity
+            .tls_policy()
+            .plaintext_peers_within(crate::security::encryption::PLAINTEXT_PEER_TTL)
     }
 
     fn authority(&self) -> String {

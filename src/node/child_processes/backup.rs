@@ -6,24 +6,24 @@ use quorate_config::Config;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
-use crate::supervisor;
+use crate::child_processes::supervisor;
 
 /// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the
 /// WAL of their shutdown.
-pub(super) struct BackupProcess {
+pub(crate) struct BackupProcess {
     stop: quorate_host::watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl BackupProcess {
-    pub(super) fn start(config: Config) -> Self {
+    pub(crate) fn start(config: Config) -> Self {
         let (stop, stopping) = quorate_host::watch::channel(false);
         Self { stop, task: tokio::spawn(run_or_clean_up(config, stopping)) }
     }
 
     /// Asks the backup process to archive the remaining WAL and exit, and waits until it has
     /// exited.
-    pub(super) async fn stop(self) {
+    pub(crate) async fn stop(self) {
         self.stop.send_replace(true);
         drop(tokio::time::timeout(DRAIN_TIMEOUT, self.task).await);
     }

@@ -12,7 +12,7 @@ use quorate_proxy::daemon;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::supervisor;
+use crate::child_processes::supervisor;
 
 /// Interval between checks of whether the proxy's TLS certificate must be reissued because the
 /// shared secret has changed.
@@ -20,7 +20,7 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the proxy running until the whole node is stopped. If only the daemon exits, the proxy
 /// keeps running, and the next daemon starts a new one that takes over its ports.
-pub(super) async fn supervise(
+pub(crate) async fn supervise(
     config: &Config,
     identity: NodeIdentity,
     stopping: quorate_host::watch::Receiver<bool>,

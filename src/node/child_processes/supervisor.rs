@@ -14,13 +14,13 @@ use tracing::{error, warn};
 
 /// Initial delay before restarting a child process that has exited. It doubles after each early
 /// exit.
-pub(super) const RESTART_BACKOFF_MIN: Duration = Duration::from_secs(1);
+pub(crate) const RESTART_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Once a child process has run this long, its restart backoff is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 
 /// Keeps `hanode TASK --config CONFIG` running until the whole node is stopped.
-pub(super) async fn supervise(
+pub(crate) async fn supervise(
     task: &str,
     config: &Path,
     mut stopping: quorate_host::watch::Receiver<bool>,

@@ -11,14 +11,14 @@ use crate::Raft;
 
 /// Saves the list of known controllers to disk for the node's next start. Clones share the file.
 #[derive(Clone)]
-pub(super) struct ControllerCache {
+pub(crate) struct ControllerCache {
     data_dir: PathBuf,
     // The agent and the controller both report the list. The lock serializes their writes.
     last_saved: Arc<Mutex<Option<Vec<KnownController>>>>,
 }
 
 /// Loads the cached controllers. If the file is unreadable, logs a warning and returns none.
-pub(super) fn load_cached_controllers(config: &Config) -> Vec<KnownController> {
+pub(crate) fn load_cached_controllers(config: &Config) -> Vec<KnownController> {
     read_peer_cache(&config.node.data_dir).unwrap_or_else(|error| {
         warn!(%error, file = quorate_config::PEER_CACHE_FILE, "what was heard of the controllers is lost");
         Vec::new()
@@ -26,7 +26,7 @@ pub(super) fn load_cached_controllers(config: &Config) -> Vec<KnownController> {
 }
 
 impl ControllerCache {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self { data_dir: config.node.data_dir.clone(), last_saved: Arc::default() }
     }
 
@@ -53,7 +53,7 @@ impl ControllerCache {
     }
 
     /// Saves the controller list whenever the leader sends one to this node's agent.
-    pub(super) async fn sync_from_agent(
+    pub(crate) async fn sync_from_agent(
         self,
         mut updates: quorate_host::watch::Receiver<Vec<quorate_agent_rpc::wire::ControllerInfo>>,
     ) {
@@ -69,7 +69,7 @@ impl ControllerCache {
     }
 
     /// Saves the voters whenever the Raft membership changes on this node's controller.
-    pub(super) async fn sync_from_raft(self, raft: Raft) {
+    pub(crate) async fn sync_from_raft(self, raft: Raft) {
         let mut applied = raft.applied();
         drop(raft);
         let mut before = None;

@@ -8,11 +8,12 @@ use quorate_host::resolver;
 use quorate_net::NodeIdentity;
 use tracing::warn;
 
-use crate::{Error, secret};
+use crate::Error;
+use crate::security::secret;
 
 /// Creates the node's directories, checks the machine against the configuration, and loads the
 /// secrets.
-pub(super) fn prepare(config: &Config) -> Result<(NodeSecrets, NodeIdentity), Error> {
+pub(crate) fn prepare(config: &Config) -> Result<(NodeSecrets, NodeIdentity), Error> {
     let file = config.file.display().to_string();
     // A core dump of this process would hold the secret, passwords and keys.
     if let Err(error) = fs::write(quorate_guard::DUMP_FILTER, "0") {

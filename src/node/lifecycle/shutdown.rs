@@ -11,7 +11,7 @@ use tracing::{error, info};
 use crate::Error;
 
 /// Timeout for a clean shutdown of the controller, and likewise of the proxy.
-pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The requested kind of shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ enum ShutdownMode {
 }
 
 /// Waits for a shutdown signal, or for the controller or the agent to exit.
-pub(super) async fn supervise(
+pub(crate) async fn supervise(
     controller: &mut Option<JoinHandle<Result<(), Error>>>,
     mut agent: Option<JoinHandle<()>>,
     stop: quorate_host::watch::Sender<bool>,
@@ -82,7 +82,7 @@ async fn wait_for_signal(signals: std::io::Result<(Signal, Signal)>) -> Shutdown
 
 /// Waits for the controller to shut down: to transfer Raft leadership if it is the leader, and to
 /// flush its store.
-pub(super) async fn wait_for_controller(controller: Option<JoinHandle<Result<(), Error>>>) {
+pub(crate) async fn wait_for_controller(controller: Option<JoinHandle<Result<(), Error>>>) {
     if let Some(controller) = controller
         && !controller.is_finished()
     {
@@ -91,6 +91,6 @@ pub(super) async fn wait_for_controller(controller: Option<JoinHandle<Result<(),
 }
 
 /// Completes when the node starts shutting down.
-pub(super) async fn wait_for_shutdown(mut shutting_down: watch::Receiver<bool>) {
+pub(crate) async fn wait_for_shutdown(mut shutting_down: watch::Receiver<bool>) {
     drop(shutting_down.wait_for(|is_shutting_down| *is_shutting_down).await);
 }

@@ -17,17 +17,18 @@ use tracing::error;
 
 use crate::agent::Keyrings;
 use crate::alarms::NodeAlarms;
-use crate::api_source::DaemonSource;
-use crate::blocking_pool::BlockingPool;
+use crate::api::blocking_pool::BlockingPool;
+use crate::api::diagnostics::HostDiagnostics;
+use crate::api::logs::NodeLogs;
+use crate::api::source::DaemonSource;
 use crate::controller::ControllerRunner;
-use crate::diagnostics::HostDiagnostics;
+use crate::http::web_ui::NodeWebUi;
 use crate::isolation::Primaries;
-use crate::logs::NodeLogs;
-use crate::server::{self, ControllerSlots};
+use crate::rpc::server::{self, ControllerSlots};
+use crate::security::{certificate, encryption, secret};
 use crate::telemetry::Journal;
 use crate::view::{AgentAccessors, ViewWriter};
-use crate::web_ui::NodeWebUi;
-use crate::{Error, certificate, encryption, http, secret};
+use crate::{Error, http};
 
 /// Minimum time that the agent keeps running after the node's controller has failed. A controller
 /// that fails at every start would otherwise take the agent down every second.
@@ -37,7 +38,7 @@ const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the tasks that publish the node's view of the cluster state and export failover traces
 /// from it.
-pub(super) fn start_view(
+pub(crate) fn start_view(
     config: &Config,
     clock: Arc<BootClock>,
     slots: &ControllerSlots,
@@ -47,25 +48,25 @@ pub(super) fn start_view(
     let view = writer.view();
     tokio::spawn(writer.run());
     #[cfg(feature = "otel")]
-    tokio::spawn(crate::traces::export_loop(view.clone()));
+    tokio::spawn(crate::telemetry::trace_export::export_loop(view.clone()));
     view
 }
 
 /// The shared handles that most of the node's background tasks need. They are borrowed, so that
 /// starting a task does not change when a channel closes.
-pub(super) struct NodeContext<'a> {
-    pub(super) config: &'a Config,
-    pub(super) identity: &'a NodeIdentity,
-    pub(super) clock: &'a Arc<BootClock>,
-    pub(super) alarms: &'a NodeAlarms,
-    pub(super) service_slots: &'a ControllerSlots,
-    pub(super) view: &'a Receiver<Arc<NodeView>>,
-    pub(super) shutting_down: &'a watch::Receiver<bool>,
+pub(crate) struct NodeContext<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) identity: &'a NodeIdentity,
+    pub(crate) clock: &'a Arc<BootClock>,
+    pub(crate) alarms: &'a NodeAlarms,
+    pub(crate) service_slots: &'a ControllerSlots,
+    pub(crate) view: &'a Receiver<Arc<NodeView>>,
+    pub(crate) shutting_down: &'a watch::Receiver<bool>,
 }
 
 impl NodeContext<'_> {
     /// Restores the saved TLS policy, and starts the tasks that keep it current.
-    pub(super) fn start_tls_policy(&self) {
+    pub(crate) fn start_tls_policy(&self) {
         let (policy, data_dir) = (self.identity.tls_policy(), &self.config.node.data_dir);
         policy.set_required(encryption::was_required(data_dir));
         tokio::spawn(encryption::apply_policy(self.view.clone(), policy.clone(), data_dir.clone()));
@@ -78,7 +79,7 @@ impl NodeContext<'_> {
     }
 
     /// Starts the task that commits a secret rotation to the control plane.
-    pub(super) fn start_rotation_commit(&self, secrets: Receiver<Arc<NodeSecrets>>) {
+    pub(crate) fn start_rotation_commit(&self, secrets: Receiver<Arc<NodeSecrets>>) {
         tokio::spawn(secret::commit_rotation(
             self.service_slots.controller.subscribe(),
             self.view.clone(),
@@ -89,7 +90,7 @@ impl NodeContext<'_> {
     }
 
     /// Builds the data source of the public API.
-    pub(super) fn api_source(
+    pub(crate) fn api_source(
         &self,
         journal: Journal,
         secrets: Receiver<Arc<NodeSecrets>>,
@@ -108,7 +109,7 @@ impl NodeContext<'_> {
     }
 
     /// Starts the HTTP server with the web UI.
-    pub(super) fn start_http(
+    pub(crate) fn start_http(
         &self,
         source: &Arc<dyn NodeSource>,
         inherited_fds: StoredFds,
@@ -129,7 +130,7 @@ impl NodeContext<'_> {
     }
 
     /// Starts reloading the operator's certificate, if one is configured.
-    pub(super) fn start_certificate_reload(&self) {
+    pub(crate) fn start_certificate_reload(&self) {
         if let Some(tls) = self.config.tls.clone() {
             let host = self.config.node.advertise.host().to_owned();
             let (identity, alarms) = (self.identity.clone(), self.alarms.clone());
@@ -138,7 +139,7 @@ impl NodeContext<'_> {
     }
 
     /// Starts the task that applies changes of the shared secret and publishes them to `secrets`.
-    pub(super) fn start_secret_manager(
+    pub(crate) fn start_secret_manager(
         &self,
         keyrings: Keyrings,
         secrets: Sender<Arc<NodeSecrets>>,
@@ -154,7 +155,7 @@ impl NodeContext<'_> {
     }
 
     /// Starts the gRPC servers on the Unix socket and on the node's port.
-    pub(super) fn start_grpc(
+    pub(crate) fn start_grpc(
         &self,
         source: Arc<dyn NodeSource>,
         promises: Option<PromiseHandler>,
@@ -182,7 +183,7 @@ impl NodeContext<'_> {
 }
 
 /// Starts the controller. After a failure, its task completes only when the daemon may exit.
-pub(super) fn start_controller(
+pub(crate) fn start_controller(
     controller: ControllerRunner,
     view: Receiver<Arc<NodeView>>,
 ) -> JoinHandle<Result<(), Error>> {
@@ -202,7 +203,7 @@ pub(super) fn start_controller(
 }
 
 /// Tells systemd that the node is ready, and starts the task that feeds its watchdog.
-pub(super) fn notify_ready(config: &Config, manager: Arc<ServiceManager>) -> JoinHandle<()> {
+pub(crate) fn notify_ready(config: &Config, manager: Arc<ServiceManager>) -> JoinHandle<()> {
     manager.ready(&format!("node {} of {}", config.node.name, config.control_plane));
     tokio::spawn(async move { manager.run_watchdog().await })
 }

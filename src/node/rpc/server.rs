@@ -15,7 +15,7 @@ use tracing::{error, warn};
 
 use crate::Error;
 use crate::alarms::NodeAlarms;
-use crate::shutdown::wait_for_shutdown;
+use crate::lifecycle::shutdown::wait_for_shutdown;
 use crate::view::ControllerAvailability;
 
 /// Delay before retrying a port that could not be bound.
@@ -23,29 +23,29 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Slots for the running controller and its services. They are filled while it participates in the
 /// Raft group.
-pub(super) struct ControllerSlots {
-    pub(super) controller: quorate_host::watch::Sender<ControllerAvailability>,
-    pub(super) peers: ServiceSlot<quorate_raft::RaftService<BootRuntime>>,
-    pub(super) agents: ServiceSlot<
+pub(crate) struct ControllerSlots {
+    pub(crate) controller: quorate_host::watch::Sender<ControllerAvailability>,
+    pub(crate) peers: ServiceSlot<quorate_raft::RaftService<BootRuntime>>,
+    pub(crate) agents: ServiceSlot<
         quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
     >,
 }
 
 impl ControllerSlots {
     /// Creates empty slots, with the reason why no controller is running.
-    pub(super) fn new(reason: &str) -> Self {
+    pub(crate) fn new(reason: &str) -> Self {
         let status = quorate_host::watch::Sender::new(Err(reason.to_owned()));
         Self { controller: status, peers: ServiceSlot::default(), agents: ServiceSlot::default() }
     }
 
     /// Publishes the running controller, or the reason why there is none.
-    pub(super) fn set_controller(&self, status: ControllerAvailability) {
+    pub(crate) fn set_controller(&self, status: ControllerAvailability) {
         drop(self.controller.send_replace(status));
     }
 
     /// Builds the routes for the internal services and for the public API on top of `source`.
     /// `promises` handles requests from other agents, if the node runs an agent.
-    pub(super) fn services(
+    pub(crate) fn services(
         &self,
         config: &Config,
         source: Arc<dyn quorate_api::NodeSource>,
@@ -63,7 +63,7 @@ impl ControllerSlots {
 
 /// Serves gRPC until the node shuts down. Without a `listener`, binding is retried. A port in use
 /// raises an alarm but does not stop a local primary, whose lease needs no incoming connections.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     services: Routes,
     address: String,
     mut listener: Option<Listener>,
@@ -101,7 +101,7 @@ pub(super) async fn serve(
 
 /// Serves local clients on the Unix socket until the node shuts down. If the socket cannot be
 /// created, they use the TCP port.
-pub(super) async fn serve_local(
+pub(crate) async fn serve_local(
     services: Routes,
     path: PathBuf,
     identity: NodeIdentity,

@@ -21,7 +21,7 @@ const ALARM_SUBJECT: &str = "tls.cert";
 
 /// Reloads the operator-provided TLS certificate from its files until the node exits. If the files
 /// are unusable, the previous certificate stays in use.
-pub(super) async fn reload_loop(
+pub(crate) async fn reload_loop(
     tls: TlsFiles,
     host: String,
     identity: NodeIdentity,

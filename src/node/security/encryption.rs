@@ -17,7 +17,7 @@ use crate::Raft;
 use crate::view::ControllerAvailability;
 
 /// A peer that connected without TLS within this time is assumed to still need plaintext.
-pub(super) const PLAINTEXT_PEER_TTL: Duration = Duration::from_secs(600);
+pub(crate) const PLAINTEXT_PEER_TTL: Duration = Duration::from_secs(600);
 /// How long a new leader observes traffic before concluding that no peer uses plaintext. Nodes call
 /// every second.
 const OBSERVATION_DELAY: Duration = Duration::from_secs(10);
@@ -30,12 +30,12 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const MARKER_FILE: &str = "encryption-required";
 
 /// Checks whether TLS between nodes was already mandatory before the daemon started.
-pub(super) fn was_required(data_dir: &std::path::Path) -> bool {
+pub(crate) fn was_required(data_dir: &std::path::Path) -> bool {
     data_dir.join(MARKER_FILE).exists()
 }
 
 /// Applies the replicated encryption setting to this node and persists it.
-pub(super) async fn apply_policy(
+pub(crate) async fn apply_policy(
     mut view: Receiver<Arc<NodeView>>,
     tls_policy: Arc<TlsPolicy>,
     data_dir: PathBuf,
@@ -72,7 +72,7 @@ async fn persist(file: PathBuf, required: bool) {
 
 /// On the leader, proposes to require TLS once no peer needs plaintext, unless the operator has set
 /// the mode explicitly.
-pub(super) async fn require_when_possible(
+pub(crate) async fn require_when_possible(
     part: Receiver<ControllerAvailability>,
     view: Receiver<Arc<NodeView>>,
     tls_policy: Arc<TlsPolicy>,

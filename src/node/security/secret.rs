@@ -39,7 +39,7 @@ const OBSERVATION_DELAY: Duration = Duration::from_secs(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Builds the credentials of node `name` from these secrets.
-pub(super) fn identity(
+pub(crate) fn identity(
     secrets: &NodeSecrets,
     name: &str,
 ) -> Result<NodeIdentity, quorate_net::Error> {
@@ -61,14 +61,14 @@ pub(super) fn identity(
 }
 
 /// Task that keeps a node's credentials in sync with `secret_file` and the committed secret.
-pub(super) struct SecretManager {
-    pub(super) config: Config,
-    pub(super) identity: NodeIdentity,
-    pub(super) alarms: NodeAlarms,
+pub(crate) struct SecretManager {
+    pub(crate) config: Config,
+    pub(crate) identity: NodeIdentity,
+    pub(crate) alarms: NodeAlarms,
     /// Each member's credentials derived from the secret.
-    pub(super) keyrings: Vec<(MemberConfig, Keyring)>,
+    pub(crate) keyrings: Vec<(MemberConfig, Keyring)>,
     /// Publishes changes of the node's shared secrets to other tasks.
-    pub(super) secrets: Sender<Arc<NodeSecrets>>,
+    pub(crate) secrets: Sender<Arc<NodeSecrets>>,
 }
 
 /// A pending read of `secret_file`.
@@ -85,7 +85,7 @@ fn read_after_delay(file: PathBuf) -> PendingRead {
 
 impl SecretManager {
     /// Watches `secret_file` and the replicated state until the node exits.
-    pub(super) async fn run(self, mut view: Receiver<Arc<NodeView>>) {
+    pub(crate) async fn run(self, mut view: Receiver<Arc<NodeView>>) {
         let mut secrets = (*self.secrets.subscribe().get()).clone();
         self.save(&secrets);
         let mut pending_read = read_after_delay(self.config.secret_file.clone());
@@ -189,7 +189,7 @@ impl SecretManager {
 }
 
 /// Derives a member's passwords and server certificate from the secrets, and updates its keyring.
-pub(super) fn update_keyring(
+pub(crate) fn update_keyring(
     config: &Config,
     member: &MemberConfig,
     keyring: &Keyring,
@@ -218,7 +218,7 @@ pub(super) fn update_keyring(
 
 /// Returns the nodes that have not yet proven in a TLS handshake with this node that they have the
 /// given shared secret.
-pub(super) fn nodes_without_secret(
+pub(crate) fn nodes_without_secret(
     view: &NodeView,
     peer_secrets: &PeerSecrets,
     secret: u64,
@@ -233,7 +233,7 @@ pub(super) fn nodes_without_secret(
 
 /// Returns the nodes that a rotation is waiting for, or `None` if none is in progress. Only the
 /// leader has contact with all nodes, so the list is accurate only there.
-pub(super) fn pending_nodes(
+pub(crate) fn pending_nodes(
     secrets: &NodeSecrets,
     view: &NodeView,
     peer_secrets: &PeerSecrets,
@@ -245,7 +245,7 @@ pub(super) fn pending_nodes(
 
 /// On the Raft leader, completes a rotation by committing the new shared secret once every node has
 /// it.
-pub(super) async fn commit_rotation(
+pub(crate) async fn commit_rotation(
     part: Receiver<ControllerAvailability>,
     view: Receiver<Arc<NodeView>>,
     secrets: Receiver<Arc<NodeSecrets>>,

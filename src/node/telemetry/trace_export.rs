@@ -18,7 +18,7 @@ const ENDPOINT_ENV: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 const EXPORT_MAX_AGE_MS: u64 = 30_000;
 
 /// Watches the node's view and exports new failovers. Only the leader sends them.
-pub(super) async fn export_loop(mut view: Receiver<Arc<NodeView>>) {
+pub(crate) async fn export_loop(mut view: Receiver<Arc<NodeView>>) {
     let Ok(url) = std::env::var(ENDPOINT_ENV) else { return };
     let collector = match Collector::parse(&url) {
         Ok(collector) => collector,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 use quorate_types::{BootTime, Lsn};
 
 use super::{
@@ -537,6 +538,11 @@ fn any_server() -> impl Strategy<Value = FakeServer> {
 }
 
 proptest! {
+    // The default location is a directory in `src/`, which holds only crates.
+    #![proptest_config(ProptestConfig::with_failure_persistence(
+        FileFailurePersistence::SourceParallel("../proptest-regressions/domain")
+    ))]
+
     /// A server that makes progress in every interval is never declared failed by the health
     /// monitor, whatever happens in between.
     #[test]

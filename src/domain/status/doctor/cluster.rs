@@ -10,9 +10,9 @@ use crate::member::readiness::PROMOTION_FAILED;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::protocol::candidate::crash_limit_exceeded;
 use crate::state::alarm::bounded;
+use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::MemberCondition;
 use crate::state::{ClusterPhase, Member, SynchronousMode, TenureStage, invariants};
-use crate::status::live_status::{PrimaryStatus, Reachability};
 
 /// Failover wait for lease expiry, in milliseconds, above which a warning is reported.
 const FAILOVER_WAIT_MS_MAX: u128 = 15_000;

@@ -10,8 +10,8 @@ use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::state::ClusterPhase;
 use crate::state::alarm::bounded;
+use crate::state::live_status::Reachability;
 use crate::state::observation::{Fencing, MemberCondition, ReceivedReport};
-use crate::status::live_status::Reachability;
 
 /// Maximum tolerated clock skew in milliseconds. The wall clocks timestamp the event history.
 const CLOCK_SKEW_MS_MAX: u64 = 2_000;

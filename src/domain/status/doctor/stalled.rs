@@ -5,7 +5,7 @@ use quorate_types::WallMillis;
 
 use super::{Diagnosis, DoctorInput};
 use crate::state::event::EventKind;
-use crate::status::live_status::PrimaryStatus;
+use crate::state::live_status::PrimaryStatus;
 
 /// Time in milliseconds after which an unfinished change counts as stalled.
 const STALL_TIMEOUT_MS: u64 = 60_000;

@@ -9,9 +9,9 @@ use super::{ClusterSummary, Urgency, recent_failovers};
 use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::plan::Finding;
+use crate::state::live_status::{DISCONNECT_GRACE, PrimaryStatus};
 use crate::state::{ClusterPhase, ClusterState, Tenure, TenureStage};
 use crate::status::doctor::{self, DoctorInput, Severity};
-use crate::status::live_status::{DISCONNECT_GRACE, PrimaryStatus};
 
 /// Time after which an unfinished failover counts as an outage. One that waits for the old lease
 /// takes four seconds.

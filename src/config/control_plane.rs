@@ -1,0 +1,6 @@
+//! How a node takes part in its control plane: the join file, the known controllers, and Raft and
+//! lease timing.
+
+pub(crate) mod join;
+pub(crate) mod peer_cache;
+pub(crate) mod timing;

@@ -1,0 +1,4 @@
+//! The subsections of `[[member]]`: hooks, and streaming from another data center.
+
+pub(crate) mod hooks;
+pub(crate) mod stream;

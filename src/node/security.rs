@@ -1,0 +1,5 @@
+//! TLS between nodes, the operator's certificate, and rotation of the shared secret.
+
+pub(crate) mod certificate;
+pub(crate) mod encryption;
+pub(crate) mod secret;
