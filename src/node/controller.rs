@@ -23,6 +23,7 @@ use quorate_net::NodeIdentity;
 use quorate_raft::Peer;
 use quorate_store::kv_rocks::KvRocks;
 use quorate_store::{StoreDisk, StoreSpace};
+use quorate_types::backoff::exponential;
 use quorate_types::disk_space::SpaceLevel;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -97,7 +98,7 @@ impl ControllerRunner {
     }
 
     async fn run_with_retries(&self, disk: &StoreDisk) -> Result<(), Error> {
-        let mut backoff = BACKOFF_MIN;
+        let mut retries = 0_u32;
         loop {
             let started_at = self.clock.now();
             let (error, store_closed) = match self.run_once(disk.dir()).await {
@@ -132,14 +133,15 @@ impl ControllerRunner {
                 warn!("the reserve of the Raft store is spent, so that it has room");
             }
             if self.clock.now().since(started_at) >= BACKOFF_RESET_UPTIME {
-                backoff = BACKOFF_MIN;
+                retries = 0;
             }
+            let backoff = exponential(BACKOFF_MIN, BACKOFF_MAX, retries);
             tokio::select! {
                 biased;
                 () = self.shutdown_requested() => return Ok(()),
                 () = tokio::time::sleep(backoff) => {}
             }
-            backoff = (2 * backoff).min(BACKOFF_MAX);
+            retries = retries.saturating_add(1);
         }
     }
 

@@ -440,7 +440,7 @@ fn invalid_options_are_refused() {
         let error = parse(&edited(from, to)).expect_err(&what);
         let found = error.problems().iter().find(|p| p.key == *key && p.problem.contains(part));
         let found = found.unwrap_or_else(|| panic!("{what}: {key}: {part:?} not in:\n{error}"));
-        assert!(!found.hint.is_empty(), "{what}: no mend");
+        assert!(!found.hint.is_empty(), "{what}: no hint");
         assert!(error.to_string().starts_with("/etc/quorate/hanode.toml: "), "{error}");
     }
 }

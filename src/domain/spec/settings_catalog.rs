@@ -108,11 +108,11 @@ impl SettingsCatalog {
             if lower.contains('.') {
                 return Ok(());
             }
-            let mend = match self.nearest(&lower) {
+            let hint = match self.nearest(&lower) {
                 Some(near) => format!("did you mean {near}?"),
                 None => "see `SELECT name FROM pg_settings` for those that there are".to_owned(),
             };
-            return Err(problem(format!("is no setting of PostgreSQL {}", self.major), mend));
+            return Err(problem(format!("is no setting of PostgreSQL {}", self.major), hint));
         };
         if let Some(reason) = &entry.owned {
             return Err(problem(format!("is managed by quorate: {reason}"), "remove it"));
