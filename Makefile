@@ -25,6 +25,10 @@ QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease f
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
 
+# `cargo test` succeeds if its filter matches nothing, so a target first checks that its test exists.
+require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
+	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
+
 .PHONY: help setup native build release demo demo-stop clean-demo check lint test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
@@ -120,27 +124,31 @@ fix: ## apply rustfmt and clippy's automatic fixes
 
 # Fails if an acknowledged row is lost, two servers accept writes, or the cluster does not recover.
 chaos: SEED := $(shell date +%s)
+chaos: SELECTION = --test it -- --exact cluster::chaos::it_survives_and_heals
 chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for MINUTES=10; NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
+	$(call require-test,$(SELECTION))
 	mkdir -p $(CARGO_TARGET_DIR)/chaos/$(SEED)
 	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
 		QUORATE_CHAOS_FAULTS="$(FAULTS)" QUORATE_CHAOS_SEED=$(SEED) QUORATE_CHAOS_SECONDS=$$(($(or $(MINUTES),10) * 60)) \
-		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test $(ALL) --test it -- \
-		--exact cluster::chaos::it_survives_and_heals --nocapture
+		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test $(ALL) $(SELECTION) --nocapture
 	@if command -v elle-cli >/dev/null; then elle-cli --model list-append $(CARGO_TARGET_DIR)/chaos/$(SEED)/history.edn; \
 	else echo "elle-cli is not installed: the lists were checked by the test alone"; fi
 	@echo "schedule, timeline, history and logs: $(CARGO_TARGET_DIR)/chaos/$(SEED)"
 
 differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 programs from FROM=1 on, or one SEED=n; PORT=pool
+	$(call require-test,--test differential -- $(PORT))
 	QUORATE_DIFFERENTIAL_SEEDS=$(or $(SEEDS),300) QUORATE_DIFFERENTIAL_FROM=$(FROM) QUORATE_DIFFERENTIAL_SEED=$(SEED) \
 		QUORATE_DIFFERENTIAL_FEATURES=$(FEATURES) cargo test $(ALL) --test differential -- --nocapture $(PORT)
 
+marathon: SELECTION = --test it -- --exact cluster::marathon::switchovers_leave_nothing_behind --ignored
 marathon: setup native ## SWITCHOVERS=500 in a row under load: reports resources that grow
-	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test $(ALL) --test it -- \
-		--exact cluster::marathon::switchovers_leave_nothing_behind --ignored --nocapture
+	$(call require-test,$(SELECTION))
+	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test $(ALL) $(SELECTION) --nocapture
 
+storm: SELECTION = --test it -- --exact cluster::storm::load_is_no_failure --ignored
 storm: setup native ## MINUTES=60 of CPU and disk load, 2,000 sessions and backups; expects no failover
-	ulimit -n 8192 && QUORATE_STORM_MINUTES=$(or $(MINUTES),60) cargo test $(ALL) --test it -- \
-		--exact cluster::storm::load_is_no_failure --ignored --nocapture
+	$(call require-test,$(SELECTION))
+	ulimit -n 8192 && QUORATE_STORM_MINUTES=$(or $(MINUTES),60) cargo test $(ALL) $(SELECTION) --nocapture
 
 model: ## explore the protocol exhaustively within its larger bounds: about half an hour, 2 GB
 	cargo run --locked -p quorate-model -- full
