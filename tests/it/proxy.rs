@@ -30,9 +30,10 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Starts a cluster with a proxy on each node.
+/// Starts a cluster with a proxy on each node, and a lease that outlasts a stalled machine.
 async fn start(name: &str) -> Cluster {
-    Cluster::start(name, &Options { proxies: true, ..Options::default() }).await
+    let options = Options { proxies: true, timing: restart_timing(), ..Options::default() };
+    Cluster::start(name, &options).await
 }
 
 fn port(node: &Node, port: u16) -> Endpoint {
@@ -42,6 +43,15 @@ fn port(node: &Node, port: u16) -> Endpoint {
 async fn connect_client(endpoint: Endpoint) -> Conn {
     let config = application(&[endpoint], false);
     until("a client is let in", STEP_TIMEOUT, || async { Conn::open(&config).await.ok() }).await
+}
+
+/// Waits until the node's read-only port leads to a standby. A proxy's routes lag the status.
+async fn wait_for_standby_route(node: &Node) {
+    until("the read-only port leads to a standby", STEP_TIMEOUT, || async {
+        let reader = connect_client(port(node, RO)).await;
+        (reader.must("SELECT pg_is_in_recovery()").await == "t").then_some(())
+    })
+    .await;
 }
 
 /// Returns the proxy process that currently owns the node's ports.
@@ -69,8 +79,8 @@ async fn clients_follow_the_primary() {
         .map(|(mode, by)| Writer::start(mode, vec![port(entry_node, by)], cluster.journal.clone()))
         .into();
     cluster.wait_for_rows(20).await;
-    let reader = connect_client(port(entry_node, RO)).await;
-    assert_eq!(reader.must("SELECT pg_is_in_recovery()").await, "t");
+    wait_for_standby_route(entry_node).await;
+    let _reader = connect_client(port(entry_node, RO)).await;
 
     eprintln!("-- whom a switchover would disturb is known beforehand");
     let (bound, open) =
@@ -93,7 +103,7 @@ async fn clients_follow_the_primary() {
     eprintln!("-- a switchover");
     let held = connect_client(port(entry_node, RW)).await;
     held.must("SET work_mem = '3MB'").await;
-    assert!(held.must(SERVER_NAME_SQL).await.contains(&first.member));
+    assert!(held.must(SERVER_NAME_SQL).await.ends_with(&first.member));
     let answer = cluster.switchover(&second.member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
     cluster.wait_for_rows(20).await;
@@ -103,7 +113,7 @@ async fn clients_follow_the_primary() {
     let missed: Vec<_> = missed.collect();
     assert!(missed.is_empty(), "{missed:?}");
     let server_name = held.must(SERVER_NAME_SQL).await;
-    assert!(server_name.contains(&second.member), "{server_name}");
+    assert!(server_name.ends_with(&second.member), "{server_name}");
     assert_eq!(held.must("SHOW work_mem").await, "3MB");
 
     eprintln!("-- the primary dies");
@@ -129,7 +139,8 @@ async fn clients_follow_the_primary() {
 /// The primary waits for a proxy on an application host even though no node runs one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_a_slow_transaction() {
-    let cluster = Cluster::start("a_switchover_waits", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("a_switchover_waits", &options).await;
     let (first, second) = (cluster.primary().await, cluster.standbys().await[0]);
     let endpoints: Vec<String> = cluster.nodes.iter().map(|n| format!("\"{}\"", n.api())).collect();
     let keys = format!("[proxy]\nlisten = \"{}\"\ndrain_ms = 60000\n", first.host);
@@ -230,6 +241,7 @@ async fn clients_are_served_without_any_controller() {
     let entry_node = cluster.standbys().await[0];
     let held = connect_client(port(entry_node, RW)).await;
     let server = held.must(SERVER_NAME_SQL).await;
+    wait_for_standby_route(entry_node).await;
     let disconnects =
         || entry_node.daemon_log().matches("clients are led by what was known last").count();
     let before = disconnects();
@@ -308,7 +320,7 @@ async fn proxy_and_daemon_survive_each_other() {
     let mut alone = node.hanode(&["proxy", "--config", &file]);
     let mut alone = alone.stderr(fs::File::create(&log).expect("a log")).spawn().expect("a proxy");
     let client = connect_client(host.clone()).await;
-    assert!(client.must(SERVER_NAME_SQL).await.contains(&node.member));
+    assert!(client.must(SERVER_NAME_SQL).await.ends_with(&node.member));
     let twin = node.hanode(&["proxy", "--config", &file]).output().expect("hanode proxy");
     assert!(String::from_utf8_lossy(&twin.stderr).contains("cannot listen"), "{twin:?}");
 

@@ -79,8 +79,11 @@ async fn one_node_grows_to_three_and_back_to_one() {
     let file = add(cluster, n3, "controller").await;
     must_join(cluster, n3, &file, &[]).await;
     wait_for_voters(cluster, "the third votes", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
-    let versions = nodes(cluster).await;
-    assert!(versions.iter().all(|n| n["version"] == env!("CARGO_PKG_VERSION")), "{versions:?}");
+    until("the leader knows the version of every node", STEP_TIMEOUT, || async {
+        let listed = nodes(cluster).await;
+        listed.iter().all(|n| n["version"] == env!("CARGO_PKG_VERSION")).then_some(())
+    })
+    .await;
     cluster.wait_for_rows(15).await;
 
     eprintln!("-- all daemons restart: the first finds the others, though its file names none");

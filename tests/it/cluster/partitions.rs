@@ -61,17 +61,14 @@ fn partitions_of_other_nodes_cause_no_failover() {
     PrivateNetwork::run(3, |network| async {
         let cluster = Cluster::start_on("others_are_cut_off", network, &Options::default()).await;
         let cluster = &cluster;
-        // If the primary's node is the Raft leader, it transfers the leadership after a few
-        // seconds.
-        cluster.stable_leader().await;
-
         for scenario in ["Raft leader", "other standby", "link between the standbys"] {
             eprintln!("-- cut: {scenario}");
             let since = Instant::now();
             let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
             cluster.wait_for_rows(20).await;
             let before = cluster.wait_healthy().await;
-            let leader = cluster.raft_leader().await.index;
+            // Any election may make the primary's node the Raft leader for a few seconds.
+            let leader = cluster.stable_leader().await.index;
             let primary = cluster.primary().await.index;
             let third = (0..3).find(|i| *i != leader && *i != primary).expect("a third");
             match scenario {

@@ -7,13 +7,16 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_harness::{
-    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser,
-    until,
+    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program,
+    restart_timing, superuser, until,
 };
 use quorate_postgres::process::os_user::OsUser;
 
 async fn connect(node: &Node, database: &str) -> Conn {
-    Conn::open(superuser(node).dbname(database)).await.expect("a connection")
+    let mut config = superuser(node);
+    config.dbname(database);
+    let what = format!("a connection to {database} on {}", node.member);
+    until(&what, HEAL_TIMEOUT, || async { Conn::open(&config).await.ok() }).await
 }
 
 /// Waits until the output of a `hactl` command contains all `parts`.
@@ -65,7 +68,8 @@ fn dump_and_restore(cluster: &Cluster, node: &Node) -> Result<(), String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dumps_load_and_failover_hazards_are_named() {
-    let cluster = Cluster::start("dumps_load", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("dumps_load", &options).await;
     cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let log_start = primary.postgres_log().len();
@@ -122,7 +126,8 @@ async fn dumps_load_and_failover_hazards_are_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_opens_at_the_wraparound_stop() {
     let parameters = vec!["max_prepared_transactions = 2".to_owned()];
-    let cluster = Cluster::start("wraparound", &Options { parameters, ..Options::default() }).await;
+    let options = Options { parameters, timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("wraparound", &options).await;
     cluster.wait_healthy().await;
     let (old, new) = (cluster.primary().await, cluster.standbys().await[0]);
     let conn = connect(old, "postgres").await;
@@ -165,8 +170,8 @@ async fn a_primary_opens_at_the_wraparound_stop() {
 async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     // Only the standby's slot keeps the WAL that its old data needs.
     let parameters = vec!["wal_keep_size = 0".to_owned()];
-    let cluster =
-        Cluster::start("a_failing_copy", &Options { parameters, ..Options::default() }).await;
+    let options = Options { parameters, timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("a_failing_copy", &options).await;
     cluster.wait_healthy().await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
     let (target, other) = (standbys[0], standbys[1]);

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_harness::nemesis::{FailingPromotion, install_promotion_hook};
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, postgres_program, until, write_file};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Node, Options, postgres_program, restart_timing, until, write_file,
+};
 
 /// Waits until the output of a command has all of these texts.
 async fn wait_for_output(cluster: &Cluster, command: &[&str], texts: &[&str]) {
@@ -47,13 +49,17 @@ async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
     eprintln!("-- both are tried, and their errors are shown");
     wait_for_output(&cluster, &["doctor"], &["promotion failed", "before_promotion"]).await;
     wait_for_output(&cluster, &["explain"], &["promotion failed"]).await;
-    wait_for_output(&cluster, &["history"], &[&format!("granted to {}", behind.member)]).await;
+    until("an epoch is granted to the standby that was behind", HEAL_TIMEOUT, || async {
+        let events = cluster.history().await;
+        events.iter().any(|e| e["kind"]["granted"]["member"] == behind.member).then_some(())
+    })
+    .await;
 
     drop(at_first);
     assert_eq!(cluster.primary().await.member, behind.member);
     let conn = cluster.superuser(behind.index).await;
     assert_eq!(conn.must("SELECT count(*) FROM acknowledged").await, "1000");
-    wait_for_output(&cluster, &["history"], &["fetched WAL up to"]).await;
+    wait_for_output(&cluster, &["history", "-o", "json"], &["\"caught-up\""]).await;
 }
 
 /// A per-node PostgreSQL installation: symlinks to the machine's, except for the files that tests
@@ -105,7 +111,7 @@ fn replace(file: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_prove_their_readiness_and_restart_after_an_update() {
-    let options = Options { prepared: false, ..Options::default() };
+    let options = Options { prepared: false, timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::prepare("readiness", &options);
     let installations: Vec<_> =
         cluster.nodes.iter().map(|node| Installation::link(&cluster, node)).collect();
@@ -129,7 +135,7 @@ async fn standbys_prove_their_readiness_and_restart_after_an_update() {
     let replaced = format!("{}: binaries-replaced", primary.member);
     wait_for_output(&cluster, &["doctor"], &[&replaced, "could not access file", "citext"]).await;
     let to_lacking = ["switchover", "--to", &lacking.member, "--dry-run"];
-    wait_for_output(&cluster, &to_lacking, &["not ready to be promoted", "citext"]).await;
+    wait_for_output(&cluster, &to_lacking, &["switchover.target-ready", "citext"]).await;
 
     eprintln!("-- paused replay refuses a switchover until it is resumed");
     let conn = cluster.superuser(paused.index).await;
@@ -137,6 +143,10 @@ async fn standbys_prove_their_readiness_and_restart_after_an_update() {
     let to_paused = ["switchover", "--to", &paused.member, "--dry-run"];
     wait_for_output(&cluster, &to_paused, &["WAL replay is paused"]).await;
     conn.must("SELECT pg_wal_replay_resume()").await;
+    until("the leader knows that replay has resumed", HEAL_TIMEOUT, || async {
+        (cluster.hactl(&to_paused).await.code == 0).then_some(())
+    })
+    .await;
 
     eprintln!(
         "-- a rolling restart finishes the update, and hands over to the standby that is ready"

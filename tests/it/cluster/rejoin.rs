@@ -5,9 +5,11 @@ use std::fs;
 use std::io::Write;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, until};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, restart_timing, until,
+};
 
-use super::takeovers::on_log_line;
+use super::takeovers::{LogWatch, log_size};
 
 /// Starts a cluster with member tags, given as pairs of node index and configuration line.
 async fn start_with_tags(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluster {
@@ -56,7 +58,7 @@ async fn wait_for_upstream(cluster: &Cluster, member: &str, from: &str) {
 /// Waits for a history event about `member` that contains all of `words`.
 async fn wait_for_event(cluster: &Cluster, member: &str, words: &[&str]) {
     let what = format!("{words:?} of {member} in the history");
-    until(&what, STEP_TIMEOUT, || async {
+    until(&what, HEAL_TIMEOUT, || async {
         // A daemon that has just started may have no history yet.
         let answer = cluster.hactl(&["history", "-n", "400", "-o", "json"]).await.json()?;
         let events = answer.as_array().or(answer["events"].as_array())?.clone();
@@ -72,10 +74,6 @@ async fn wait_for_event(cluster: &Cluster, member: &str, words: &[&str]) {
 fn log_since(node: &Node, log_offset: usize) -> String {
     let log = fs::read(node.log_path()).expect("a log");
     String::from_utf8_lossy(&log[log_offset.min(log.len())..]).into_owned()
-}
-
-fn log_size(node: &Node) -> usize {
-    fs::metadata(node.log_path()).map_or(0, |m| m.len() as usize)
 }
 
 /// The third member streams from the second. It falls back to the primary while the second is down,
@@ -109,8 +107,8 @@ async fn cascading_standby_follows_its_upstream() {
     cluster.wait_for_rows(15).await;
     b.start();
     wait_for_upstream(&cluster, "c", "b").await;
-    let before = cluster.wait_healthy().await;
     cluster.wait_for_rows(15).await;
+    let before = cluster.wait_healthy().await;
 
     eprintln!("-- its upstream becomes the primary");
     let log_offset = log_size(c);
@@ -147,7 +145,7 @@ async fn cascading_standby_follows_its_upstream() {
 /// crashes during the clone.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_is_cloned_from_a_standby() {
-    let options = Options::default();
+    let options = Options { timing: restart_timing(), ..Options::default() };
     let tags = [(1, "clonefrom = true")];
     let cluster = start_with_tags("a_copy_is_taken_from_a_standby", &options, &tags).await;
     make_primary(&cluster, "a").await;
@@ -170,26 +168,19 @@ async fn member_is_cloned_from_a_standby() {
     wait_for_event(&cluster, "c", &["copied from b"]).await;
 
     eprintln!("-- the standby dies in the middle");
+    let logs = LogWatch::new([c]);
+    let tree = b.tree();
     wipe().await;
-    let killed = tokio::task::block_in_place(|| {
-        on_log_line(&[c], &["a copy is begun", "source=b"], STEP_TIMEOUT, |_| {
-            let tree = b.tree();
-            tree.guard.signal(libc::SIGKILL);
-            tree.init.signal(libc::SIGKILL);
-        })
-    });
-    assert!(killed.is_some(), "a copy begins");
+    logs.wait_for(&["a copy is begun", "source=b"]);
+    tree.guard.signal(libc::SIGKILL);
+    tree.init.signal(libc::SIGKILL);
     cluster.wait_healthy().await;
     wait_for_event(&cluster, "c", &["copied from a"]).await;
 
     eprintln!("-- the daemon is killed in the middle");
+    let logs = LogWatch::new([c]);
     wipe().await;
-    let killed = tokio::task::block_in_place(|| {
-        on_log_line(&[c], &["a copy is begun"], STEP_TIMEOUT, |node| {
-            node.daemon().signal(libc::SIGKILL)
-        })
-    });
-    assert!(killed.is_some(), "a copy begins");
+    logs.wait_for(&["a copy is begun"]).daemon().signal(libc::SIGKILL);
     c.wait_for_exit(STEP_TIMEOUT).await;
     c.start();
     let after = cluster.wait_healthy().await;
@@ -202,7 +193,8 @@ async fn member_is_cloned_from_a_standby() {
 /// switchover.
 #[tokio::test(flavor = "multi_thread")]
 async fn manually_promoted_standby_is_rewound() {
-    let cluster = Cluster::start("a_standby_is_promoted_by_hand", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("a_standby_is_promoted_by_hand", &options).await;
     for daemon_running in [true, false] {
         eprintln!("-- the daemon is there: {daemon_running}");
         let since = Instant::now();
@@ -263,19 +255,16 @@ async fn interrupted_rewind_recovers() {
         let primary = cluster.primary().await;
         let standby = cluster.standbys().await[0];
         let conn = cluster.superuser(standby.index).await;
+        let logs = LogWatch::new([standby]);
         // Promote the standby so that it needs a rewind.
         let promote =
             tokio::spawn(async move { conn.must_or_disconnect("SELECT pg_promote(false)").await });
-        let killed = tokio::task::block_in_place(|| {
-            on_log_line(&[standby], &["action=Rewind"], STEP_TIMEOUT, |node| {
-                if with_failover {
-                    primary.tree().postmaster().signal(libc::SIGKILL);
-                } else {
-                    node.daemon().signal(libc::SIGKILL);
-                }
-            })
-        });
-        assert!(killed.is_some(), "a rewind begins");
+        logs.wait_for(&["action=Rewind"]);
+        if with_failover {
+            primary.tree().postmaster().signal(libc::SIGKILL);
+        } else {
+            standby.daemon().signal(libc::SIGKILL);
+        }
         promote.await.expect("no panic");
         if with_failover {
             cluster.wait_for_new_epoch(before.epoch()).await;

@@ -65,9 +65,8 @@ async fn recovery_after_losing_two_of_three_nodes() {
     let (survivor, lost) = (standbys[0], [cluster.primary().await, standbys[1]]);
 
     eprintln!("-- two nodes are lost: what is left says so, and decides nothing");
-    for node in lost {
-        node.kill_everything().await;
-    }
+    // Both at once, so that no failover fits in between.
+    tokio::join!(lost[0].kill_everything(), lost[1].kill_everything());
     let explained = until("nobody leads", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain"]).await;
         answer.stdout.contains("1 of 3 answer here").then_some(answer)

@@ -4,10 +4,11 @@ use std::fs;
 use std::time::Instant;
 
 use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, postgres_program, until,
+    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, postgres_program,
+    restart_timing, until,
 };
 
-use super::takeovers::on_log_line;
+use super::takeovers::LogWatch;
 
 /// A rolling restart of all daemons causes no outage and restarts no PostgreSQL server.
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +84,8 @@ async fn cluster_survives_full_shutdown_and_power_loss() {
 /// Missing or foreign data on a node is detected and never silently replaced.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_or_foreign_data_is_detected() {
-    let cluster = Cluster::start("data_is_lost_or_foreign", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("data_is_lost_or_foreign", &options).await;
     let writer = cluster.writer(Mode::Fresh);
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
@@ -130,8 +132,8 @@ async fn lost_or_foreign_data_is_detected() {
     assert!(last.contains("wiped or replaced"), "{last}");
     assert!(last.contains("never used"), "what is to be done about it: {last}");
     cluster.wait_for_rows(20).await;
-    let status = cluster.leader_status().await;
-    assert_eq!(status.primary(), before.primary(), "the others go on");
+    let primary = cluster.primary().await.member.clone();
+    assert_eq!(Some(primary), before.primary(), "the others go on");
     writer.stop().await;
 }
 
@@ -179,13 +181,10 @@ async fn clone_survives_loss_of_its_source() {
     let standby = cluster.standbys().await[0];
     standby.stop().await;
     fs::remove_dir_all(standby.data_dir()).expect("it is removed");
+    let logs = LogWatch::new([standby]);
     standby.start();
-    let killed = tokio::task::block_in_place(|| {
-        on_log_line(&[standby], &["action=Clone"], STEP_TIMEOUT, |_| {
-            primary.tree().postmaster().signal(libc::SIGKILL);
-        })
-    });
-    assert!(killed.is_some(), "a copy begins");
+    logs.wait_for(&["action=Clone"]);
+    primary.tree().postmaster().signal(libc::SIGKILL);
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.verify_rows(vec![writer], since).await;
 }

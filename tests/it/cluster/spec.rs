@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, restart_timing, until};
 use serde_json::Value;
 
 /// Shortcuts for changing and reading the cluster configuration.
@@ -86,7 +86,8 @@ fn pending_restart_names(member: &Value) -> Vec<&str> {
 /// change is refused with the key, the value and a hint.
 #[tokio::test(flavor = "multi_thread")]
 async fn spec_is_changed_while_clients_write() {
-    let cluster = Cluster::start("it_is_changed", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("it_is_changed", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
@@ -268,24 +269,21 @@ async fn more_connections_are_rolled_out_in_any_order() {
     cluster.wait_healthy().await;
     let conn = cluster.superuser(standby.index).await;
     assert_eq!(conn.must("SHOW max_connections").await, "150", "its data needs as much");
-    let statuses = cluster
+    cluster
         .wait_for_member_specs("it says why", |all| {
             let own = all.iter().find(|m| m["member"] == standby.member.as_str());
             own.and_then(|m| m["pending_restart"][0]["first"].as_str())
-                .is_some_and(|s| !s.is_empty())
+                .is_some_and(|s| s.contains("no restart lowers it; set it to 150"))
         })
         .await;
-    assert!(
-        format!("{statuses:?}").contains("no restart lowers it; set it to 150"),
-        "{statuses:?}"
-    );
     cluster.verify_rows(writers, since).await;
 }
 
 /// A value that PostgreSQL cannot start with is rolled back while the primary keeps running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_postgresql_refuses_is_rolled_back() {
-    let cluster = Cluster::start("a_value_is_refused", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("a_value_is_refused", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
@@ -403,7 +401,10 @@ extensions = ["hstore", "pg_stat_statements"]
     })
     .await;
     let sql = "SELECT rolpassword LIKE 'SCRAM-SHA-256$%' FROM pg_authid WHERE rolname = 'web'";
-    assert_eq!(conn.must(sql).await, "t");
+    until("the role has its password", HEAL_TIMEOUT, || async {
+        (conn.must(sql).await == "t").then_some(())
+    })
+    .await;
     let sql = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = 'web'";
     until("the database is there", HEAL_TIMEOUT, || async {
         (conn.must(sql).await == "web").then_some(())
@@ -415,10 +416,10 @@ extensions = ["hstore", "pg_stat_statements"]
     let status_text = until("the alarm says so", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let text = status.cluster().to_string();
-        (text.contains("/nonexistent/password") && text.contains("waits until")).then_some(text)
+        let parts = ["objects-missing", "/nonexistent/password", "waits until"];
+        parts.iter().all(|part| text.contains(part)).then_some(text)
     })
     .await;
-    assert!(status_text.contains("objects-missing"), "{status_text}");
     assert!(!status_text.contains("a-password-of-a-test"), "no password is told");
 
     eprintln!("-- every member restarts with the library: the extension is made");
@@ -457,7 +458,8 @@ extensions = ["hstore", "pg_stat_statements"]
 /// poll.
 #[tokio::test(flavor = "multi_thread")]
 async fn config_set_waits_until_applied_or_refused() {
-    let cluster = Cluster::start("a_change_is_taken", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("a_change_is_taken", &options).await;
     let cluster = &cluster;
     cluster.wait_healthy().await;
 

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use quorate_harness::{Cluster, Node, Options, poll_until};
+use quorate_harness::{Cluster, Node, Options, poll_until, restart_timing};
 
 /// Starts the daemon of a node, expects it to fail, and returns its log output.
 async fn start_expecting_failure(node: &Node) -> String {
@@ -96,7 +96,8 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
 /// A node that claims the member of another node is refused, and the real member keeps streaming.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_cannot_be_claimed_by_two_nodes() {
-    let cluster = Cluster::start("a_member_is_not_two", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("a_member_is_not_two", &options).await;
     let before = cluster.wait_healthy().await;
     let third = cluster.standbys().await[1];
     let other = cluster.standbys().await[0];

@@ -3,10 +3,26 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, HactlOutput, Mode, Options, superuser, until};
+use quorate_harness::{
+    Cluster, Conn, HEAL_TIMEOUT, HactlOutput, Mode, Options, restart_timing, superuser, until,
+};
 
 async fn switch_to(cluster: &Cluster, target: &str) -> HactlOutput {
     cluster.hactl(&["switchover", "--to", target, "--yes", "-o", "json"]).await
+}
+
+/// Checks for a refusal that a reconnecting standby or a new Raft leader can cause at any time.
+fn is_transient_refusal(answer: &HactlOutput) -> bool {
+    let refused_by = |rule| answer.stderr.contains(&format!("switchover.target-{rule}"));
+    answer.code == 1 && ["streams", "reports", "lag"].into_iter().any(refused_by)
+}
+
+/// Retries transient refusals. Unlike `Cluster::switchover`, it waits for no other precondition.
+async fn switch_with_retries(cluster: &Cluster, target: &str) -> HactlOutput {
+    until(&format!("a switchover to {target} is accepted"), HEAL_TIMEOUT, || async {
+        Some(switch_to(cluster, target).await).filter(|answer| !is_transient_refusal(answer))
+    })
+    .await
 }
 
 /// Runs pgbench repeatedly against the current primary until dropped.
@@ -52,7 +68,8 @@ impl Drop for PgbenchLoad {
 /// and every pgbench transaction stays atomic.
 #[tokio::test(flavor = "multi_thread")]
 async fn there_and_back_under_load() {
-    let cluster = Cluster::start("there_and_back_under_load", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("there_and_back_under_load", &options).await;
     let load = PgbenchLoad::start(&cluster).await;
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
@@ -92,7 +109,7 @@ async fn there_and_back_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_slots_survive_quick_switchovers() {
     let parameters = vec!["wal_level = \"logical\"".to_owned()];
-    let options = Options { parameters, ..Options::default() };
+    let options = Options { parameters, timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("slots_of_clients", &options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
@@ -128,7 +145,7 @@ async fn client_slots_survive_quick_switchovers() {
         for target in [second, first] {
             eprintln!("-- to {target}");
             cluster.wait_healthy().await;
-            let answer = switch_to(&cluster, &target).await;
+            let answer = switch_with_retries(&cluster, &target).await;
             assert_eq!(answer.code, 0, "{answer:?}");
             let conn = cluster.superuser(cluster.node_of(&target).index).await;
             let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
@@ -146,7 +163,8 @@ async fn client_slots_survive_quick_switchovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_is_refused_or_ends_with_one_primary() {
-    let cluster = Cluster::start("switchover_refused", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("switchover_refused", &options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(10).await;
@@ -166,8 +184,11 @@ async fn switchover_is_refused_or_ends_with_one_primary() {
         }
     }
     let standby = cluster.standbys().await[0].member.clone();
-    let dry = cluster.hactl(&["switchover", "--to", &standby, "--dry-run"]).await;
-    assert_eq!(dry.code, 0, "{dry:?}");
+    until("a dry run passes", HEAL_TIMEOUT, || async {
+        let dry = cluster.hactl(&["switchover", "--to", &standby, "--dry-run"]).await;
+        (dry.code == 0).then_some(())
+    })
+    .await;
     assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch(), "a dry run changes nothing");
     // A new leader cannot call the primary healthy before its first lease renewal.
     cluster.stable_leader().await;
@@ -181,7 +202,12 @@ async fn switchover_is_refused_or_ends_with_one_primary() {
 
     eprintln!("-- two at once");
     let targets: Vec<String> = cluster.standbys().await.iter().map(|n| n.member.clone()).collect();
-    let (a, b) = tokio::join!(switch_to(&cluster, &targets[0]), switch_to(&cluster, &targets[1]));
+    let (a, b) = until("a target is ready", HEAL_TIMEOUT, || async {
+        let (a, b) =
+            tokio::join!(switch_to(&cluster, &targets[0]), switch_to(&cluster, &targets[1]));
+        (!is_transient_refusal(&a) || !is_transient_refusal(&b)).then_some((a, b))
+    })
+    .await;
     let after = cluster.wait_healthy().await;
     let done = [&a, &b].iter().filter(|h| h.code == 0).count() as u64;
     assert!(done >= 1, "{a:?} {b:?}");
@@ -225,13 +251,14 @@ async fn switchover_with_a_frozen_standby() {
         let frozen = if target_frozen { target } else { other };
         let tree = frozen.tree();
         tree.freeze().await;
-        let answer = switch_to(&cluster, &target.member).await;
         if target_frozen {
+            let answer = switch_to(&cluster, &target.member).await;
             // The switchover may be refused, fail, or complete after the freeze. Each is correct if
             // exactly one primary results.
             assert_ne!(answer.code, 2, "{answer:?}");
             eprintln!("{}", answer.stderr.trim());
         } else {
+            let answer = switch_with_retries(&cluster, &target.member).await;
             assert_eq!(answer.code, 0, "{answer:?}");
             let status = cluster.wait_for_new_epoch(before.epoch()).await;
             assert_eq!(status.primary().as_ref(), Some(&target.member), "{status:?}");

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Status, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Status, restart_timing, until};
 use serde_json::Value;
 
 fn cluster_options(lines: &[&str]) -> Options {
@@ -45,7 +45,8 @@ async fn events(cluster: &Cluster, kind: &str) -> Vec<Value> {
 /// continues alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_and_a_witness() {
-    let options = Options { nodes: 3, witnesses: 1, ..Options::default() };
+    let options =
+        Options { nodes: 3, witnesses: 1, ..cluster_options(&["shrink_after_ms = 5000"]) };
     let cluster = Cluster::start("two_members_and_a_witness", &options).await;
     let cluster = &cluster;
 
@@ -78,14 +79,13 @@ async fn two_members_and_a_witness() {
     eprintln!("-- then it is lost as well: the other is never promoted over what it lacks");
     primary.kill_everything().await;
     standby.start();
-    let refused = until("it is said why nobody is promoted", HEAL_TIMEOUT, || async {
+    until("it is said why nobody is promoted", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
-        let findings = output["findings"].as_array()?.clone();
-        findings.into_iter().find(|f| f["rule"] == "takeover.likely-quorum")
+        let findings = output["findings"].as_array()?;
+        let finding = findings.iter().find(|f| f["rule"] == "takeover.likely-quorum")?;
+        finding["text"].as_str()?.contains("needs the member that held epoch").then_some(())
     })
     .await;
-    let text = refused["text"].as_str().expect("a text");
-    assert!(text.contains("needs the member that held epoch"), "{text}");
     // There is no event to wait for, so sleep.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(cluster.leader_status().await.epoch(), before.epoch());
@@ -102,7 +102,7 @@ async fn two_members_and_a_witness() {
 async fn the_quorum_shrinks_and_grows() {
     // The control plane keeps its majority when both standbys are gone.
     let lines = cluster_options(&["write_quorum = 2", "shrink_after_ms = 3000"]);
-    let options = Options { nodes: 5, witnesses: 2, ..lines };
+    let options = Options { nodes: 5, witnesses: 2, timing: restart_timing(), ..lines };
     let cluster = Cluster::start("the_quorum_shrinks_and_grows", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -209,7 +209,10 @@ async fn priority_mode_uses_the_first_available_standby() {
                    WHERE sync_state = 'sync'";
         conn.must(sql).await
     };
-    let before = first().await;
+    let before = until("a standby is synchronous", HEAL_TIMEOUT, || async {
+        Some(first().await).filter(|name| !name.is_empty())
+    })
+    .await;
     cluster.node_of(&before).kill_everything().await;
     until("the next one confirms", HEAL_TIMEOUT, || async {
         let now = first().await;
@@ -219,7 +222,6 @@ async fn priority_mode_uses_the_first_available_standby() {
     cluster.wait_for_rows(20).await;
     drop(conn);
     cluster.node_of(&before).start();
-    cluster.wait_healthy().await;
 
     eprintln!("-- the primary is lost: any of the list may have confirmed");
     let before = cluster.wait_healthy().await;

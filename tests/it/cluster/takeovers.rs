@@ -6,37 +6,53 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, until};
 
-/// Polls the daemon logs every millisecond until one line contains all of `words`, then calls `act`
-/// with that node. Returns the node's index, or `None` on timeout.
-pub(super) fn on_log_line(
-    nodes: &[&Node],
-    words: &[&str],
-    limit: Duration,
-    mut act: impl FnMut(&Node),
-) -> Option<usize> {
-    let size = |n: &Node| std::fs::metadata(n.log_path()).map_or(0, |m| m.len() as usize);
-    let mut log_offset: Vec<usize> = nodes.iter().map(|n| size(n)).collect();
-    let started = Instant::now();
-    while started.elapsed() < limit {
-        for (node, log_offset) in nodes.iter().zip(&mut log_offset) {
-            let now = size(node);
-            if now == *log_offset {
+/// Follows daemon logs from the moment of its creation. Create it before the action that causes the
+/// expected line, or a stalled test may miss that line.
+pub(super) struct LogWatch<'a> {
+    offsets: Vec<(&'a Node, usize)>,
+}
+
+pub(super) fn log_size(node: &Node) -> usize {
+    std::fs::metadata(node.log_path()).map_or(0, |m| m.len() as usize)
+}
+
+impl<'a> LogWatch<'a> {
+    pub(super) fn new(nodes: impl IntoIterator<Item = &'a Node>) -> Self {
+        Self { offsets: nodes.into_iter().map(|node| (node, log_size(node))).collect() }
+    }
+
+    /// Polls every millisecond until a line contains all of `words`, and returns the node that
+    /// logged it. Blocks the thread, so that the caller can inject a fault without delay.
+    pub(super) fn wait_for(mut self, words: &[&str]) -> &'a Node {
+        let started = Instant::now();
+        tokio::task::block_in_place(|| {
+            loop {
+                if let Some(node) = self.poll(words) {
+                    return node;
+                }
+                assert!(started.elapsed() < HEAL_TIMEOUT, "no daemon logged {words:?}");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        })
+    }
+
+    fn poll(&mut self, words: &[&str]) -> Option<&'a Node> {
+        for (node, offset) in &mut self.offsets {
+            if log_size(node) == *offset {
                 continue;
             }
             let text = std::fs::read(node.log_path()).unwrap_or_default();
-            let fresh = text.get(*log_offset..).unwrap_or_default();
+            let fresh = text.get(*offset..).unwrap_or_default();
             // Consume whole lines only. The next poll reads the rest.
             let whole = fresh.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
-            *log_offset += whole;
+            *offset += whole;
             let fresh = String::from_utf8_lossy(&fresh[..whole]);
             if fresh.lines().any(|l| words.iter().all(|w| l.contains(w))) {
-                act(node);
-                return Some(node.index);
+                return Some(*node);
             }
         }
-        std::thread::sleep(Duration::from_millis(1));
+        None
     }
-    None
 }
 
 /// The candidate crashes after accepting the grant, during promotion, or just before it opens for
@@ -60,19 +76,15 @@ async fn failover_survives_candidate_crash() {
         let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
         // The crashed member is a candidate too.
-        let candidates: Vec<&Node> = cluster.nodes.iter().collect();
-        let killed = tokio::task::block_in_place(|| {
-            primary.tree().postmaster().signal(libc::SIGKILL);
-            on_log_line(&candidates, &[step], STEP_TIMEOUT, |node| {
-                if with_daemon {
-                    node.daemon().signal(libc::SIGKILL);
-                }
-                let tree = node.tree();
-                tree.guard.signal(libc::SIGKILL);
-                tree.init.signal(libc::SIGKILL);
-            })
-        });
-        let killed = &cluster.nodes[killed.expect("a candidate that comes so far")];
+        let logs = LogWatch::new(&cluster.nodes);
+        primary.tree().postmaster().signal(libc::SIGKILL);
+        let killed = logs.wait_for(&[step]);
+        if with_daemon {
+            killed.daemon().signal(libc::SIGKILL);
+        }
+        let tree = killed.tree();
+        tree.guard.signal(libc::SIGKILL);
+        tree.init.signal(libc::SIGKILL);
         if with_daemon {
             killed.wait_for_exit(STEP_TIMEOUT).await;
             killed.start();
@@ -118,14 +130,10 @@ async fn failover_survives_raft_leader_crash() {
         cluster.wait_for_rows(15).await;
         let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
-        let all: Vec<&Node> = cluster.nodes.iter().collect();
-        let killed = tokio::task::block_in_place(|| {
-            primary.tree().postmaster().signal(libc::SIGKILL);
-            on_log_line(&all, &["decided", step], STEP_TIMEOUT, |leader| {
-                leader.daemon().signal(libc::SIGKILL);
-            })
-        });
-        let killed = &cluster.nodes[killed.expect("a leader that comes so far")];
+        let logs = LogWatch::new(&cluster.nodes);
+        primary.tree().postmaster().signal(libc::SIGKILL);
+        let killed = logs.wait_for(&["decided", step]);
+        killed.daemon().signal(libc::SIGKILL);
         killed.wait_for_exit(STEP_TIMEOUT).await;
         cluster.wait_for_new_epoch(before.epoch()).await;
         killed.start();

@@ -4,10 +4,11 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, until, wri
 
 const VIRTUAL_IP: &str = "10.99.0.200";
 
-/// Returns the nodes whose kernel has the virtual IP configured.
-fn holders(cluster: &Cluster) -> Vec<usize> {
+/// Returns the nodes whose kernel has the virtual IP configured. Node `last` is checked last, so
+/// that an address that leaves it during the scan is not counted twice.
+fn holders(cluster: &Cluster, last: usize) -> Vec<usize> {
     let has = |i: &usize| cluster.network().has_address(*i, VIRTUAL_IP);
-    (0..cluster.nodes.len()).filter(has).collect()
+    (0..cluster.nodes.len()).filter(|i| *i != last).chain([last]).filter(has).collect()
 }
 
 #[test]
@@ -33,7 +34,7 @@ fn virtual_ip_follows_the_primary() {
                 (cluster.writes_at(VIRTUAL_IP).await? == primary.member).then_some(())
             })
             .await;
-            assert_eq!(holders(cluster), [primary.index]);
+            assert_eq!(holders(cluster, primary.index), [primary.index]);
             match event {
                 "a switchover" => {
                     let next = cluster.standbys().await[0].member.clone();
@@ -44,7 +45,7 @@ fn virtual_ip_follows_the_primary() {
                 _ => primary.kill_daemon().await,
             }
             until("clients reach another primary", HEAL_TIMEOUT, || async {
-                let holders = holders(cluster);
+                let holders = holders(cluster, primary.index);
                 assert!(holders.len() <= 1, "{holders:?} have it at once");
                 (cluster.writes_at(VIRTUAL_IP).await? != primary.member).then_some(())
             })

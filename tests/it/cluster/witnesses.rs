@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_harness::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
-use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, until};
+use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, restart_timing, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
 
@@ -42,8 +42,10 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     damaged.start();
     behind.start();
     await_explanation(&cluster, "cannot be replayed").await;
-    let status = cluster.leader_status().await;
-    assert!(!status.member(&damaged.member).expect("a member").counts);
+    until("the damaged member counts in no quorum", HEAL_TIMEOUT, || async {
+        (!cluster.leader_status().await.member(&damaged.member)?.counts).then_some(())
+    })
+    .await;
 
     primary.start();
     cluster.wait_healthy().await;
@@ -86,7 +88,8 @@ async fn start_copy(data: &Path) -> Conn {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
-    let cluster = Cluster::start("cloned_standby", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("cloned_standby", &options).await;
     let original = cluster.standbys().await[0];
     let member = &original.member;
     let conn = cluster.superuser(original.index).await;

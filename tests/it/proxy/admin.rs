@@ -68,13 +68,19 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         assert!(found["user"] == APP_USER && found["database"] == "postgres", "{found}");
         ids.push(found["id"].as_str().expect("an ID").to_owned());
     }
-    let summary = cluster.hactl(&["clients", "-o", "json"]).await;
-    assert!(summary.stdout.contains("\"port\": \"pool\""), "{summary:?}");
+    until("the summary has the pooled client", STEP_TIMEOUT, || async {
+        let summary = cluster.hactl(&["clients", "-o", "json"]).await;
+        summary.stdout.contains("\"port\": \"pool\"").then_some(())
+    })
+    .await;
     run(&cluster, &["kill", &ids[0], "--yes"]).await;
     poll_until("the client is disconnected", STEP_TIMEOUT, || dedicated.is_closed().then_some(()))
         .await;
-    let again = cluster.hactl(&["proxy", "kill", &ids[0], "--yes"]).await;
-    assert!(again.code == 1 && again.stderr.contains("there is no client"), "{again:?}");
+    until("the proxy no longer knows the client", STEP_TIMEOUT, || async {
+        let again = cluster.hactl(&["proxy", "kill", &ids[0], "--yes"]).await;
+        (again.code == 1 && again.stderr.contains("there is no client")).then_some(())
+    })
+    .await;
 
     eprintln!("-- a pause names the transaction that it waits for");
     let late = cluster.hactl(&["proxy", "pause", "postgres", "--yes", "--timeout", "2s"]).await;
@@ -84,7 +90,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     assert_eq!(rows(&run(&cluster, &["servers"]).await, "servers").len(), 0);
 
     eprintln!("-- the pause survives a change of the leader; a new proxy process starts unpaused");
-    let leader = cluster.raft_leader().await;
+    let leader = cluster.stable_leader().await;
     let old = proxy(leader).await;
     leader.terminate_daemon().await;
     leader.start();
