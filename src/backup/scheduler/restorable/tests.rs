@@ -1,3 +1,0 @@
-//! Tests of which recovery targets remain restorable, across several backup modules.
-
-pub(crate) mod expiry;
