@@ -17,8 +17,8 @@ pub use self::report::{BadCopy, CheckReport, CopyProblem, RepositoryReport, Time
 pub(crate) use self::retained::RetainedObjects;
 use self::scan::Scan;
 use crate::base::{self, BackupList, Progress};
-use crate::restore::{RecoveryTarget, select_backup_in_ranges};
-use crate::scheduler::{Catalog, KnownDamage, OpenRepository, RangeEnd};
+use crate::repositories::OpenRepository;
+use crate::restore::{Catalog, KnownDamage, RangeEnd, RecoveryTarget, select_backup_in_ranges};
 use crate::test_restore::Verification;
 use crate::wal::{WalChunk, now};
 use crate::{Error, Repositories};

@@ -4,49 +4,48 @@
 //! the epoch that wrote it.** A deposed primary therefore cannot corrupt anything, even in a store
 //! without conditional writes.
 //!
-//! The caller supplies the data directory and the cluster's lineage. This crate does not know the
-//! control plane. It covers:
+//! There is one module per subject. Two modules drive the others:
 //!
-//! - scheduling the backups of one member
-//! - uploading WAL as it is written, and fetching it for recovery
-//! - base backups of a running server
-//! - restoring a data directory and choosing how far to replay WAL
-//! - exporting a backup as a tar file, and WAL as plain segments
-//! - test restores and their results
-//! - checking every object of the repositories, and repairing them from each other
-//! - retention of backups and WAL
-//! - multiple repositories as one: written everywhere, read from any, and synchronized
-//! - encryption keys, wrapped with a secret and in a human-readable form
-//! - compression and encryption
-//! - opening files under PGDATA as PostgreSQL's user
-//! - the repositories and keys that a member remembers
-//! - mutants: rules that simulations leave out
+//! - `daemon`: the `hanode backup` process; it uses `operations`, never the reverse
+//! - `operations`: the steps of restore, cloning, promotion and demotion
+//!
+//! The rest do not connect to the control plane:
+//!
+//! - `scheduler`: when one member archives WAL, takes backups and runs maintenance
+//! - `wal`: uploading WAL as it is written, and fetching it for recovery
+//! - `base`: base backups of a running server
+//! - `restore`: the catalog of what is restorable, and restoring a data directory
+//! - `export`: a backup as a tar file, and WAL as plain segments
+//! - `test_restore`: the results of test restores
+//! - `check`: verifying every object of the repositories, and repairing them from each other
+//! - `retention`: expiring backups and WAL
+//! - `repositories`: multiple repositories as one: written everywhere, read from any
+//! - `encryption`: compression, the cipher and its keys
+//! - `member`: the local member's settings, files and remembered state
+//! - `mutant`: rules that the simulations disable
 
 // This crate uses real files and servers, and never runs in the simulator.
 #![allow(clippy::disallowed_methods)]
 
 pub mod base;
 pub mod check;
-mod cipher;
-pub mod configuration;
 pub mod daemon;
+mod encryption;
 mod error;
 pub mod export;
-pub mod files;
-mod keys;
-mod member_state;
+pub mod member;
 mod mutant;
 pub mod operations;
-mod repositories;
+pub mod repositories;
 pub mod restore;
 pub mod retention;
 pub mod scheduler;
 pub mod test_restore;
 pub mod wal;
 
-pub use cipher::Cipher;
+pub use encryption::cipher::Cipher;
+pub use encryption::keys::Keys;
 pub use error::Error;
-pub use keys::Keys;
 pub use repositories::{
     ObjectInfo, Repositories, RepositoryConfig, RepositoryHealth, RepositoryOwner, RequestCounts,
     problems,

@@ -4,6 +4,7 @@
 //! nothing, so a dry run ends after it; the second makes the changes. The caller asks questions,
 //! displays each [`Step`] and renders the results.
 
+pub mod configuration;
 mod context;
 pub mod copy;
 mod error;
@@ -12,6 +13,7 @@ pub mod fetch;
 pub(crate) mod hot_standby;
 pub mod in_place;
 mod limits;
+pub(crate) mod local_data;
 mod paused;
 pub(crate) mod promotion;
 pub mod recover;

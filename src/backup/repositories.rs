@@ -8,6 +8,8 @@
 // This module uses real stores and real time, which the simulator lacks.
 #![allow(clippy::disallowed_methods)]
 
+pub mod configuration;
+mod open;
 mod owner;
 mod repository;
 mod selection;
@@ -33,6 +35,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error};
+pub use open::{
+    OpenRepository, RepositoryWatch, SecretSource, Secrets, accept_repository, open_repository,
+    rotate_key,
+};
 use owner::OwnershipClaim;
 pub use owner::RepositoryOwner;
 pub use quorate_config::repository::{RepositoryConfig, problems};

@@ -5,7 +5,9 @@
 //! cannot start from a partial restore.
 
 mod backup_selection;
+mod catalog;
 pub(crate) mod fetch;
+mod ranges;
 mod recovery;
 mod target_dir;
 mod writer;
@@ -21,6 +23,10 @@ use quorate_postgres::process::os_user::OsUser;
 pub use self::backup_selection::{
     BackupChoice, RecoveryWindow, SelectionError, recovery_windows, select_backup,
     select_backup_in_ranges,
+};
+pub(crate) use self::catalog::KnownDamage;
+pub use self::catalog::{
+    Catalog, RangeEnd, RestorableRange, RestorePlan, TimelineInfo, UnreachableTarget,
 };
 pub use self::recovery::{RecoverySettings, RecoveryTarget, TargetAction, WallMicros};
 pub use self::target_dir::{is_unfinished, running_data_dirs, server_in};

@@ -15,11 +15,9 @@ mod expirer;
 mod intervals;
 mod main_loop;
 mod maintenance;
-mod open_repository;
 mod ownership;
 mod refresh;
 mod repository_sync;
-mod restorable;
 mod settings;
 mod status_file;
 mod survey;
@@ -45,15 +43,12 @@ use tracing::debug;
 use self::archiver::Archiver;
 pub use self::base_backup::{WorkKind, take_base_backup, wait_for_backup_wal};
 pub use self::intervals::Intervals;
-pub use self::open_repository::{
-    OpenRepository, RepositoryWatch, SecretSource, Secrets, accept_repository, open_repository,
-    rotate_key,
-};
 pub use self::refresh::{SchedulerSignals, archive_target, request_refresh};
-pub use self::restorable::*;
-pub use self::settings::{BackupMember, BackupPolicy};
+pub use self::settings::BackupPolicy;
 use self::survey::BackupFailure;
 use self::survey_schedule::SurveySchedule;
+pub use crate::member::BackupMember;
+pub use crate::repositories::{OpenRepository, RepositoryWatch};
 use crate::test_restore::Verification;
 use crate::wal::now;
 use crate::{Error, Repositories};

@@ -33,7 +33,7 @@ use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, Timeline};
 use tracing::warn;
 
-use crate::keys::signature::unsigned_digest;
+use crate::encryption::keys::signature::unsigned_digest;
 use crate::{Error, Keys, ObjectInfo, Repositories};
 
 /// The folder of timeline histories. They are signed but not encrypted: they hold only numbers,

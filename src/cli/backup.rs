@@ -19,8 +19,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_backup::member::{BackupMember, node_config};
 use quorate_backup::operations::{BackupContext, ProgressReporter, Step};
-use quorate_backup::{daemon, scheduler};
+use quorate_backup::repositories;
+use quorate_backup::scheduler;
 use quorate_config::{Config, RestoreHostConfig, Secret};
 use quorate_host::atomic_file;
 
@@ -159,7 +161,7 @@ impl BackupConfigArgs {
             None => {
                 let node = Config::load(&self.config).map_err(usage)?;
                 let missing =
-                    || daemon::Error::NoBackup { file: self.config.display().to_string() };
+                    || node_config::Error::NoBackup { file: self.config.display().to_string() };
                 let backup = node.backup.clone().ok_or_else(missing);
                 let backup = backup.map_err(|error| Failure::Usage(error.to_string()))?;
                 // With an exported key the secret is not needed, and it may have been lost.
@@ -180,7 +182,7 @@ impl BackupConfigArgs {
             return Err(Failure::Usage(format!("{file}: says nothing of the secret: {hint}")));
         }
         quorate_backup::tune_allocator();
-        let repositories = daemon::open_repositories(&backup)
+        let repositories = node_config::open_repositories(&backup)
             .map_err(|error| Failure::Usage(error.to_string()))?;
         let select = |name: &String| {
             let index = repositories.index_of(name);
@@ -265,11 +267,11 @@ pub(super) async fn run(
 fn select_member(
     backup_context: &BackupContext,
     cluster: Option<&str>,
-) -> Result<scheduler::BackupMember, Failure> {
+) -> Result<BackupMember, Failure> {
     let Some(node) = &backup_context.node else {
         return Err(Failure::Usage("this machine has no node, so no member either".to_owned()));
     };
-    let members = daemon::members(node).map_err(failed)?;
+    let members = node_config::members(node).map_err(failed)?;
     let mut matching = members.into_iter().filter(|m| cluster.is_none_or(|name| name == m.cluster));
     match (matching.next(), matching.next()) {
         (Some(member), None) => Ok(member),
@@ -285,9 +287,10 @@ async fn back_up_now(
     format: Format,
 ) -> Result<(), Failure> {
     let member = select_member(backup_context, cluster)?;
-    let repository =
-        scheduler::open_repository(&member, &backup_context.repositories).await.map_err(failed)?;
-    let (policy, progress) = (daemon::backup_policy(&backup_context.backup), Arc::default());
+    let repository = repositories::open_repository(&member, &backup_context.repositories)
+        .await
+        .map_err(failed)?;
+    let (policy, progress) = (node_config::backup_policy(&backup_context.backup), Arc::default());
     let work = async {
         let summary = scheduler::take_base_backup(&member, &repository, &policy, fast, &progress)
             .await

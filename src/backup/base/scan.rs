@@ -15,7 +15,7 @@ use tracing::warn;
 use super::manifest::{EntryKind, FilePath, FileStamp, ManifestEntry};
 use super::page::RelationFile;
 use super::part::PART_BYTES;
-use crate::files;
+use crate::member::files;
 
 /// Directories that are backed up empty, because their content belongs to the running server.
 const EMPTY_DIRS: [&str; 8] = [
@@ -40,7 +40,7 @@ const EXCLUDED_FILES: [&str; 13] = [
     "postmaster.opts",
     "postmaster.pid",
     "quorate.check.conf",
-    crate::member_state::PGDATA_FILE,
+    crate::member::state::PGDATA_FILE,
     "quorate.reserve",
     "recovery.signal",
     "standby.signal",

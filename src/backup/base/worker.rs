@@ -20,7 +20,8 @@ use super::read::{self, PageCheck};
 use super::scan::{self, ReadError};
 use super::throttle::{Progress, RateLimiter};
 use super::{Error, pack};
-use crate::{Cipher, Repositories, files};
+use crate::member::files;
+use crate::{Cipher, Repositories};
 
 /// Maximum number of packs that a block list may refer to. Beyond it all blocks are stored again,
 /// because a restore would need too many requests.

@@ -8,7 +8,7 @@ use quorate_types::WallMillis;
 use crate::base::manifest;
 use crate::base::pack::{self, PackContents};
 use crate::base::part::Frame;
-use crate::scheduler::OpenRepository;
+use crate::repositories::OpenRepository;
 use crate::wal::{self, WalChunk};
 use crate::{Cipher, Error};
 

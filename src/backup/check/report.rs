@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use quorate_types::{Lsn, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::scheduler::{OpenRepository, RangeEnd, RestorableRange};
+use crate::repositories::OpenRepository;
+use crate::restore::{RangeEnd, RestorableRange};
 use crate::wal::{TimelineLsn, WalChunk};
 use crate::{Error, test_restore};
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::object::{ENCRYPTED_FOLDERS, ValidObject, merge_pack, validate};
 use super::{BadCopy, CopyProblem, Options, RepositoryReport, RetainedObjects};
 use crate::base::Progress;
-use crate::scheduler::OpenRepository;
+use crate::repositories::OpenRepository;
 use crate::wal::{self, ChunkRuns, WalChunk, now};
 use crate::{Error, Repositories, RepositoryOwner};
 

@@ -27,10 +27,13 @@ use tracing::{info, warn};
 
 use crate::base::{BackupList, BackupSummary, Progress};
 use crate::check::{CheckReport, Options};
+use crate::member::BackupMember;
+use crate::member::node_config::SUPERUSER;
 use crate::operations::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
 use crate::operations::work_dir;
+use crate::repositories::OpenRepository;
 use crate::restore::{self, RecoveryTarget, select_backup};
-use crate::scheduler::{BackupMember, OpenRepository, TestRestoreFn, WorkKind};
+use crate::scheduler::{TestRestoreFn, WorkKind};
 use crate::test_restore::{
     RepositorySelection, SkippedTableCheck, TestRestoreRecord, TestRestoreSource,
 };
@@ -447,7 +450,7 @@ impl TestRestoreEnv {
         let client = |program: &str| {
             let command = Command::new(&binaries.program(program), user, CHECK_TIMEOUT).isolated();
             let command = command.env("PGOPTIONS", session_options(major));
-            command.arg("-h").arg(&socket).args(["-p", PORT, "-U", super::SUPERUSER])
+            command.arg("-h").arg(&socket).args(["-p", PORT, "-U", SUPERUSER])
         };
         let mut findings = if binaries.program("pg_amcheck").is_file() {
             match client("pg_amcheck").args(["--all", "--install-missing"]).run().await {

@@ -14,7 +14,7 @@ use ring::hmac;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::Error;
-use crate::keys::material::{Key, generation};
+use crate::encryption::keys::material::{Key, generation};
 
 /// The zstd level: the fastest that still compresses well.
 const ZSTD_LEVEL: i32 = 1;
@@ -258,8 +258,10 @@ mod tests {
 
     #[test]
     fn the_newest_generation_encrypts_in_every_clone() {
-        let (old, new) =
-            ([7; 32], crate::keys::material::next_key(&[7; 32], b"secret", "").unwrap());
+        let (old, new) = (
+            [7; 32],
+            crate::encryption::keys::material::next_key(&[7; 32], b"secret", "").unwrap(),
+        );
         let cipher = Cipher::new(&old);
         let (clone, before) = (cipher.clone(), cipher.encrypt("a", b"before"));
         cipher.add(&new);
@@ -275,7 +277,7 @@ mod tests {
     /// the production code.
     #[test]
     fn format_2_uses_a_key_derived_for_the_object() {
-        let key = crate::keys::material::next_key(&[7; 32], b"secret", "").unwrap();
+        let key = crate::encryption::keys::material::next_key(&[7; 32], b"secret", "").unwrap();
         let ciphertext = Cipher::new(&key).encrypt("wal/x", b"plain");
         let decrypt = |key: &[u8]| {
             let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());

@@ -90,7 +90,7 @@ impl Keys {
 
     /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for
     /// the first secret. It checks neither owner nor identity: members use
-    /// [`crate::scheduler::OpenRepository::open_existing`].
+    /// [`crate::repositories::OpenRepository::open_existing`].
     ///
     /// # Errors
     /// The repositories have keys that none of these secrets unwraps.

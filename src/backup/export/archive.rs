@@ -17,7 +17,7 @@ use crate::base::manifest::{EntryKind, Manifest, ManifestEntry};
 use crate::base::part::PART_BYTES;
 use crate::base::scan::CONTROL_FILE;
 use crate::base::{BackupSummary, Progress};
-use crate::scheduler::OpenRepository;
+use crate::repositories::OpenRepository;
 
 /// Directory in the exported tar file that holds the tablespaces, so that unpacking writes to no
 /// absolute path.

@@ -8,7 +8,7 @@ use quorate_types::{Lsn, Timeline};
 use tempfile::TempDir;
 
 use super::Error;
-use crate::scheduler::OpenRepository;
+use crate::repositories::OpenRepository;
 use crate::wal::{self, WalFetcher, WalRange};
 
 /// The WAL to export.

@@ -18,11 +18,12 @@ use quorate_types::hex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::files;
-use crate::keys::material::decode_hex_32;
-use crate::keys::wrapping::secret_fingerprint;
-use crate::keys::{Keys, SecretPolicy};
-use crate::scheduler::{BackupMember, Secrets};
+use super::files;
+use crate::encryption::keys::material::decode_hex_32;
+use crate::encryption::keys::wrapping::secret_fingerprint;
+use crate::encryption::keys::{Keys, SecretPolicy};
+use crate::member::BackupMember;
+use crate::repositories::Secrets;
 
 const STATE_FILE: &str = "repositories.json";
 /// Name of the file in PGDATA that holds the identities of the backup repositories. Base backups

@@ -9,8 +9,10 @@ use quorate_host::atomic_file;
 use quorate_types::Timeline;
 
 use super::error::{Error, failed};
-use crate::scheduler::{self, Catalog, OpenRepository};
-use crate::{Repositories, daemon};
+use crate::Repositories;
+use crate::member::{BackupMember, node_config};
+use crate::repositories::OpenRepository;
+use crate::restore::Catalog;
 
 /// The backup configuration, repositories and credentials on this machine.
 #[derive(Clone)]
@@ -67,8 +69,8 @@ impl BackupContext {
     }
 
     /// Returns the members of this node, or none if the node's control plane secret is lost.
-    fn members(&self) -> impl Iterator<Item = scheduler::BackupMember> {
-        self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
+    fn members(&self) -> impl Iterator<Item = BackupMember> {
+        self.node.iter().flat_map(|node| node_config::members(node).unwrap_or_default())
     }
 
     /// Opens the backups of one cluster, read-only.

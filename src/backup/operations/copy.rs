@@ -26,8 +26,9 @@ use tokio::time::sleep;
 
 use crate::Repositories;
 use crate::base::{BackupList, Progress};
+use crate::member::{BackupMember, node_config};
+use crate::repositories::OpenRepository;
 use crate::restore::{self, RecoveryTarget, select_backup_in_ranges, tablespaces};
-use crate::scheduler::{BackupMember, OpenRepository};
 use crate::wal::{self, WalFetcher, WalRange};
 
 /// Interval between progress reports.
@@ -70,7 +71,7 @@ pub fn parse_tablespace_mapping(text: &str) -> Result<(u32, PathBuf), String> {
 pub enum Error {
     /// The configuration is invalid.
     #[error(transparent)]
-    Settings(#[from] crate::daemon::Error),
+    Settings(#[from] node_config::Error),
     /// The backups are not suitable for cloning this member.
     #[error("{0}")]
     Unusable(String),
@@ -108,7 +109,7 @@ pub async fn copy(config: &Config, job: &CopyJob) -> Result<(), Error> {
     let Some(backup) = &config.backup else {
         return unusable("there is no section [backup]");
     };
-    let mut members = crate::daemon::members(config)?.into_iter().zip(&config.members);
+    let mut members = node_config::members(config)?.into_iter().zip(&config.members);
     let is_target = |m: &BackupMember| m.cluster == job.cluster && m.name == job.member;
     let Some((member, settings)) = members.find(|(member, _)| is_target(member)) else {
         return unusable("this node has no such member");
@@ -119,7 +120,7 @@ pub async fn copy(config: &Config, job: &CopyJob) -> Result<(), Error> {
     }
     crate::tune_allocator();
     let (repositories, progress) =
-        (crate::daemon::open_repositories(backup)?, Arc::new(Progress::default()));
+        (node_config::open_repositories(backup)?, Arc::new(Progress::default()));
     let copied = async {
         let repository = OpenRepository::read_for(&member, &job.system, &repositories).await?;
         copy_from_repository(

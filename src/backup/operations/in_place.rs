@@ -18,8 +18,8 @@ use super::restore::{
     RestoreDestination, RestoreEndState, RestoreOptions, RestoreSelection, restore_and_replay,
 };
 use super::{BackupContext, ProgressReporter};
+use crate::repositories::OpenRepository;
 use crate::restore::tablespaces;
-use crate::scheduler::OpenRepository;
 
 /// Assumed restore throughput, for estimating the duration.
 const ESTIMATED_BYTES_PER_SECOND: u64 = 100 << 20;

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
 use super::recover::{self, RecoveryJob, RecoveryProgress};
 use super::replay_state::{ReplayProgress, ReplaySample};
-use crate::scheduler::OpenRepository;
+use crate::repositories::OpenRepository;
 
 /// Lock files in the member's state directory. A lock is released when its process exits, so a
 /// killed promotion leaves nothing behind.

@@ -35,11 +35,11 @@ use tokio::time::sleep;
 use super::limits::ReplayLimits;
 use super::paused::PausedRestore;
 use super::{fetch, spool, work_dir};
-use crate::daemon::SUPERUSER;
+use crate::member::node_config::SUPERUSER;
+use crate::repositories::OpenRepository;
 use crate::restore::{
     RecoverySettings, RecoveryTarget, TargetAction, running_data_dirs, server_in,
 };
-use crate::scheduler::OpenRepository;
 use crate::wal::{self, DamageStop, WalFetcher};
 
 /// Timeout for WAL recovery. It is effectively unlimited, because recovery takes as long as there

@@ -21,9 +21,11 @@ use super::recover::{
 };
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::Progress;
-use crate::daemon::configuration;
-use crate::restore::{self, RecoveryTarget};
-use crate::scheduler::{self, Catalog, OpenRepository, RestorePlan};
+use crate::member::node_config;
+use crate::operations::configuration;
+use crate::repositories::OpenRepository;
+use crate::restore::{self, Catalog, RecoveryTarget, RestorePlan};
+use crate::scheduler;
 use crate::wal::{self, DamageStop, WalRange};
 
 /// Timeout for requests to the control plane during a restore, which also works without it.
@@ -248,7 +250,7 @@ async fn archived_until(
     context: &BackupContext,
     (cluster, system): (&str, &str),
 ) -> Option<WallMillis> {
-    let endpoints = crate::daemon::endpoints(context.node.as_ref()?);
+    let endpoints = node_config::endpoints(context.node.as_ref()?);
     let status = Client::new(&endpoints, CONTROL_PLANE_TIMEOUT).ok()?.status(cluster).await.ok()?;
     let cluster = status.clusters.iter().find(|cluster| cluster.system_id == system)?;
     cluster.backups.as_ref()?.until_unix_ms.map(WallMillis)

@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep};
 
 use super::BackupContext;
 use super::error::{Error, Refusal, failed};
-use crate::scheduler::OpenRepository;
+use crate::member::{BackupMember, node_config};
+use crate::repositories::OpenRepository;
 use crate::{Keys, RepositoryOwner, wal};
 
 /// Maximum wait for the member to run after an adoption that has just started.
@@ -124,8 +125,8 @@ async fn wait_until_running(
     local_member: &MemberConfig,
     timeout: Duration,
 ) -> Result<(), Error> {
-    let members = crate::daemon::members(node).map_err(failed)?;
-    let is_own = |m: &crate::scheduler::BackupMember| m.data == local_member.data_dir;
+    let members = node_config::members(node).map_err(failed)?;
+    let is_own = |m: &BackupMember| m.data == local_member.data_dir;
     let member =
         members.into_iter().find(is_own).ok_or_else(|| failed("this node has no such member"))?;
     let mut session = SqlSession::new(member.server, QUERY_TIMEOUT);

@@ -25,17 +25,17 @@ use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
 use tokio::time::{Instant, sleep};
 
 use self::preflight::PromotionConfig;
+use super::configuration::CurrentSpec;
 use super::error::{Error, Refusal, failed};
+use super::local_data::{belongs_to_lineage, restore_over};
 use super::promotion::FollowerPause;
 use super::recover::{RecoveryJob, RecoveryProgress, recover};
 use super::restore::archived_wal_range;
 use super::spool::is_in_use;
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::BackupList;
-use crate::daemon::configuration::CurrentSpec;
-use crate::daemon::standby_cluster::{belongs_to_lineage, restore_over};
+use crate::repositories::OpenRepository;
 use crate::restore::{self, RecoveryTarget, select_backup_in_ranges};
-use crate::scheduler::OpenRepository;
 use crate::wal::{WalRange, WalSource, WalUploader};
 use crate::{Keys, Repositories, RepositoryOwner};
 
@@ -675,8 +675,12 @@ async fn store_configuration(
     let stored = current.to_stored(control_plane, local.node.clusters.get(&local.member.cluster));
     let repositories =
         local.repository.repositories.claim(local.owner(control_plane)).await.map_err(failed)?;
-    let written =
-        crate::configuration::store(&repositories, &local.repository.cipher, epoch, &stored);
+    let written = crate::repositories::configuration::store(
+        &repositories,
+        &local.repository.cipher,
+        epoch,
+        &stored,
+    );
     written.await.map(drop).map_err(failed)
 }
 

@@ -1,18 +1,22 @@
 //! Opens the repositories of one cluster: ownership, identity and encryption keys.
 
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
-use super::{BackupMember, QUERY_TIMEOUT};
-use crate::member_state::{MemberState, RepositoryIdentities};
+use crate::member::BackupMember;
+use crate::member::state::{MemberState, RepositoryIdentities};
 use crate::{Cipher, Error, Keys, Repositories, RepositoryOwner};
 
 #[cfg(test)]
 mod tests;
+
+/// Timeout for queries to PostgreSQL.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open repositories of a cluster.
 #[derive(Debug, Clone)]
@@ -427,12 +431,12 @@ impl OpenRepository {
     }
 
     /// Returns a view that skips unreachable repositories: see [`Repositories::skip_unreachable`].
-    pub(super) fn skip_unreachable(&self) -> Self {
+    pub(crate) fn skip_unreachable(&self) -> Self {
         Self { repositories: self.repositories.skip_unreachable(), ..self.clone() }
     }
 
     #[cfg(test)]
-    pub(super) async fn in_directory(dir: &std::path::Path) -> Self {
+    pub(crate) async fn in_directory(dir: &std::path::Path) -> Self {
         let repositories = Repositories::directory(dir).unwrap();
         let keys = Keys::open(&repositories, &[b"secret"]).await.unwrap();
         Self { cipher: keys.cipher(), repositories, keys }

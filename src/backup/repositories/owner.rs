@@ -21,8 +21,8 @@ use self::admission::Admissions;
 use super::Repositories;
 use super::repository::Repository;
 use super::store_error::{FailureKind, StoreError};
-use crate::keys::signature::unsigned_digest;
-use crate::member_state::{RepositoryIdentities, RepositoryIdentity};
+use crate::encryption::keys::signature::unsigned_digest;
+use crate::member::state::{RepositoryIdentities, RepositoryIdentity};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Keys};
 

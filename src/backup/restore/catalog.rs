@@ -1,16 +1,21 @@
 //! The backup catalog: the restorable ranges of all timelines, and the restore plan for a recovery
 //! target.
 
+#[cfg(test)]
+mod tests;
+mod timeline;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 
-use super::timeline::{SkippedPeriod, TimelineInfo, split_window};
+pub use self::timeline::TimelineInfo;
+use self::timeline::{SkippedPeriod, split_window};
 use crate::base::{self, BackupList, BackupSummary};
+use crate::repositories::OpenRepository;
 use crate::restore::{
     self, RecoveryTarget, RecoveryWindow, recovery_windows, select_backup_in_ranges,
 };
-use crate::scheduler::OpenRepository;
 use crate::test_restore::{self, Verification};
 use crate::wal::{self, TimelineLsn, WalChunk, WalDamage, WalIndex, WalRange};
 use crate::{Error, retention};

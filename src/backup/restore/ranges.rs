@@ -1,16 +1,10 @@
 //! The WAL ranges and backups of a cluster that a restore can use.
 
-mod catalog;
-mod timeline;
-
 use std::collections::BTreeSet;
 
 use quorate_types::Timeline;
 
-pub(crate) use self::catalog::KnownDamage;
-pub use self::catalog::{Catalog, RangeEnd, RestorableRange, RestorePlan, UnreachableTarget};
-pub use self::timeline::TimelineInfo;
-use super::OpenRepository;
+use crate::repositories::OpenRepository;
 use crate::wal::{self, WalRange};
 use crate::{Error, retention, test_restore};
 
@@ -69,6 +63,3 @@ impl OpenRepository {
         marked.map(str::to_owned).chain(test_restore::failed(&test_restores)).collect()
     }
 }
-
-#[cfg(test)]
-mod tests;

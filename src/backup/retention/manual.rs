@@ -2,8 +2,8 @@
 
 use super::holds::{Hold, Holds};
 use crate::base::{self, BackupList};
+use crate::repositories::OpenRepository;
 use crate::restore::recovery_windows;
-use crate::scheduler::OpenRepository;
 use crate::test_restore::Verification;
 use crate::{Cipher, Error, Repositories};
 

@@ -1,30 +1,6 @@
-//! The member whose backups are managed, and their schedule and limits.
+//! The schedule and limits of a member's backups.
 
-use std::path::PathBuf;
 use std::time::Duration;
-
-use quorate_postgres::process::os_user::OsUser;
-use quorate_postgres::sql::connection::LocalTarget;
-
-/// The identity, paths and secrets of the member whose backups are managed.
-#[derive(Debug, Clone)]
-pub struct BackupMember {
-    pub name: String,
-    pub cluster: String,
-    pub control_plane: String,
-    /// The data directory (PGDATA).
-    pub data: PathBuf,
-    /// The user that PostgreSQL runs as. Files under the data directory are read as this user.
-    pub user: OsUser,
-    /// Connection settings of the member's server.
-    pub server: LocalTarget,
-    /// The secrets of the control plane, the newest first.
-    pub secrets: Vec<String>,
-    /// Supplies the control plane secrets as they change; `None` if they never do.
-    pub secret_source: Option<super::SecretSource>,
-    /// Path of the status file that the agent reads.
-    pub status_file: PathBuf,
-}
 
 /// The backup schedule, retention settings and resource limits.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@ use super::Verification;
 use crate::Error;
 use crate::base::{BackupSummary, Progress};
 use crate::check::{self, CheckReport, Options};
-use crate::scheduler::OpenRepository;
+use crate::repositories::OpenRepository;
 use crate::wal::WalRange;
 
 /// Selects the repositories that a test restore reads.

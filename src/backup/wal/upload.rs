@@ -47,8 +47,10 @@ pub struct WalSource {
 impl WalSource {
     /// Opens a segment for reading; `None` if there is no such file. It blocks.
     pub(super) fn open(&self, segment: Segment) -> io::Result<Option<File>> {
-        match crate::files::open(&self.user, &self.wal.join(segment.file_name(self.segment_bytes)))
-        {
+        match crate::member::files::open(
+            &self.user,
+            &self.wal.join(segment.file_name(self.segment_bytes)),
+        ) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }

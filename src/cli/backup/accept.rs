@@ -2,7 +2,7 @@
 //! repository.
 
 use clap::Args;
-use quorate_backup::scheduler;
+use quorate_backup::repositories;
 use serde::Serialize;
 
 use super::{BackupContext, failed, select_member};
@@ -41,7 +41,7 @@ pub(super) async fn accept(
         "Use {repository} as it is now for the backups of cluster {}? If its file system is only not mounted, answer no.",
         member.cluster
     ))?;
-    scheduler::accept_repository(&member, &backup_context.repositories, index)
+    repositories::accept_repository(&member, &backup_context.repositories, index)
         .await
         .map_err(failed)?;
     let accepted = Accepted { cluster: member.cluster, repository };

@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 
 use quorate_backup::base::Progress;
 use quorate_backup::check::{self, CheckReport, CopyProblem, Options, RepositoryReport};
-use quorate_backup::daemon;
-use quorate_backup::scheduler::OpenRepository;
+use quorate_backup::member::node_config;
+use quorate_backup::repositories::OpenRepository;
 use serde::Serialize;
 
 use super::list::ranges_text;
@@ -32,7 +32,7 @@ pub(super) async fn check(
     format: Format,
 ) -> Result<(), Failure> {
     // A repository that --repository selects may be empty, and is repaired from the others.
-    let repositories = daemon::open_repositories(&backup_context.backup).map_err(failed)?;
+    let repositories = node_config::open_repositories(&backup_context.backup).map_err(failed)?;
     let all = BackupContext { repositories, repository: None, ..backup_context.clone() };
     let mut checked = Vec::new();
     for (cluster, system) in all.list_clusters(cluster).await? {
@@ -41,7 +41,7 @@ pub(super) async fn check(
         let repository = OpenRepository { repositories, ..opened };
         let mut options = Options::all(
             &repository.repositories,
-            daemon::backup_policy(&backup_context.backup).window,
+            node_config::backup_policy(&backup_context.backup).window,
         );
         (options.repair, options.bytes_per_second) =
             (repair, backup_context.backup.bytes_per_second_max);

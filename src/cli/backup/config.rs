@@ -1,7 +1,7 @@
 //! `hactl backup config`: prints the cluster configuration that the repository stores.
 
 use clap::Args;
-use quorate_backup::configuration;
+use quorate_backup::repositories::configuration;
 use serde::Serialize;
 
 use super::{BackupContext, failed};

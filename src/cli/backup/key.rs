@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::scheduler;
+use quorate_backup::repositories;
 use serde::Serialize;
 
 use super::{BackupContext, failed, select_member};
@@ -44,7 +44,7 @@ pub(super) async fn rotate(
         member.cluster
     ))?;
     let repository =
-        scheduler::rotate_key(&member, &backup_context.repositories).await.map_err(failed)?;
+        repositories::rotate_key(&member, &backup_context.repositories).await.map_err(failed)?;
     // The guarantee that the old key decrypts nothing new holds only after every writer has
     // rechecked the key.
     tokio::time::sleep(repository.repositories.check_interval() + POLL_MARGIN).await;

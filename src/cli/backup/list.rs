@@ -2,7 +2,8 @@
 
 use quorate_backup::base::BackupSummary;
 use quorate_backup::check::{CheckReport, RepositoryReport, TimeRange};
-use quorate_backup::scheduler::RangeEnd;
+use quorate_backup::member::node_config;
+use quorate_backup::restore::RangeEnd;
 use quorate_backup::test_restore::TestRestoreRecord;
 use serde::Serialize;
 
@@ -49,7 +50,7 @@ pub(super) async fn list(
     format: Format,
 ) -> Result<(), Failure> {
     let configured =
-        quorate_backup::daemon::open_repositories(&backup_context.backup).map_err(failed)?.names();
+        node_config::open_repositories(&backup_context.backup).map_err(failed)?.names();
     let mut all = Vec::new();
     for (cluster, system) in backup_context.list_clusters(cluster).await? {
         let opened = backup_context.open(&cluster, &system).await?;

@@ -1,9 +1,9 @@
 //! `hactl backup retention`, `keep` and `expire`: backup retention commands.
 
 use clap::Args;
-use quorate_backup::daemon;
+use quorate_backup::member::node_config;
+use quorate_backup::repositories::OpenRepository;
 use quorate_backup::retention::{self, KeepReason, RetentionRules, manual};
-use quorate_backup::scheduler::OpenRepository;
 use quorate_backup::wal::{self, now};
 use serde::Serialize;
 
@@ -184,7 +184,7 @@ async fn rules(
     repository: &OpenRepository,
     backup_context: &BackupContext,
 ) -> Result<RetentionRules, Failure> {
-    let policy = daemon::backup_policy(&backup_context.backup);
+    let policy = node_config::backup_policy(&backup_context.backup);
     Ok(RetentionRules {
         window_ms: u64::try_from(policy.window.as_millis()).unwrap_or(u64::MAX),
         counts: policy.retention_counts,

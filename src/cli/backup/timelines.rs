@@ -1,7 +1,7 @@
 //! `hactl backup timelines`: the timelines in the repositories, and what each can restore.
 
 use quorate_backup::check::TimeRange;
-use quorate_backup::scheduler::{Catalog, TimelineInfo};
+use quorate_backup::restore::{Catalog, TimelineInfo};
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 

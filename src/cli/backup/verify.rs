@@ -1,9 +1,11 @@
 //! `hactl backup verify`: a test restore on this node.
 
 use quorate_backup::check::{CheckReport, RepositoryReport};
+use quorate_backup::daemon;
 use quorate_backup::daemon::test_restore::{TestRestoreEnv, TestRestoreProgress};
+use quorate_backup::member::node_config;
+use quorate_backup::repositories;
 use quorate_backup::test_restore::{RepositorySelection, TestRestoreRecord};
-use quorate_backup::{daemon, scheduler};
 use serde::Serialize;
 
 use super::{BackupContext, failed, select_member, with_progress};
@@ -31,8 +33,8 @@ pub(super) async fn verify(
     let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
     let env = TestRestoreEnv::new(settings, node, &backup_context.backup);
     // The result is recorded in all repositories, whichever are read.
-    let repositories = daemon::open_repositories(&backup_context.backup).map_err(failed)?;
-    let repository = scheduler::open_repository(&member, &repositories).await.map_err(failed)?;
+    let repositories = node_config::open_repositories(&backup_context.backup).map_err(failed)?;
+    let repository = repositories::open_repository(&member, &repositories).await.map_err(failed)?;
     let selection = match backup_context.repository {
         Some(index) => RepositorySelection::One(index),
         None if whole => RepositorySelection::All,

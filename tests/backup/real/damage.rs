@@ -8,8 +8,8 @@ use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
 use quorate_backup::check::{self, Options};
-use quorate_backup::restore::WallMicros;
-use quorate_backup::scheduler::{self, Catalog, OpenRepository, RestorePlan};
+use quorate_backup::repositories::{self, OpenRepository};
+use quorate_backup::restore::{Catalog, RestorePlan, WallMicros};
 use quorate_backup::test_restore::{self, RepositorySelection, TestRestoreRecord, Verification};
 use quorate_backup::wal::{DamageStop, WalChunk, WalFetcher, WalSource, WalUploader, now};
 use quorate_backup::{Error, retention};
@@ -94,7 +94,7 @@ impl ArchivedCluster {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         let repository =
-            scheduler::open_repository(&outage::member(&server), &open_repositories(dir.path()))
+            repositories::open_repository(&outage::member(&server), &open_repositories(dir.path()))
                 .await
                 .unwrap();
         let system = server.psql("SELECT system_identifier FROM pg_control_system()");

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use quorate_backup::export::{self, ExportRange, WalExport};
-use quorate_backup::scheduler::OpenRepository;
+use quorate_backup::repositories::OpenRepository;
 use quorate_backup::wal::{WalSource, WalUploader};
 use quorate_backup::{Keys, Repositories, base};
 use quorate_servers::archived_postgres::{Postgres, create_server_dir, path_str};

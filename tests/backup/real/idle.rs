@@ -1,7 +1,9 @@
 //! Tests of an idle cluster: the rate of repository requests, and which WAL must be archived
 //! without delay.
 
-use quorate_backup::scheduler::{self, BackupMember, BackupPolicy, Intervals, SchedulerSignals};
+use quorate_backup::member::BackupMember;
+use quorate_backup::repositories;
+use quorate_backup::scheduler::{self, BackupPolicy, Intervals, SchedulerSignals};
 use quorate_backup::wal::{WalFetcher, now};
 use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
 use quorate_postgres::sql::probe::{self, ProbeOutcome};
@@ -69,7 +71,7 @@ impl Schedulers {
         let members: Vec<_> = servers.iter().zip(["a", "b", "c"]).map(named).collect();
         let repositories =
             Repositories::open(&[directory_repository(servers[0], "north")], 1).unwrap();
-        scheduler::open_repository(&members[0], &repositories).await.unwrap();
+        repositories::open_repository(&members[0], &repositories).await.unwrap();
         let (mut tasks, (token, refresh_token)) = (JoinSet::new(), watch::channel(None));
         let signals = SchedulerSignals { refresh_token, stopping: watch::channel(false).1 };
         for member in &members {
@@ -140,7 +142,9 @@ async fn three_idle_members_make_under_sixty_requests_an_hour_and_lose_no_commit
 
     // A backup from a standby ends in WAL that contains only probe records.
     let repository =
-        scheduler::open_repository(&schedulers.members[1], &schedulers.repositories).await.unwrap();
+        repositories::open_repository(&schedulers.members[1], &schedulers.repositories)
+            .await
+            .unwrap();
     let base = scheduler::take_base_backup(
         &schedulers.members[1],
         &repository,
@@ -247,7 +251,7 @@ async fn only_probe_and_checkpoint_wal_is_deferred() {
 
     wait_until_idle().await;
     let (member, target) = (&schedulers.members[0], flush_lsn(&a));
-    let repository = scheduler::open_repository(member, &schedulers.repositories).await.unwrap();
+    let repository = repositories::open_repository(member, &schedulers.repositories).await.unwrap();
     scheduler::archive_target(&member.status_file, &repository, &RecoveryTarget::Lsn(target)).await;
     is_archived("a restore target", target).await;
 
@@ -271,7 +275,7 @@ async fn a_new_tablespace_gets_a_base_backup() {
     a.psql("ALTER SYSTEM SET checkpoint_completion_target = 0");
     a.psql("SELECT pg_reload_conf()");
     let repositories = Repositories::open(&[directory_repository(&a, "north")], 1).unwrap();
-    let repository = scheduler::open_repository(&member(&a), &repositories).await.unwrap();
+    let repository = repositories::open_repository(&member(&a), &repositories).await.unwrap();
     let create = |name: &str| {
         let location = create_server_dir(a.root.path().join(name));
         a.psql(&format!("CREATE TABLESPACE {name} LOCATION '{}'", location.display()));

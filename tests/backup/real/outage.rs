@@ -1,6 +1,8 @@
 //! Tests of the backup scheduler while repositories are unreachable.
 
-use quorate_backup::scheduler::{self, BackupMember, BackupPolicy};
+use quorate_backup::member::BackupMember;
+use quorate_backup::repositories;
+use quorate_backup::scheduler::{self, BackupPolicy};
 use quorate_domain::state::backup::BackupStatus;
 use quorate_postgres::auth::credentials::{Login, Password};
 use quorate_postgres::auth::login_fallback::LoginFallback;
@@ -132,7 +134,7 @@ async fn unresponsive_repository_does_not_block_wal_archiving() {
     create_server_dir(server.root.path().join("south"));
     let repositories = [bucket_config(&store), directory_repository(&server, "south")];
     // A new repository gets its encryption key only if all repositories are reachable.
-    scheduler::open_repository(&member(&server), &Repositories::open(&repositories, 1).unwrap())
+    repositories::open_repository(&member(&server), &Repositories::open(&repositories, 1).unwrap())
         .await
         .unwrap();
     store.state().permanent_fault =
@@ -159,7 +161,7 @@ async fn corrupt_page_raises_alarm() {
     corrupt_page(&server.data.join(&file));
     let (member, repositories) = (member(&server), [directory_repository(&server, "north")]);
     let repository =
-        scheduler::open_repository(&member, &Repositories::open(&repositories, 1).unwrap())
+        repositories::open_repository(&member, &Repositories::open(&repositories, 1).unwrap())
             .await
             .unwrap();
     scheduler::take_base_backup(&member, &repository, &POLICY, true, &Arc::default())
@@ -184,7 +186,7 @@ async fn a_failing_repository_does_not_delay_a_base_backup() {
     // Any request that waits for the failing repository outlasts the test.
     let repositories = repositories.retry_timeout(WAIT_TIMEOUT * 10);
     let (member, progress) = (member(&server), Arc::default());
-    let repository = scheduler::open_repository(&member, &repositories).await.unwrap();
+    let repository = repositories::open_repository(&member, &repositories).await.unwrap();
     store.state().intercept =
         Some(Box::new(|_| Some(quorate_servers::mock_s3::error_response(503, "SlowDown", ""))));
     let backup = scheduler::take_base_backup(&member, &repository, &POLICY, true, &progress);

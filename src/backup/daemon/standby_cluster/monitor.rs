@@ -20,14 +20,14 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask};
-use crate::configuration;
-use crate::daemon::configuration::CurrentSpec;
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
 use crate::daemon::streaming::RemoteStreaming;
+use crate::operations::configuration::CurrentSpec;
 use crate::operations::hot_standby::HotStandby;
 use crate::operations::promotion;
 use crate::operations::recover::RecoveryProgress;
 use crate::operations::replay_state::{ReplayProgress, ReplaySample};
+use crate::repositories::configuration;
 use crate::wal::{IDLE_UPLOAD_INTERVAL, now, timelines};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

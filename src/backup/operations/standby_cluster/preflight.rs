@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     LocalClusterMember, POLL_INTERVAL, PromoteOptions, require_no_problems, send_adoption,
 };
-use crate::daemon::configuration::{self, CurrentSpec};
+use crate::operations::configuration::{self, CurrentSpec};
 use crate::operations::error::{Error, Refusal, failed};
 use crate::operations::promotion::PromotionRehearsal;
 use crate::operations::recover::{RecoveryJob, RecoveryProgress};

@@ -12,8 +12,8 @@ use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::Timeline;
 
 use super::*;
-use crate::keys::wrapping::secret_fingerprint;
-use crate::member_state::PGDATA_FILE;
+use crate::encryption::keys::wrapping::secret_fingerprint;
+use crate::member::state::PGDATA_FILE;
 use crate::wal;
 
 const SYSTEM: &str = "7";

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use super::{ID_OBJECT, IdObject, OwnershipClaim, RepositoryOwner, foreign_owner_message};
-use crate::member_state::RepositoryIdentities;
+use crate::member::state::RepositoryIdentities;
 use crate::mutant::{Mutant, without};
 use crate::repositories::repository::Repository;
 use crate::repositories::store_error::{FailureKind, StoreError};
@@ -42,7 +42,7 @@ struct Fingerprint {
 impl Fingerprint {
     fn read(prefix: &Path) -> Option<Self> {
         let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
-        let keys = entries(prefix.join(crate::keys::FOLDER)).flat_map(|key| {
+        let keys = entries(prefix.join(crate::encryption::keys::FOLDER)).flat_map(|key| {
             entries(key.path()).map(move |object| (key.file_name(), object.file_name()))
         });
         Some(Self { id: std::fs::read(prefix.join(ID_OBJECT)).ok()?, keys: keys.collect() })

@@ -7,9 +7,9 @@ use tracing::warn;
 
 use super::OwnershipClaim;
 use super::admission::location;
-use crate::keys::FOLDER;
-use crate::keys::wrapping::record_name;
-use crate::member_state::RepositoryIdentities;
+use crate::encryption::keys::FOLDER;
+use crate::encryption::keys::wrapping::record_name;
+use crate::member::state::RepositoryIdentities;
 use crate::repositories::repository::Repository;
 use crate::repositories::store_error::{FailureKind, StoreError};
 use crate::{Error, Keys, Repositories};

@@ -5,9 +5,9 @@ use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
 use crate::base::BackupSummary;
 use crate::base::manifest::{FileList, Manifest};
+use crate::repositories::OpenRepository;
 use crate::restore::RecoveryTarget;
 use crate::retention::{self, GRACE_MS, RetentionRules};
-use crate::scheduler::OpenRepository;
 use crate::wal::{self, SLICE_BYTES, WalChunk};
 use crate::{Keys, Repositories};
 

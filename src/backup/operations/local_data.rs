@@ -1,0 +1,93 @@
+//! Compares the data directory of a standby cluster's member with the repository, and replaces it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate_domain::protocol::lineage::{Lineage, WalRelation};
+use quorate_postgres::data_dir::adopt::end_of_checkpoint;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata::{ControlData, DbState};
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
+use quorate_types::{Epoch, Lsn};
+
+use crate::repositories::OpenRepository;
+use crate::restore;
+
+/// Checks whether local WAL that ends in `epoch` at `end`, with history `local`, is a prefix of
+/// `agreed`. After one data center was presumed lost, both may have used the same epoch number.
+fn is_prefix_of(agreed: &Lineage, local: Option<&TimelineHistory>, epoch: Epoch, end: Lsn) -> bool {
+    let local = local.map(|history| Lineage::default().with(epoch, history.start()));
+    agreed.relation_of(local.as_ref().unwrap_or(agreed), epoch, end) == WalRelation::Prefix
+}
+
+/// Checks whether all WAL that this data directory has replayed or written belongs to the lineage.
+pub(crate) fn belongs_to_lineage(
+    lineage: &Lineage,
+    data: &Path,
+    binaries: &Binaries,
+    control: &ControlData,
+) -> bool {
+    let end = match control.state {
+        DbState::ShutDown => {
+            end_of_checkpoint(control.checkpoint, control.segment_bytes, binaries.major())
+        }
+        state if state.is_standby() => control.replayed_lsn(),
+        // The WAL after the last checkpoint is unknown in this state.
+        _ => return false,
+    };
+    let timeline = control.newest_timeline();
+    let Ok(local) = timeline_history::read(&data.join("pg_wal"), timeline) else {
+        return false;
+    };
+    is_prefix_of(lineage, local.as_ref(), timeline.epoch(), end)
+}
+
+/// Restores a backup over a member's data directory, keeping the data that already matches.
+///
+/// # Errors
+/// The repositories or the disk fail.
+pub(crate) async fn restore_over(
+    data: &Path,
+    user: &OsUser,
+    threads: usize,
+    repository: &OpenRepository,
+    backup: &str,
+) -> Result<(), restore::Error> {
+    let job = restore::RestoreJob {
+        data: data.to_owned(),
+        backup: backup.to_owned(),
+        owner: Some((user.uid(), user.gid())),
+        user: Some(user.clone()),
+        threads,
+        ..restore::RestoreJob::default()
+    };
+    restore::restore(&job, &repository.repositories, &repository.cipher, &Arc::default())
+        .await
+        .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::Timeline;
+
+    use super::*;
+
+    #[test]
+    fn same_epoch_number_does_not_imply_same_wal() {
+        let root = Lineage::root(Epoch(6));
+        let agreed = root.with(Epoch(7), Lsn(0x306_D050)).with(Epoch(8), Lsn(0x308_4E98));
+        let history_at =
+            |end| TimelineHistory::parse(Timeline(7), &format!("6\t{}\ta\n", Lsn(end))).unwrap();
+        let is_prefix =
+            |own: Option<&TimelineHistory>, end| is_prefix_of(&agreed, own, Epoch(7), Lsn(end));
+        assert!(
+            is_prefix(Some(&history_at(0x306_D050)), 0x308_0000) && is_prefix(None, 0x308_0000)
+        );
+        assert!(
+            !is_prefix(Some(&history_at(0x306_D050)), 0x309_0000),
+            "it ends behind the next epoch"
+        );
+        assert!(!is_prefix(Some(&history_at(0x307_71B8)), 0x308_0000), "it began elsewhere");
+    }
+}
