@@ -31,6 +31,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use quorate_types::backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::mutant::{Mutant, without};
@@ -124,7 +125,7 @@ impl Backoff {
             return false;
         }
         sleep(self.delay).await;
-        self.delay = (self.delay * 2).min(RETRY_BACKOFF_MAX);
+        self.delay = backoff::exponential(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX, self.attempts);
         true
     }
 }

@@ -36,6 +36,7 @@ use futures_util::future::BoxFuture;
 use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
 use quorate_postgres::sql::connection;
 use quorate_types::WallMillis;
+use quorate_types::backoff::exponential;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -200,7 +201,7 @@ impl BackupScheduler {
                 }
             }
             sleep(backoff).await;
-            backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
+            backoff = exponential(backoff, RETRY_BACKOFF_MAX, 1);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
-use quorate_types::Epoch;
+use quorate_types::{Epoch, backoff};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -36,7 +36,7 @@ pub(super) async fn back_up_revisions(
         Ok(client) => client,
         Err(error) => return warn!(%error, "the cluster configuration is not backed up"),
     };
-    let (mut stored_version, mut delay, mut backoff) = (None, PRIMARY_INTERVAL, PRIMARY_INTERVAL);
+    let (mut stored_version, mut delay, mut failures) = (None, PRIMARY_INTERVAL, 0_u32);
     loop {
         sleep(delay).await;
         delay = STANDBY_INTERVAL;
@@ -55,12 +55,13 @@ pub(super) async fn back_up_revisions(
             continue;
         }
         match store(&member, &repositories, &mut client, cluster, initial.as_ref()).await {
-            Ok(()) => (stored_version, backoff) = (Some(version), PRIMARY_INTERVAL),
+            Ok(()) => (stored_version, failures) = (Some(version), 0),
             Err(error) => {
                 if !matches!(error, Error::NotOwner) {
                     warn!(cluster = member.cluster, %error, "could not back up the cluster configuration");
                 }
-                (delay, backoff) = (backoff, (backoff * 2).min(RETRY_BACKOFF_MAX));
+                delay = backoff::exponential(PRIMARY_INTERVAL, RETRY_BACKOFF_MAX, failures);
+                failures = failures.saturating_add(1);
             }
         }
     }

@@ -20,8 +20,8 @@ use quorate_pb::v1::{self, ClusterPhase};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{self, ControlData, DataDirectory};
-use quorate_types::WallMillis;
 use quorate_types::lock::MutexExt as _;
+use quorate_types::{WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -258,9 +258,9 @@ impl StandbyClusterTask {
             StandbyMode::NoLibraries => return false,
         };
         let mut fallback = self.state.fallback.lock_unpoisoned();
-        let backoff = fallback
-            .as_ref()
-            .map_or(READS_BACKOFF_MIN, |old| (old.backoff * 2).min(READS_BACKOFF_MAX));
+        let backoff = fallback.as_ref().map_or(READS_BACKOFF_MIN, |old| {
+            backoff::exponential(old.backoff, READS_BACKOFF_MAX, 1)
+        });
         let fatal =
             log.lines().rev().find_map(|line| Some(line.split_once("FATAL:")?.1.trim().to_owned()));
         let reason = fatal.unwrap_or_else(|| {

@@ -557,7 +557,11 @@ async fn adopt(
     Err(Refusal::PrimaryNotOpen.into())
 }
 
-async fn send_adoption(
+/// Sends a request to adopt a cluster. Only a dry run is safe to repeat.
+///
+/// # Errors
+/// The control plane is unreachable or refuses the request.
+pub async fn send_adoption(
     client: &mut Client,
     request: &v1::AdoptClusterRequest,
 ) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
@@ -565,7 +569,11 @@ async fn send_adoption(
     client.ask(request.dry_run, request, call).await
 }
 
-async fn send_removal(
+/// Sends a request to remove a cluster. Only a dry run is safe to repeat.
+///
+/// # Errors
+/// The control plane is unreachable or refuses the request.
+pub async fn send_removal(
     client: &mut Client,
     request: &v1::RemoveClusterRequest,
 ) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use quorate_backup::operations::standby_cluster::{send_adoption, send_removal};
 use quorate_pb::v1;
 
 use crate::CommandContext;
@@ -160,7 +161,7 @@ async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Fail
         dry_run: true,
         alone: false,
     };
-    let checked = send_adoption(&mut context, &request).await?;
+    let checked = send_adoption(&mut context.client, &request).await?;
     if args.dry_run {
         output::value(context.format, &checked, || adoption_text(&checked))?;
         return match checked.problems.is_empty() {
@@ -181,7 +182,7 @@ async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Fail
         dry_run: false,
         ..request
     };
-    let response = send_adoption(&mut context, &request).await?;
+    let response = send_adoption(&mut context.client, &request).await?;
     output::value(context.format, &response, || {
         format!("{}\nthe adoption has begun: see `hactl status`", adoption_text(&response))
     })
@@ -225,15 +226,6 @@ fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
     text
 }
 
-async fn send_adoption(
-    context: &mut CommandContext,
-    request: &v1::AdoptClusterRequest,
-) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
-    let call =
-        |mut c: quorate_client::Connection, request| async move { c.adopt_cluster(request).await };
-    context.client.ask(request.dry_run, request, call).await
-}
-
 async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {
     if !args.dry_run {
         args.consent.require_promptable()?;
@@ -244,7 +236,7 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
         requested_by: requested_by(),
         dry_run: true,
     };
-    let checked = send_removal(&mut context, &request).await?;
+    let checked = send_removal(&mut context.client, &request).await?;
     if args.dry_run {
         return print_checks(context.format, &checked, &checked.problems);
     }
@@ -255,7 +247,8 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     );
     args.consent.ask_for_name(&question, &args.name)?;
     let response =
-        send_removal(&mut context, &v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
+        send_removal(&mut context.client, &v1::RemoveClusterRequest { dry_run: false, ..request })
+            .await?;
     output::value(context.format, &response, || {
         format!(
             "cluster {} is removed. Its data directories are where they were; its members do not \
@@ -263,13 +256,4 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
             args.name, args.name
         )
     })
-}
-
-async fn send_removal(
-    context: &mut CommandContext,
-    request: &v1::RemoveClusterRequest,
-) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {
-    let call =
-        |mut c: quorate_client::Connection, request| async move { c.remove_cluster(request).await };
-    context.client.ask(request.dry_run, request, call).await
 }

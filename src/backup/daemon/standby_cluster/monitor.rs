@@ -15,7 +15,7 @@ use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt as _;
-use quorate_types::{Lsn, WallMillis};
+use quorate_types::{Lsn, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -275,7 +275,7 @@ impl StandbyMonitor<'_> {
                 && gap_searched_at.elapsed() > gap_interval
             {
                 (gap_searched_at, gap_interval) =
-                    (Instant::now(), (gap_interval * 2).min(GAP_INTERVAL_MAX));
+                    (Instant::now(), backoff::exponential(gap_interval, GAP_INTERVAL_MAX, 1));
                 let wal_range = repository.latest_wal_range().await.ok().flatten();
                 if wal_range
                     .is_some_and(|wal_range| progress.replayed.max(self.start) < wal_range.from)
