@@ -5,50 +5,50 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
     /// A new primary does not upload the WAL that its predecessors had not.
-    AncestorsNotSent,
+    AncestorWalNotUploaded,
     /// A new primary does not upload its timeline history.
-    HistoryNotSent,
+    HistoryNotUploaded,
     /// A new primary uploads its first segment only from the switch point on.
-    FirstSegmentCut,
+    FirstSegmentTruncated,
     /// Injected bug: WAL that still exists locally is not archived if the start of its upload slice
     /// was removed.
-    SliceIsAll,
+    PartialSliceSkipped,
     /// Injected bug: recovery reads WAL that a deposed primary uploaded.
-    NoCut,
+    DeposedWalReplayed,
     /// The end of a timeline counts as missing if only its successor's first segment has it.
     EndOfParentNeeded,
     /// Nothing is uploaded while one repository is unreachable.
-    EverySiteNeeded,
+    AllRepositoriesRequired,
     /// Members release their WAL without checking the archive for gaps.
-    HolesNotFilled,
+    GapsNotBackfilled,
     /// A gap is backfilled by a member whose WAL does not reach that far yet.
-    FilledAhead,
+    BackfilledTooEarly,
     /// A backup with damaged pages can be the base of the recovery window.
     DamagedIsBase,
     /// A backup counts for a timeline that forked before the backup's end.
-    DivergedLeads,
+    DivergedBackupCounts,
     /// Injected bug: retention keeps only the timeline with the highest number.
     NewestTimelineAlone,
     /// WAL is retained from the needed LSN instead of the start of its segment.
-    SegmentCut,
+    SegmentStartExpired,
     /// The last verified backup expires like any other.
-    VerifiedGoes,
+    VerifiedBackupExpires,
     /// A repository whose owner never changed accepts any writer.
     ForeignAdmitted,
     /// The first repository determines the owner, even if it has missed a change.
-    FirstSiteNamesOwner,
+    FirstRepositoryDecidesOwner,
     /// A repository that has missed an ownership change is never updated.
-    AbsentSiteNotTold,
+    StaleOwnerNotUpdated,
     /// A former owner never rechecks its ownership.
     OwnerNotConfirmed,
     /// A write that a repository has missed is forgotten.
-    LackForgotten,
+    MissedWriteForgotten,
     /// Injected bug: comparing the repositories never finds a difference.
     NothingCompared,
     /// Injected bug: comparing the repositories brings deleted objects back.
-    RemovedComesBack,
+    DeletedObjectRestored,
     /// A damaged object is not repaired.
-    DamageStays,
+    DamageNotRepaired,
     /// A failed read counts as a missing object.
     ErrorIsMissing,
 }

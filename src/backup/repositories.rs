@@ -136,14 +136,14 @@ impl Repositories {
     ///
     /// # Errors
     /// The settings are invalid. The message lists all problems, with hints.
-    pub fn open(configs: &[RepositoryConfig], write_sites: usize) -> Result<Self, Error> {
+    pub fn open(configs: &[RepositoryConfig], write_quorum: usize) -> Result<Self, Error> {
         let mut problems = problems(configs);
         if configs.is_empty() {
             problems.push("there is no site: name one with its `address`".to_owned());
-        } else if write_sites == 0 || write_sites > configs.len() {
+        } else if write_quorum == 0 || write_quorum > configs.len() {
             let count = configs.len();
             problems.push(format!(
-                "`write_sites = {write_sites}`: set a number from 1 to {count}, as there are sites"
+                "`write_sites = {write_quorum}`: set a number from 1 to {count}, as there are sites"
             ));
         }
         if !problems.is_empty() {
@@ -158,7 +158,7 @@ impl Repositories {
         Ok(Self {
             repositories,
             base,
-            write_quorum: write_sites,
+            write_quorum,
             retry_timeout: RETRY_TIMEOUT,
             skips_unreachable: false,
             quorum_only: false,
@@ -338,7 +338,7 @@ impl Repositories {
                     return Err(Error::Conflict { repository, name });
                 }
                 Err(store_error) => {
-                    if !without(Mutant::LackForgotten) {
+                    if !without(Mutant::MissedWriteForgotten) {
                         repository.mark_missing(name, false);
                     }
                     failed.get_or_insert_with(|| Self::repository_error(repository, &store_error));

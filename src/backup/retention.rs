@@ -123,7 +123,8 @@ fn replay_path(lineage: &TimelineAncestors, timeline: Timeline) -> Vec<(Timeline
 
 /// Checks whether a backup lies on the timelines and WAL ranges that a restore replays.
 fn is_on_path(backup: &RetentionBackup, path: &[(Timeline, Range<Lsn>)]) -> bool {
-    let ends_in = |part: &Range<Lsn>| backup.stop.1 <= part.end || without(Mutant::DivergedLeads);
+    let ends_in =
+        |part: &Range<Lsn>| backup.stop.1 <= part.end || without(Mutant::DivergedBackupCounts);
     path.iter().any(|(timeline, part)| *timeline == backup.stop.0 && ends_in(part))
 }
 
@@ -226,7 +227,7 @@ pub fn compute_retained(
     let mut kept = rules.counts.select(&newest);
     for backup in backups {
         let verified =
-            rules.verified.as_ref() == Some(&backup.id) && !without(Mutant::VerifiedGoes);
+            rules.verified.as_ref() == Some(&backup.id) && !without(Mutant::VerifiedBackupExpires);
         let reasons = [
             (backup.ended > window_start).then_some(KeepReason::Window),
             rules.pinned.contains(&backup.id).then_some(KeepReason::Manual),
@@ -240,7 +241,9 @@ pub fn compute_retained(
     }
     // A recovery reads a segment from its first byte, wherever a backup or a timeline begins in it.
     let segment = rules.segment_bytes.unwrap_or(FOLDER_BYTES);
-    for part in retained.wal.values_mut().flatten().filter(|_| !without(Mutant::SegmentCut)) {
+    for part in
+        retained.wal.values_mut().flatten().filter(|_| !without(Mutant::SegmentStartExpired))
+    {
         part.start.0 -= part.start.0 % segment;
     }
     retained

@@ -275,7 +275,7 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(100);
 
-    fn trial(at: u64, damage: Option<&str>) -> TestRestoreRecord {
+    fn record_at(at: u64, damage: Option<&str>) -> TestRestoreRecord {
         let passed = TestRestoreRecord::passed(&format!("b{at}"), WallMillis(at + 5));
         TestRestoreRecord { began: WallMillis(at), damage: damage.map(str::to_owned), ..passed }
     }
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn result_schedules_next_backup_and_next_test_restore() {
-        let (good, bad) = (|at| trial(at, None), |at| trial(at, Some("no log")));
+        let (good, bad) = (|at| record_at(at, None), |at| record_at(at, Some("no log")));
         // Columns: test restores, newest backup, verified backup, whether a full backup is needed,
         // and when the next test is due.
         let cases = [
@@ -338,7 +338,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (repositories, cipher) =
             (Repositories::directory(dir.path()).unwrap(), Cipher::new(&[7; 32]));
-        let all: Vec<_> = (1..=14).map(|at| trial(at, (at == 14).then_some("spoiled"))).collect();
+        let all: Vec<_> =
+            (1..=14).map(|at| record_at(at, (at == 14).then_some("spoiled"))).collect();
         for record in &all {
             record.create(&repositories, &cipher).await.unwrap();
         }
@@ -346,7 +347,7 @@ mod tests {
         assert_eq!(failed(&all), ["b14".to_owned()].into());
         // The last successful record is retained however many failures follow.
         for at in 15..30 {
-            trial(at, Some("spoiled")).create(&repositories, &cipher).await.unwrap();
+            record_at(at, Some("spoiled")).create(&repositories, &cipher).await.unwrap();
         }
         let left = read(&repositories, &cipher).await.unwrap();
         assert_eq!((left.len(), &left[0]), (RETAINED_RECORDS + 1, &all[12]));

@@ -472,13 +472,13 @@ impl TestRestoreEnv {
         }
         if let Some(query) = &self.query {
             let psql = client("psql").args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
-            let said = psql.args(["-d", &self.database, "-c", query]).run().await;
-            findings.damage = match said {
-                Ok(said) if said.success && !is_false(&said.stdout) => {
+            let query_output = psql.args(["-d", &self.database, "-c", query]).run().await;
+            findings.damage = match query_output {
+                Ok(query_output) if query_output.success && !is_false(&query_output.stdout) => {
                     findings.checked.push("verify_query".to_owned());
                     None
                 }
-                Ok(said) => Some(format!("verify_query: {}", excerpt(&said))),
+                Ok(query_output) => Some(format!("verify_query: {}", excerpt(&query_output))),
                 Err(error) => Some(format!("verify_query: {error}")),
             };
         }

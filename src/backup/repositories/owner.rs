@@ -340,7 +340,7 @@ impl Repositories {
     /// respond.
     async fn newest_id(&self) -> Result<Option<IdObject>, Error> {
         let mut ids = self.read_ids().await?.into_iter();
-        Ok(if without(Mutant::FirstSiteNamesOwner) {
+        Ok(if without(Mutant::FirstRepositoryDecidesOwner) {
             ids.next()
         } else {
             ids.max_by_key(|id| id.turn)

@@ -187,9 +187,14 @@ async fn repositories_have_one_owner_and_converge() {
 async fn every_mutant_is_detected() {
     use Mutant::*;
     let ownership_mutants =
-        [ForeignAdmitted, FirstSiteNamesOwner, AbsentSiteNotTold, OwnerNotConfirmed];
-    let sync_mutants =
-        [LackForgotten, NothingCompared, RemovedComesBack, DamageStays, ErrorIsMissing];
+        [ForeignAdmitted, FirstRepositoryDecidesOwner, StaleOwnerNotUpdated, OwnerNotConfirmed];
+    let sync_mutants = [
+        MissedWriteForgotten,
+        NothingCompared,
+        DeletedObjectRestored,
+        DamageNotRepaired,
+        ErrorIsMissing,
+    ];
     for mutant in ownership_mutants.into_iter().chain(sync_mutants) {
         ACTIVE_MUTANT.set(Some(mutant));
         let mut seed = 0;

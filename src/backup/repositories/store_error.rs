@@ -165,7 +165,7 @@ fn classify_response(text: &str) -> StoreError {
     let detail = between(text, "<AuthenticationErrorDetail>", "</AuthenticationErrorDetail>");
     let detail = detail.unwrap_or_default();
     let permanent =
-        |mend: &str| StoreError::new(FailureKind::Permanent, format!("{mend} ({code})"));
+        |hint: &str| StoreError::new(FailureKind::Permanent, format!("{hint} ({code})"));
     let denied = |hint: &str| permanent(hint).with_refusal(StoreRefusal::Denied(code.to_owned()));
     let clock = || {
         let server_time = between(text, "<ServerTime>", "</ServerTime>");

@@ -86,7 +86,7 @@ impl Repositories {
             }
             for (name, (_, holders)) in &all {
                 let is_wanted =
-                    wanted(self.relative_name(name)) || without(Mutant::RemovedComesBack);
+                    wanted(self.relative_name(name)) || without(Mutant::DeletedObjectRestored);
                 if holders.len() < self.repositories.len()
                     && is_wanted
                     && !without(Mutant::NothingCompared)
@@ -172,7 +172,9 @@ impl Repositories {
             return Ok(false);
         };
         let written = match self.admit(index).await {
-            Ok(()) if damaged && !without(Mutant::DamageStays) => to.replace(name, &content).await,
+            Ok(()) if damaged && !without(Mutant::DamageNotRepaired) => {
+                to.replace(name, &content).await
+            }
             Ok(()) => to.create(name, &content).await,
             Err(store_error) => Err(store_error),
         };

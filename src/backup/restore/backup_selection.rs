@@ -221,8 +221,9 @@ mod tests {
         let backups = [backup("a", 1, 100), backup("b", 1, 200), backup("c", 2, 400)];
         let found = |backups, target, suspect: &[&str]| {
             let suspect = suspect.iter().map(|id| (*id).to_owned()).collect();
-            let (choice, reach) = select_backup_in_ranges(backups, &wal_ranges, &target, &suspect)?;
-            Ok::<_, SelectionError>((choice.backup.id.as_str(), reach.gap_lsn()))
+            let (choice, archived) =
+                select_backup_in_ranges(backups, &wal_ranges, &target, &suspect)?;
+            Ok::<_, SelectionError>((choice.backup.id.as_str(), archived.gap_lsn()))
         };
         let (time, gap) = (|at| RecoveryTarget::time(WallMillis(at)), Some(Lsn(250)));
         assert_eq!(found(&backups, RecoveryTarget::Latest, &[]), Ok(("c", None)));
@@ -246,7 +247,7 @@ mod tests {
     fn short_xid_is_resolved_across_wraparound() {
         const WRAPAROUND: u64 = 1 << 32;
         let lineage = Lineage::root(Epoch(1));
-        let reach = wal_range(lineage, 50, 500);
+        let archived = wal_range(lineage, 50, 500);
         let backups = [("a", 100, 2 * WRAPAROUND - 50), ("b", 200, 2 * WRAPAROUND + 50)]
             .map(|(id, stop, next_xid)| BackupSummary { next_xid, ..backup(id, 1, stop) });
         let cases = [
@@ -258,7 +259,7 @@ mod tests {
             (WRAPAROUND + 50, None),
         ];
         for (id, expected) in cases {
-            let chosen = select_backup(&backups, &reach, &RecoveryTarget::Transaction(id));
+            let chosen = select_backup(&backups, &archived, &RecoveryTarget::Transaction(id));
             assert_eq!(chosen.map(|c| &*c.backup.id).ok(), expected, "{id}");
         }
     }
@@ -266,7 +267,7 @@ mod tests {
     #[test]
     fn nearest_backup_on_the_lineage_is_selected() {
         let lineage = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(250));
-        let reach = wal_range(lineage, 50, 500);
+        let archived = wal_range(lineage, 50, 500);
         let damaged =
             BackupSummary { damaged: vec!["page 1 of x".to_owned()], ..backup("f", 2, 450) };
         let backups = [
@@ -295,20 +296,20 @@ mod tests {
             (name, Some("b")),
         ];
         for (target, expected) in cases {
-            let chosen = select_backup(&backups, &reach, &target);
+            let chosen = select_backup(&backups, &archived, &target);
             assert_eq!(chosen.as_ref().map(|c| &*c.backup.id).ok(), expected, "{target:?}");
         }
-        let outside = select_backup(&backups, &reach, &lsn(501)).unwrap_err().to_string();
+        let outside = select_backup(&backups, &archived, &lsn(501)).unwrap_err().to_string();
         assert!(
             outside.contains("0/1F5 cannot be reached") && outside.contains("0/64"),
             "{outside}"
         );
         // A damaged backup is better than none.
         assert_eq!(
-            select_backup(&backups[5..], &reach, &RecoveryTarget::Latest).unwrap().backup.id,
+            select_backup(&backups[5..], &archived, &RecoveryTarget::Latest).unwrap().backup.id,
             "f"
         );
-        let nothing = select_backup(&backups[..1], &reach, &RecoveryTarget::Latest);
+        let nothing = select_backup(&backups[..1], &archived, &RecoveryTarget::Latest);
         assert_eq!(nothing, Err(SelectionError::NoBackup { epoch: 2 }));
     }
 }

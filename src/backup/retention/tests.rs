@@ -149,7 +149,13 @@ fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCase
 #[test]
 fn every_mutant_is_detected() {
     use Mutant::*;
-    for mutant in [DamagedIsBase, DivergedLeads, NewestTimelineAlone, SegmentCut, VerifiedGoes] {
+    for mutant in [
+        DamagedIsBase,
+        DivergedBackupCounts,
+        NewestTimelineAlone,
+        SegmentStartExpired,
+        VerifiedBackupExpires,
+    ] {
         let fails = |seed| {
             let mut rng = StdRng::seed_from_u64(seed);
             let events: Vec<_> = (0..30).map(|_| (rng.random(), rng.random())).collect();

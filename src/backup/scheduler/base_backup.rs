@@ -135,7 +135,7 @@ pub async fn take_base_backup(
     // After a failed test restore, nothing is reused from earlier backups.
     let test_restores = test_restore::read(&repository.repositories, &repository.cipher).await?;
     let backups = BackupList::read(&repository.repositories, &repository.cipher).await?;
-    let anew = test_restore::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
+    let no_dedup = test_restore::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
     let job = base::BackupJob {
         data: member.data.clone(),
         user: member.user.clone(),
@@ -144,7 +144,7 @@ pub async fn take_base_backup(
         threads: policy.threads,
         bytes_per_second: policy.bytes_per_second,
         read_all: false,
-        no_dedup: anew,
+        no_dedup,
     };
     let taken = async {
         let connection =
@@ -163,7 +163,7 @@ pub async fn take_base_backup(
         id = summary.id,
         bytes = summary.data_bytes,
         new_bytes = summary.new_bytes,
-        anew,
+        anew = no_dedup,
         "a base backup"
     );
     Ok(summary)

@@ -32,7 +32,7 @@ pub async fn backfill_wal(
     seen: Option<TimelineLsn>,
     reached: TimelineLsn,
 ) -> Result<bool, Error> {
-    if seen == Some(reached) || without(Mutant::HolesNotFilled) {
+    if seen == Some(reached) || without(Mutant::GapsNotBackfilled) {
         return Ok(true);
     }
     let (repositories, bytes) = (repositories.skip_unreachable(), source.segment_bytes);
@@ -52,7 +52,7 @@ pub async fn backfill_wal(
     let mut is_complete = true;
     for (timeline, range) in parts {
         for gap in find_gaps(&repositories, timeline, range).await? {
-            if gap.end > own && !without(Mutant::FilledAhead) {
+            if gap.end > own && !without(Mutant::BackfilledTooEarly) {
                 return Ok(false);
             }
             let uploader =

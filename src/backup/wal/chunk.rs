@@ -110,13 +110,13 @@ mod tests {
 
     #[test]
     fn chunk_name_round_trips() {
-        let piece = chunk(0x1_4000_0000, 0x1_4000_0148);
+        let wal_chunk = chunk(0x1_4000_0000, 0x1_4000_0148);
         let name = "wal/00000005/000000005/0000000140000000-0000000140000148-w-1";
-        assert_eq!(piece.name(), name);
-        assert_eq!(WalChunk::parse(name), Some(piece.clone()));
+        assert_eq!(wal_chunk.name(), name);
+        assert_eq!(WalChunk::parse(name), Some(wal_chunk.clone()));
         assert_eq!(
             WalChunk::parse(&name[4..]),
-            Some(piece),
+            Some(wal_chunk),
             "the name within the folder of the log"
         );
         for bad in ["", "wal/5/5/1-2-w", "wal/00000005/000000005/x", &name.replace("148", "000")] {
@@ -142,12 +142,12 @@ mod tests {
         ) {
             let all: Vec<_> = cuts.iter().map(|(from, length)| chunk(*from, from + length)).collect();
             let mut at = from;
-            for (piece, range) in covering_chunks(&all, Lsn(from), Lsn(150)) {
+            for (wal_chunk, range) in covering_chunks(&all, Lsn(from), Lsn(150)) {
                 prop_assert_eq!(range.start.0, at);
-                prop_assert!(piece.from <= range.start && range.end <= piece.to && range.end > range.start);
+                prop_assert!(wal_chunk.from <= range.start && range.end <= wal_chunk.to && range.end > range.start);
                 at = range.end.0;
             }
-            let covered = |at: u64| all.iter().any(|piece| piece.from.0 <= at && at < piece.to.0);
+            let covered = |at: u64| all.iter().any(|wal_chunk| wal_chunk.from.0 <= at && at < wal_chunk.to.0);
             prop_assert!(at >= 150 || !covered(at));
         }
     }

@@ -292,7 +292,11 @@ impl SegmentReader {
     fn end(&self, timeline: Timeline) -> Option<Lsn> {
         let entry = self.history.entries.iter().find(|entry| entry.timeline == timeline);
         let own = (timeline == self.history.timeline).then_some(Lsn(u64::MAX));
-        entry.map(|entry| if without(Mutant::NoCut) { Lsn(u64::MAX) } else { entry.end }).or(own)
+        entry
+            .map(
+                |entry| if without(Mutant::DeposedWalReplayed) { Lsn(u64::MAX) } else { entry.end },
+            )
+            .or(own)
     }
 
     /// Returns the LSN at which a timeline's WAL resumes after `reached`. If there is one,

@@ -351,16 +351,16 @@ impl World {
             }
         }
         let SimMember { history, end, .. } = &self.members[self.primary];
-        let (sites, spool) = (repositories(self.dir.path()), self.dir.path().join("spool"));
-        self.check_chunks(&sites).await?;
+        let (reader, spool) = (repositories(self.dir.path()), self.dir.path().join("spool"));
+        self.check_chunks(&reader).await?;
         let wal_range =
-            WalRange::latest(&sites, &cipher(), history.timeline).await.map_err(text)?;
+            WalRange::latest(&reader, &cipher(), history.timeline).await.map_err(text)?;
         if wal_range.as_ref().map(|wal_range| (wal_range.from.0, wal_range.to.0))
             != Some((BEGIN, *end))
         {
             return Err(format!("{wal_range:?} of a log from {} to {}", Lsn(BEGIN), Lsn(*end)));
         }
-        let fetcher = WalFetcher::new(sites, cipher(), history.timeline, SEGMENT, spool).await;
+        let fetcher = WalFetcher::new(reader, cipher(), history.timeline, SEGMENT, spool).await;
         let mut fetcher = fetcher.map_err(text)?;
         // Request segments as PostgreSQL does: from the newest timeline that had begun there, then
         // from older ones.
@@ -406,15 +406,15 @@ async fn failovers_leave_no_gap() {
 async fn every_mutant_is_detected() {
     use Mutant::*;
     let mutants = [
-        AncestorsNotSent,
-        HistoryNotSent,
-        FirstSegmentCut,
-        SliceIsAll,
-        NoCut,
+        AncestorWalNotUploaded,
+        HistoryNotUploaded,
+        FirstSegmentTruncated,
+        PartialSliceSkipped,
+        DeposedWalReplayed,
         EndOfParentNeeded,
-        EverySiteNeeded,
-        HolesNotFilled,
-        FilledAhead,
+        AllRepositoriesRequired,
+        GapsNotBackfilled,
+        BackfilledTooEarly,
     ];
     // The last case disables the agent's rule: only the archived part of the member's own WAL may
     // be removed.

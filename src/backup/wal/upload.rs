@@ -148,7 +148,7 @@ impl WalUploader {
         flushed: Lsn,
     ) -> Result<Self, Error> {
         // WAL that only an unreachable repository has is uploaded again.
-        let repositories = if without(Mutant::EverySiteNeeded) {
+        let repositories = if without(Mutant::AllRepositoriesRequired) {
             repositories
         } else {
             repositories.skip_unreachable()
@@ -161,17 +161,20 @@ impl WalUploader {
         let history = history.map_err(|e| file_error(&uploader.source, &e.to_string()))?;
         let (mut start, mut has_earlier_wal) = (Lsn(0), false);
         if let Some(history) = &history {
-            has_earlier_wal =
-                without(Mutant::AncestorsNotSent) || uploader.upload_ancestors(history).await?;
-            if !without(Mutant::HistoryNotSent) {
+            has_earlier_wal = without(Mutant::AncestorWalNotUploaded)
+                || uploader.upload_ancestors(history).await?;
+            if !without(Mutant::HistoryNotUploaded) {
                 super::write_history(&uploader.repositories, history).await?;
             }
             start = history.start();
         }
         // The first segment of a timeline begins as a copy of its parent's. A recovery requests
         // only that copy.
-        let first =
-            if without(Mutant::FirstSegmentCut) { start } else { uploader.segment_start(start) };
+        let first = if without(Mutant::FirstSegmentTruncated) {
+            start
+        } else {
+            uploader.segment_start(start)
+        };
         let archived = timeline_archive_end(&uploader.repositories, timeline, first).await?;
         uploader.switch_timeline(timeline, archived, has_earlier_wal, first..flushed).await?;
         Ok(uploader)
@@ -230,7 +233,7 @@ impl WalUploader {
         let Some(chunk) = self.upload_range(begin, end.min(flushed)).await? else {
             self.parts.clear();
             // Segments may be smaller than a slice, and uploaded ones are not retained.
-            if begin == from || without(Mutant::SliceIsAll) {
+            if begin == from || without(Mutant::PartialSliceSkipped) {
                 self.skip_gap(flushed).await?;
             }
             return Ok(());

@@ -137,8 +137,8 @@ async fn probe_controllers(client: &Client) -> ControllerStates {
 async fn request_status(mut client: Client) -> Result<v1::Status, String> {
     match client.status_of_any("").await {
         Ok(status) => Ok(status),
-        Err(quorate_client::Error::Unreachable(silences)) => {
-            Err(silences.into_iter().next().map_or_else(String::new, |s| s.why))
+        Err(quorate_client::Error::Unreachable(failures)) => {
+            Err(failures.into_iter().next().map_or_else(String::new, |s| s.why))
         }
         Err(error) => Err(error.to_string()),
     }
@@ -309,7 +309,7 @@ mod tests {
             last_contact_ms,
             ..Default::default()
         };
-        let leads = |contact| {
+        let has_leader = |contact| {
             let raft = v1::Raft {
                 established: true,
                 controllers: vec![
@@ -323,6 +323,6 @@ mod tests {
             let statuses = BTreeMap::from([("n1:1".to_owned(), status)]);
             ControllerStates { statuses, ..ControllerStates::default() }.has_leader()
         };
-        assert!(leads(40) && !leads(5_000));
+        assert!(has_leader(40) && !has_leader(5_000));
     }
 }

@@ -232,8 +232,8 @@ async fn a_running_member_notices_an_emptied_or_different_repository_and_its_ret
     let (fixture, other) = (Fixture::new(1), Fixture::new(1));
     other.open(&other.node("a")).await;
     let watch = fixture.open(&fixture.node("a")).await;
-    let (prefix, away) = (fixture.repository(0).join("main"), fixture.path("away"));
-    fs::rename(&prefix, &away).unwrap();
+    let (prefix, moved) = (fixture.repository(0).join("main"), fixture.path("away"));
+    fs::rename(&prefix, &moved).unwrap();
     assert_wrong_repository(watch.poll().await);
     write(&watch, "wal/1").await.unwrap_err();
     assert!(!prefix.exists());
@@ -246,7 +246,7 @@ async fn a_running_member_notices_an_emptied_or_different_repository_and_its_ret
     assert_eq!((files(&prefix), watch.repository().keys.count()), (before, 1));
 
     fs::remove_dir_all(&prefix).unwrap();
-    fs::rename(&away, &prefix).unwrap();
+    fs::rename(&moved, &prefix).unwrap();
     watch.poll().await.unwrap();
     write(&watch, "wal/1").await.unwrap();
 }

@@ -223,7 +223,7 @@ impl OwnershipClaim {
             StoreError::new(FailureKind::Transient, "it does not keep what is written")
         })?;
         let change_number = self.change_number.load(Ordering::Relaxed);
-        if id.owner != *owner && id.turn < change_number && !without(Mutant::AbsentSiteNotTold) {
+        if id.owner != *owner && id.turn < change_number && !without(Mutant::StaleOwnerNotUpdated) {
             // The repository was unreachable when the owner changed.
             id = IdObject { owner: owner.clone(), turn: change_number, ..id };
             repository.replace(&name, &id.to_bytes(keys)).await?;
