@@ -92,10 +92,12 @@ impl Postgres {
         let sockets = create_server_dir(root.path().join(format!("s{port}")));
         let options = format!(
             "-p {port} -c listen_addresses=127.0.0.1 -c unix_socket_directories={} -c fsync=off \
-             -c shared_buffers=16MB -c archive_mode=on -c archive_command='cp %p {}/%f' \
+             -c shared_buffers=16MB -c archive_mode=on \
+             -c archive_command='cp %p {archive}/%f.part && mv {archive}/%f.part {archive}/%f' \
              -c hot_standby=on -c max_wal_size=256MB",
             sockets.display(),
-            root.path().join("archive").display()
+            // Tests take a file in the archive for complete, so it is renamed into place.
+            archive = root.path().join("archive").display()
         );
         let log = sockets.join("log");
         let server = Postgres { port, data, root };

@@ -121,10 +121,10 @@ async fn wal_goes_to_remaining_repository_and_is_retained_if_none_is_reachable()
     std::fs::rename(&south, south.with_extension("away")).unwrap();
     let _third = start_scheduler(&server);
     let told = wait_for_status(&server, "it has begun anew", |status| {
-        status.coverage.key_exported.is_none()
+        status.coverage.key_exported.is_none() && !status.problems.is_empty()
     })
     .await;
-    assert!(told.log_wanted >= Some(archived) && !told.problems.is_empty(), "{told:?}");
+    assert!(told.log_wanted >= Some(archived), "{told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
