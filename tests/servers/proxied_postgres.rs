@@ -118,7 +118,8 @@ impl Postgres {
         primary
     }
 
-    /// Starts a standby of this server.
+    /// Starts a standby of this server, and waits until it streams. Before that, even a clean
+    /// shutdown of this server would not send it the latest WAL.
     pub fn standby(&self) -> Postgres {
         let (root, dir, port) = temp_data_dir();
         let from = self.port.to_string();
@@ -126,6 +127,12 @@ impl Postgres {
         run("pg_basebackup", &[&to[..], &["-R", "-c", "fast", "--no-sync"]].concat());
         let standby = Postgres { port, name: "b", dir, _root: root };
         standby.start();
+        let streams = "DO $$BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_replication \
+                       WHERE application_name = 'walreceiver' AND state = 'streaming') \
+                       LOOP PERFORM pg_sleep(0.01), pg_stat_clear_snapshot(); END LOOP; END$$";
+        let to = ["-h", path_str(self._root.path()), "-p", &from, "-U", "postgres", "-X", "-q"];
+        let limit = "SET statement_timeout = '60s'";
+        run("psql", &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", limit, "-c", streams]].concat());
         standby
     }
 

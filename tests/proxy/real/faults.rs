@@ -62,7 +62,7 @@ async fn client_that_does_not_read_blocks_only_its_backend() {
     // The client half-closes its connection.
     not_reading.shutdown().await.expect("an end");
     until("its server is left", async || query_value(&other, wait_query).await == "0").await;
-    assert_eq!(proxy.inner.client_count(), 1);
+    until("its session has ended", async || proxy.inner.client_count() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

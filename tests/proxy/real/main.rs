@@ -102,9 +102,23 @@ impl TestProxy {
         TestProxy { inner: proxy, routes, certificate, authority, rw, ro }
     }
 
+    /// Sets the routes and waits until the proxy has applied them. One of its threads does that,
+    /// while another may already serve the next client.
     fn set_routes(&self, cluster: ClusterRoutes) {
-        let clusters = [("main".to_owned(), cluster)].into();
-        self.routes.send_replace(Arc::new(Routes { clusters }));
+        let copy = || Arc::new(Routes { clusters: [("main".to_owned(), cluster.clone())].into() });
+        let (routes, started) = (copy(), std::time::Instant::now());
+        let wait_for_owners = |count| {
+            while Arc::strong_count(&routes) != count {
+                assert!(started.elapsed() < TEST_TIMEOUT, "the proxy does not apply its routes");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        };
+        // The owners are this function, the channel and the proxy. The proxy keeps its reference
+        // until it has applied the routes and is woken again, here by an equal copy.
+        self.routes.send_replace(routes.clone());
+        wait_for_owners(3);
+        self.routes.send_replace(copy());
+        wait_for_owners(1);
     }
 
     /// Returns the epoch that the proxy reports as drained.
@@ -171,6 +185,28 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect(what);
+}
+
+/// Flushes the primary's WAL. The proxy compares a standby with the insert LSN, and WAL that no
+/// commit follows, such as that of pruning, can stay unflushed for 15 seconds or more.
+async fn flush_wal(superuser: &Client) {
+    let commit = "SELECT pg_logical_emit_message(true, 'test', '') \
+                  WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()";
+    superuser.batch_execute(commit).await.expect("a commit");
+}
+
+/// Waits until an asynchronous standby has replayed every commit, so that a crash loses none.
+async fn until_replayed(primary: &Postgres, standby: &Postgres) {
+    let flushed = "SELECT pg_current_wal_flush_lsn()::text";
+    let flushed = query_value(&primary.superuser().await, flushed).await;
+    let replayed = format!("SELECT (pg_last_wal_replay_lsn() >= '{flushed}')::text");
+    let standby = standby.superuser().await;
+    until("the standby catches up", async || {
+        // A flush can end within a record, which the standby then cannot replay.
+        flush_wal(&primary.superuser().await).await;
+        query_value(&standby, &replayed).await == "true"
+    })
+    .await;
 }
 
 const PORT_QUERY: &str = "SELECT current_setting('port')";
@@ -478,7 +514,8 @@ async fn a_lost_transaction_is_repeated_in_the_same_session() {
         assert_eq!(db_error(&error).0, "08007", "{error:?}");
     };
     let changes = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        sessions::until_backends(&a.superuser().await, 2, "wait_event = 'PgSleep'").await;
+        until_replayed(&a, &b).await;
         a.crash();
         b.promote();
         proxy.set_routes(routes_with_primary(2, &b.endpoint()));
@@ -531,10 +568,7 @@ fn startup_packet(pairs: &[u8]) -> Vec<u8> {
 /// These errors need no server.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_startup_gets_postgresql_errors() {
-    let proxy = TestProxy::start(|settings| {
-        settings.login_timeout = Duration::from_millis(300);
-        settings.wait_timeout = Duration::from_millis(100);
-    });
+    let proxy = TestProxy::start(|settings| settings.wait_timeout = Duration::from_millis(100));
     assert_eq!(response_sqlstate(&send_raw(proxy.rw, b"GET / HTTP/1.1\r\n\r\n").await), "08P01");
     assert_eq!(
         response_sqlstate(&send_raw(proxy.rw, &startup_packet(b"user\0app\0")).await),
@@ -543,7 +577,9 @@ async fn invalid_startup_gets_postgresql_errors() {
     assert_eq!(response_sqlstate(&send_raw(proxy.rw, &startup_packet(b"\0")).await), "28000");
     assert_eq!(response_sqlstate(&send_raw(proxy.rw, b"\0\0\0\x08\0\x02\0\0").await), "0A000");
     // The startup packet times out.
-    assert_eq!(response_sqlstate(&send_raw(proxy.rw, b"\0\0").await), "08P01");
+    let short_login =
+        TestProxy::start(|settings| settings.login_timeout = Duration::from_millis(300));
+    assert_eq!(response_sqlstate(&send_raw(short_login.rw, b"\0\0").await), "08P01");
     let replicates = startup_packet(b"user\0app\0replication\0database\0\0");
     assert_eq!(response_sqlstate(&send_raw(proxy.ro, &replicates).await), "0A000");
     // An SSLRequest comes first and is declined.

@@ -119,16 +119,14 @@ async fn pool_follows_failover() {
         busy.batch_execute("ROLLBACK; INSERT INTO t VALUES (3)").await.expect("it goes on");
     };
     let failover = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        sessions::until_backends(&a.superuser().await, 1, "wait_event = 'PgSleep'").await;
+        until_replayed(&a, &b).await;
         a.crash();
         b.promote();
         proxy.set_routes(routes_with_primary(2, &b.endpoint()));
     };
-    let continues = async {
-        tokio::time::sleep(Duration::from_millis(600)).await;
-        idle.execute(&insert, &[&1]).await.expect("a row");
-    };
-    tokio::join!(waits, failover, continues);
+    tokio::join!(waits, failover);
+    idle.execute(&insert, &[&1]).await.expect("a row");
     assert_eq!(query_value(&idle, PORT_QUERY).await, b.port.to_string());
     assert_eq!(
         query_value(&idle, "SELECT string_agg(n::text, ' ' ORDER BY n) FROM t").await,
@@ -183,11 +181,20 @@ async fn standbys_read_what_a_client_has_written() {
     for _ in 0..50 {
         assert_eq!(read().await, (at_a.clone(), Some(i32::MAX)));
     }
-    let fresh = connect_app(port).await;
-    let row = fresh.query_one("SELECT port FROM place", &[]).await.expect("a row");
-    assert_eq!(row.get::<_, String>(0), at_b);
+    // A client falls back to the primary if its connection to the standby is slow to open.
+    let mut fresh = connect_app(port).await;
+    let started = tokio::time::Instant::now();
+    while query_value(&fresh, "SELECT port FROM place").await != at_b {
+        assert!(started.elapsed() < TEST_TIMEOUT, "the standby serves no new client");
+        fresh = connect_app(port).await;
+    }
     other.batch_execute("SELECT pg_wal_replay_resume()").await.expect("it goes on");
-    let again = async { while read().await.0 != at_b {} };
+    let superuser = a.superuser().await;
+    let again = async {
+        while read().await.0 != at_b {
+            flush_wal(&superuser).await;
+        }
+    };
     tokio::time::timeout(TEST_TIMEOUT, again).await.expect("the standby reads again");
 
     // The primary runs statements that only look like reads, and those that the client routes
@@ -201,7 +208,11 @@ async fn standbys_read_what_a_client_has_written() {
         fresh.batch_execute("COMMIT").await.expect("an end");
         port
     };
-    let again = async { while transaction().await != at_b {} };
+    let again = async {
+        while transaction().await != at_b {
+            flush_wal(&superuser).await;
+        }
+    };
     tokio::time::timeout(TEST_TIMEOUT, again).await.expect("a standby reads it");
     fresh.batch_execute("SET quorate.route = 'primary'").await.expect("a wish");
     assert_eq!(query_value(&fresh, "SELECT port FROM place").await, at_a);

@@ -119,8 +119,7 @@ async fn connections_expire_and_their_sessions_continue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_clients_are_disconnected() {
     let (primary, limit) = (Postgres::primary(), Some(Duration::from_secs(1)));
-    for (code, sql) in [("57P05", "SELECT pg_sleep(1.5)"), ("25P03", "BEGIN; SELECT pg_sleep(1.5)")]
-    {
+    let check = async |code: &str, sql: &str| {
         let (_proxy, port) = pool::start_pool(&primary, |settings| match code {
             "57P05" => settings.pool.client_idle_timeout = limit,
             _ => settings.pool.idle_in_transaction_timeout = limit,
@@ -132,7 +131,11 @@ async fn idle_clients_are_disconnected() {
             "running is not idle"
         );
         assert_eq!(client.outcome().await, code);
-    }
+    };
+    tokio::join!(
+        check("57P05", "SELECT pg_sleep(1.5)"),
+        check("25P03", "BEGIN; SELECT pg_sleep(1.5)")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -108,6 +108,7 @@ async fn standby_authorizes_logins_only_while_caught_up() {
     .await;
     let logins = || primary.log().matches("authorized: user=app").count();
     until("a login needs no new backend", async || {
+        flush_wal(&admin).await;
         let before = logins();
         query_after_login(port, "SELECT 1").await == "1" && logins() == before
     })

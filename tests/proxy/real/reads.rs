@@ -36,10 +36,12 @@ async fn user_reads_its_writes_across_ports() {
     let (readers, replay) =
         ([connect_app(proxy.ro).await, connect_app(auto).await], b.superuser().await);
     let last = "SELECT port || ' ' || (SELECT max(n) FROM t) FROM place";
+    let superuser = a.superuser().await;
     let mut n = 0;
     for reader in &readers {
         for writer in [Some(&dedicated), Some(&pooled), Some(&pinned), None] {
             until("the standby reads", async || {
+                flush_wal(&superuser).await;
                 query_value(reader, last).await == format!("{} {n}", b.port)
             })
             .await;
@@ -74,7 +76,10 @@ async fn user_reads_its_writes_across_ports() {
     eprintln!("-- a session that has to stay with its standby waits for that");
     let [stays, reader] = &readers;
     let at_standby = async |reader| {
-        let there = async || query_value(reader, last).await.starts_with(&b.port.to_string());
+        let there = async || {
+            flush_wal(&superuser).await;
+            query_value(reader, last).await.starts_with(&b.port.to_string())
+        };
         until("the standby reads", there).await;
     };
     at_standby(stays).await;
@@ -131,17 +136,24 @@ async fn every_statement_works_and_has_its_effect_once() {
             ),
         ] {
             for is_simple in [false, true] {
-                // A new client has seen nothing, so any standby qualifies.
-                let (client, before) = (connect_app(auto).await, effects().await);
-                let port = if is_simple {
-                    let answers = client.simple_query(&sql).await.expect(&sql);
-                    let first = answers.iter().find_map(|answer| match answer {
-                        tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0),
-                        _ => None,
-                    });
-                    first.expect("a row").to_owned()
-                } else {
-                    query_value(&client, &sql).await
+                let (before, started) = (effects().await, tokio::time::Instant::now());
+                let port = loop {
+                    // A new client has seen nothing, so any standby qualifies.
+                    let client = connect_app(auto).await;
+                    let port = if is_simple {
+                        let answers = client.simple_query(&sql).await.expect(&sql);
+                        let first = answers.iter().find_map(|answer| match answer {
+                            tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0),
+                            _ => None,
+                        });
+                        first.expect("a row").to_owned()
+                    } else {
+                        query_value(&client, &sql).await
+                    };
+                    // A read falls back to the primary if the standby is slow to accept a connection.
+                    if !reads || port == b.port.to_string() || started.elapsed() > TEST_TIMEOUT {
+                        break port;
+                    }
                 };
                 assert_eq!(port, if reads { b.port } else { a.port }.to_string(), "{sql}");
                 assert_eq!(effects().await - before, changes, "{sql}");
@@ -199,14 +211,19 @@ async fn primary_only_state_is_read_on_the_primary() {
             "0",
         ),
     ] {
-        let client = connect_app(auto).await;
-        for sql in before {
-            let answered = value_or_sqlstate(&client, sql).await;
-            assert!(
-                *sql != "TABLE place" || answered == b.port.to_string(),
-                "it began on the standby"
-            );
-        }
+        let started = tokio::time::Instant::now();
+        let client = 'connect: loop {
+            let client = connect_app(auto).await;
+            for sql in before {
+                let answered = value_or_sqlstate(&client, sql).await;
+                // A read falls back to the primary if the standby is slow to accept a connection.
+                if *sql == "TABLE place" && answered != b.port.to_string() {
+                    assert!(started.elapsed() < TEST_TIMEOUT, "it never begins on the standby");
+                    continue 'connect;
+                }
+            }
+            break client;
+        };
         assert_eq!(value_or_sqlstate(&client, query).await, expected, "{before:?} {query}");
     }
 }

@@ -82,7 +82,7 @@ async fn next_notice(receiver: &mut mpsc::UnboundedReceiver<String>) -> String {
 }
 
 /// Waits until this many sessions meet a condition on `pg_stat_activity`.
-async fn until_backends(superuser: &Client, sessions: usize, condition: &str) {
+pub(super) async fn until_backends(superuser: &Client, sessions: usize, condition: &str) {
     let count = format!(
         "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {condition}"
     );
@@ -267,10 +267,12 @@ async fn large_parameters_are_not_buffered() {
     // A statement that a standby rejects is retried on the primary only if it was small enough to
     // buffer.
     let large = format!("INSERT INTO t VALUES ('{}')", "x".repeat(2_000_000));
+    let superuser = a.superuser().await;
     until("a standby refuses what is too large to be kept", async || {
         let client = connect_app(auto).await;
         client.batch_execute("SET quorate.route = 'standby'").await.expect("a wish");
         until("a standby reads", async || {
+            flush_wal(&superuser).await;
             query_value(&client, PORT_QUERY).await == b.port.to_string()
         })
         .await;

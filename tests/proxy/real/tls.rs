@@ -234,7 +234,6 @@ async fn plaintext_clients_can_be_refused() {
     let proxy = TestProxy::start(|settings| {
         settings.encryption_required = true;
         settings.wait_timeout = Duration::from_millis(100);
-        settings.login_timeout = Duration::from_millis(500);
     });
     let ask = |options: &str| psql(proxy.rw.port(), options, "SELECT 1").unwrap_err();
     let error = ask("sslmode=disable");
@@ -258,6 +257,11 @@ async fn plaintext_clients_can_be_refused() {
     // The proxy sends `close_notify`. Anything else is an error for the client.
     assert_eq!(stream.read(&mut [0]).await.expect("an end in order"), 0);
     // The login timeout also limits the TLS handshake.
+    let proxy = TestProxy::start(|settings| {
+        settings.encryption_required = true;
+        settings.login_timeout = Duration::from_millis(500);
+    });
+    proxy.certificate.send_replace(Some(cert.certificate.clone()));
     let mut stream = connect(proxy.rw).await;
     stream.write_all(SSL_REQUEST).await.expect("room");
     assert_eq!(read_until_closed(&mut stream).await, [ssl_response::ACCEPTED]);
