@@ -700,6 +700,7 @@ async fn client_reports_no_leader_and_refusals() {
         with_timeout(client.status("")).await,
         Err(quorate_client::Error::NoLeader(_))
     ));
+    let mut client = Client::new(&[lone.address.to_string()], TIMEOUT).unwrap();
     assert!(!client.status_of_any("").await.unwrap().from_leader);
 
     let leader = FakeServer::new(FakeNode::leader()).await;

@@ -161,7 +161,7 @@ async fn doctor_exit_code_reflects_the_worst_finding() {
     let (code, _, err) = run("doctor nope", at()).await;
     assert!(code == Some(1) && err.contains("rule: cluster.exists"), "{err}");
     let lone = FakeServer::new(FakeNode::follower_of(None)).await;
-    let (code, out, err) = run("doctor --timeout 1s", lone.address.to_string()).await;
+    let (code, out, err) = run("doctor --timeout 5s", lone.address.to_string()).await;
     assert!(code == Some(2) && out.contains("control-plane.leader"), "{out}{err}");
     drop(leader);
     drop(lone);

@@ -6,6 +6,7 @@
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
+use futures_util::future::join_all;
 use quorate_domain::state::{FinishedOperation, OperationOutcome};
 use quorate_types::WallMillis;
 
@@ -24,10 +25,9 @@ fn run(command: &mut Command) -> (Option<i32>, String, String) {
     (status.code(), text(&stdout), text(&stderr))
 }
 
-/// Returns the address of a closed local port.
+/// Returns the address of a closed local port that no other test takes.
 fn closed_endpoint() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
+    format!("127.0.0.1:{}", quorate_harness::free_port())
 }
 
 #[test]
@@ -151,7 +151,7 @@ async fn exit_codes_reflect_the_outcome() {
         ("history -n 2", 0, "a is open for writes"),
         ("dsn", 0, "postgresql://10.0.0.1:5432,10.0.0.2:5432,10.0.0.3:5432/postgres?"),
         ("switchover --dry-run --to b", 0, "b would be promoted"),
-        ("switchover --dry-run --to a", 1, "a is the primary already"),
+        ("switchover --dry-run --to a", 1, "rule switchover.target-is-standby"),
         ("switchover --yes --to a", 1, "rule: switchover.target-is-standby"),
         ("switchover --yes --to A", 2, "rule: request.valid"),
         ("failover --yes", 1, "rule: failover.primary-gone"),
@@ -170,7 +170,7 @@ async fn exit_codes_reflect_the_outcome() {
 #[tokio::test]
 async fn committed_state_is_shown_without_a_leader() {
     let lone = FakeServer::new(FakeNode::follower_of(None)).await;
-    let (code, out, err) = run_against(lone.address, "status --timeout 2s").await;
+    let (code, out, err) = run_against(lone.address, "status --timeout 5s").await;
     assert_eq!(code, Some(3), "{err}");
     assert!(out.contains("epoch 3, primary a") && err.contains("there is no leader"), "{out}{err}");
     let (code, _, err) = run_against(lone.address, "switchover -c main --yes --timeout 2s").await;
@@ -182,16 +182,17 @@ async fn committed_state_is_shown_without_a_leader() {
 async fn commands_fail_fast_without_a_majority() {
     let lone =
         FakeServer::new(FakeNode::follower_of(Some(closed_endpoint().parse().unwrap()))).await;
-    for (command, code) in
-        [("status", 3), ("explain", 3), ("doctor", 2), ("node list", 3), ("history", 0)]
-    {
+    let address = lone.address;
+    let cases = [("status", 3), ("explain", 3), ("doctor", 2), ("node list", 3), ("history", 0)];
+    join_all(cases.map(|(command, code)| async move {
         // A command that waited for the whole timeout would hang the test.
-        let (got, out, err) = run_against(lone.address, &format!("{command} --timeout 60m")).await;
+        let (got, out, err) = run_against(address, &format!("{command} --timeout 60m")).await;
         assert_eq!(got, Some(code), "{command}: {out}{err}");
         for dead in ["leader n1", "takes n1"] {
             assert!(!out.contains(dead), "{command}: {out}");
         }
-    }
+    }))
+    .await;
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use quorate_raft::storage::kv_mem::KvMem;
 use quorate_raft::{AsyncRuntime, IdentityError, Method, Options, RaftHandle, StartError};
 use quorate_types::{NodeName, WallMillis};
 
-use crate::raft_group::{Group, Rt, SHORT_TIMEOUT, members, run, until};
+use crate::raft_group::{Group, Rt, SHORT_TIMEOUT, members, run, stable_leader, until};
 
 /// Sets the supported feature level to `known` for the last node and to 1 for the others.
 fn with_last_node_level(options: Options, known: &AtomicU32) -> Options {
@@ -87,7 +87,7 @@ fn older_node_cannot_join() {
     static LAST_NODE_LEVEL: AtomicU32 = AtomicU32::new(1);
     run(async {
         let mut group = Group::new(3);
-        group.options = |o| with_last_node_level(o, &LAST_NODE_LEVEL);
+        group.options = |o| with_last_node_level(stable_leader(o), &LAST_NODE_LEVEL);
         start(&mut group, &[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
         let node = group.nodes[&leader].clone();

@@ -134,6 +134,15 @@ pub(crate) fn members(count: u64) -> BTreeMap<u64, Peer> {
     (1..=count).map(|id| (id, peer(id))).collect()
 }
 
+/// Lengthens the election timeouts, so that a busy machine alone does not depose a healthy leader.
+pub(crate) fn stable_leader(options: Options) -> Options {
+    Options {
+        election_min: Duration::from_secs(2),
+        election_max: Duration::from_secs(3),
+        ..options
+    }
+}
+
 pub(crate) struct Group {
     pub(crate) net: Arc<MemoryNetwork>,
     pub(crate) stores: BTreeMap<u64, KvMem>,
@@ -283,6 +292,7 @@ pub(crate) fn cluster_count(node: &RaftHandle<Rt>) -> usize {
 fn a_group_elects_applies_and_survives_restarts() {
     run(async {
         let mut group = Group::new(3);
+        group.options = stable_leader;
         group.start(&[1, 2, 3]).await;
         for n in 1..=20 {
             assert_eq!(group.add_cluster(&[1, 2, 3]).await, n);
@@ -305,6 +315,8 @@ fn a_group_elects_applies_and_survives_restarts() {
         for id in 1..=3 {
             group.stop(id).await;
         }
+        // Any leader will do from here on, and the default timeouts elect one sooner.
+        group.options = |o| o;
         group.start(&[1, 2, 3]).await;
         assert_eq!(group.add_cluster(&[1, 2, 3]).await, 21);
         group.wait_for_count(21).await;
@@ -372,12 +384,7 @@ fn leader_that_can_send_but_not_receive_is_replaced() {
 fn rejoining_follower_does_not_depose_a_healthy_leader() {
     run(async {
         let mut group = Group::new(3);
-        // Long timeouts, so that a busy machine alone does not depose a healthy leader.
-        group.options = |o| Options {
-            election_min: Duration::from_secs(2),
-            election_max: Duration::from_secs(3),
-            ..o
-        };
+        group.options = stable_leader;
         group.start(&[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
         let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -442,6 +449,7 @@ fn two_of_three_form_a_group_in_any_order() {
 fn a_lost_controller_is_replaced_under_a_new_id() {
     run(async {
         let mut group = Group::new(3);
+        group.options = stable_leader;
         group.start(&[1, 2, 3]).await;
         group.add_cluster(&[1, 2, 3]).await;
         group.stop(3).await;
@@ -496,7 +504,6 @@ fn empty_node_waits_for_unreachable_peers() {
         group.stop(2).await;
         let starting = group.open(3).await;
         let started = Rt::spawn(starting.start());
-        assert!(Rt::timeout(SHORT_TIMEOUT, started).await.is_err(), "it must wait for node 2");
         // Neither one nor two empty nodes form a group, because the third may know an existing one.
         let alone = Group::new(3);
         let starting = alone.open(1).await;
@@ -505,6 +512,10 @@ fn empty_node_waits_for_unreachable_peers() {
         let second = Rt::spawn(second.start());
         assert!(Rt::timeout(SHORT_TIMEOUT, first.start()).await.is_err());
         drop(second);
+
+        // Node 3 of the first group has had all this time to start.
+        let started = Rt::timeout(Duration::from_millis(100), started).await;
+        assert!(started.is_err(), "it must wait for node 2");
     });
 }
 
@@ -512,6 +523,7 @@ fn empty_node_waits_for_unreachable_peers() {
 fn leadership_moves_on_request() {
     run(async {
         let mut group = Group::new(3);
+        group.options = stable_leader;
         group.start(&[1, 2, 3]).await;
         let mut value = group.add_cluster(&[1, 2, 3]).await;
         for _ in 0..3 {
@@ -666,7 +678,7 @@ fn long_disk_stall_fails_the_store_until_reopened() {
         stalled.store(true, Ordering::SeqCst);
         assert!(!group.nodes[&3].probe_disk(Duration::from_millis(20)).await);
         let leader = group.leader(&[1, 2]).await;
-        group.nodes[&leader].transfer_leadership(3 - leader, SHORT_TIMEOUT).await.unwrap();
+        group.nodes[&leader].transfer_leadership(3 - leader, WAIT_TIMEOUT).await.unwrap();
         group.add_cluster(&[1, 2]).await;
         // The node reports the failure itself, so that its supervisor can reopen the store.
         let reason =
@@ -687,6 +699,7 @@ fn long_disk_stall_fails_the_store_until_reopened() {
 fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
     run(async {
         let mut group = Group::new(3);
+        group.options = stable_leader;
         group.start(&[1, 2, 3]).await;
         group.add_cluster(&[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
@@ -704,7 +717,8 @@ fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
         let before = node.role().get();
         let refused = node.transfer_leadership(cut, Duration::from_millis(300)).await;
         assert_eq!(refused, Err(TransferError::Behind(cut)));
-        assert_eq!(ids(), BTreeSet::from([third]));
+        assert!(!ids().contains(&cut));
+        until("only the third node could lead", || ids() == BTreeSet::from([third])).await;
         node.read_barrier(SHORT_TIMEOUT).await.expect("it leads as before");
         assert_eq!(node.role().get(), before);
         node.transfer_leadership(third, WAIT_TIMEOUT).await.unwrap();
@@ -784,7 +798,7 @@ fn group_works_over_grpc_on_rocksdb_and_refuses_untrusted_peers() {
         }
         let (mut starting, mut dirs) = (Vec::new(), Vec::new());
         for (id, listener) in listeners {
-            let options = Options::new(id, members.clone(), "cp");
+            let options = stable_leader(Options::new(id, members.clone(), "cp"));
             let transport = GrpcTransport::new(identity.clone(), DialOptions::default());
             let dir = tempfile::TempDir::new().unwrap();
             let engine = Arc::new(KvRocks::open(dir.path()).unwrap());

@@ -205,10 +205,11 @@ async fn closed_pipe_exits_quietly() {
     let endpoint = leader.address.to_string();
     for args in ["status", "status -o json", "history", "completion bash", "status --watch"] {
         let mut command = hactl(&endpoint, args);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        // Close the pipe before the start, so that the first write fails.
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        command.stdin(Stdio::null()).stdout(writer).stderr(Stdio::piped());
         let mut child = KillOnDrop(command.spawn().expect("hactl"));
-        // Close the pipe, so that the first write fails.
-        drop(child.0.stdout.take());
         let fake = leader.fake.clone();
         let mut n = 0;
         let status = poll_until(&format!("the end of {args}"), STEP_TIMEOUT, || {
@@ -262,8 +263,13 @@ async fn ctrl_c_ends_the_wait_and_not_the_operation() {
     let mut terminal = Terminal::run(hactl(&leader.address.to_string(), "switchover --yes"), 60);
     terminal.wait_for_text("operation 1: switchover to b of cluster main").await;
     // The progress line is redrawn with the elapsed time.
-    terminal.wait_for_text("\r\x1b[K").await;
-    terminal.wait_for_text("0.5 s").await;
+    poll_until("the elapsed time to advance", STEP_TIMEOUT, || {
+        let text = terminal.text();
+        let elapsed = |line: &str| line.strip_suffix(" s")?.rsplit(' ').next()?.parse::<f64>().ok();
+        let times: Vec<f64> = text.split("\r\x1b[K").filter_map(elapsed).collect();
+        (times.last()? - times.first()? >= 0.5).then_some(())
+    })
+    .await;
     terminal.type_text("\x03");
     let (status, text) = terminal.finish().await;
     assert_eq!(status.code(), Some(4), "{text}");

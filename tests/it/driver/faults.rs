@@ -3,6 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
     DataStorage, Error, ExitProof, Maintenance, MaintenanceInput, Monitoring, PrimaryRole,
@@ -72,7 +73,14 @@ impl FrozenProcess {
     pub(super) fn new(pid: i32) -> Self {
         // SAFETY: `kill` takes only integers.
         unsafe { libc::kill(pid, libc::SIGSTOP) };
-        Self(pid)
+        let (frozen, started) = (Self(pid), Instant::now());
+        // The signal takes effect only when the process is next scheduled.
+        let status = format!("/proc/{pid}/status");
+        while !std::fs::read_to_string(&status).unwrap().contains("State:\tT") {
+            assert!(started.elapsed() < TEST_TIMEOUT, "process {pid} did not stop");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        frozen
     }
 }
 
@@ -116,16 +124,13 @@ async fn frozen_standby_does_not_block_a_switchover() {
     // The target is frozen: the primary keeps running.
     let frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
     let error = a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap_err();
-    assert!(
-        matches!(&error, Error::Failed(reason) if reason.contains("nothing was stopped")),
-        "{error}"
-    );
+    assert!(is_unacknowledged(&error), "{error}");
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
     drop(frozen);
 
     // Another standby is frozen: the switchover proceeds.
     let frozen = FrozenProcess::new(find_pid(&c, "walreceiver"));
-    a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap();
+    a.stop_for_switchover(&b.name).await;
     assert!(
         matches!(&*a.db.tree().borrow(), ProcessTree::Exiting { how } if how.contains("code 0"))
     );

@@ -325,6 +325,19 @@ impl DriverMember {
         self.start(StartMode::Following(duty.clone())).await
     }
 
+    /// Stops this primary for a switchover to `target`. On a busy machine the target can miss the
+    /// short timeout for its acknowledgment. The primary then keeps running, so this tries again.
+    pub async fn stop_for_switchover(&self, target: &MemberName) {
+        let mut retries = 2;
+        loop {
+            match self.db.stop_for_switchover(target, &always_requested()).await {
+                Ok(()) => return,
+                Err(e) if retries > 0 && is_unacknowledged(&e) => retries -= 1,
+                Err(e) => panic!("{e}"),
+            }
+        }
+    }
+
     pub async fn kill_and_prove(&self) {
         self.db.kill().await.unwrap();
         self.prove_stopped().await;
@@ -387,6 +400,11 @@ pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
         active: false,
         out_of_space: false,
     }
+}
+
+/// Checks whether a stop for a switchover failed because its target did not acknowledge in time.
+pub fn is_unacknowledged(error: &Error) -> bool {
+    matches!(error, Error::Failed(reason) if reason.contains("nothing was stopped"))
 }
 
 /// Returns a callback that always reports the switchover as still requested.

@@ -81,7 +81,7 @@ async fn two_members_complete_the_lifecycle() {
     assert_eq!(slots.keys().collect::<Vec<_>>(), ["quorate_a"]);
 
     // Switchover: both members end at the same LSN, so neither needs a rewind.
-    a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap();
+    a.stop_for_switchover(&b.name).await;
     a.prove_stopped().await;
     assert!(a.db.arm(&guard, quorate_host::clock::boot_now()).await.is_err());
     let guard_a = a.start_sealed(3).await;

@@ -49,7 +49,7 @@ impl MemberPair {
 
     /// Performs a switchover.
     async fn switch_over(&mut self) {
-        self.primary.db.stop_for_switchover(&self.standby.name, &always_requested()).await.unwrap();
+        self.primary.stop_for_switchover(&self.standby.name).await;
         self.primary.prove_stopped().await;
         self.epoch += 1;
         let guard = self.primary.start_sealed(self.epoch).await;

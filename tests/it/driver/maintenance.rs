@@ -233,7 +233,7 @@ async fn inactive_slot_releases_its_xmin() {
     assert_eq!(slot(&a, "quorate_b").await.map(|s| s.active_pid), Some(used.active_pid));
 
     // A former primary keeps its slots, and as a standby would send their xmin to the new primary.
-    a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap();
+    a.stop_for_switchover(&b.name).await;
     a.prove_stopped().await;
     b.kill_and_prove().await;
     a.start_sealed(3).await;

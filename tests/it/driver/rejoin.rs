@@ -70,7 +70,6 @@ async fn cascading_standby_clones_and_streams() {
 
     // The primary does not retain WAL for the cascading standby forever.
     let restart = || async { a.session().slots().await.unwrap()["quorate_c"].restart_lsn };
-    let before = restart().await;
     let sql = "INSERT INTO public.t SELECT generate_series(10, 60000)";
     a.session().query(sql).await.unwrap();
     let end = a.session().primary_status().await.unwrap().flush.unwrap();
@@ -79,6 +78,8 @@ async fn cascading_standby_clones_and_streams() {
         slots.get("quorate_c")?.active_pid.is_none().then_some(())
     })
     .await;
+    let before = restart().await;
+    assert!(before < Some(end), "{before:?}");
     a.db.advance_slots(&[(c.name.clone(), Lsn(0)), (member("x"), end)]).await.unwrap();
     assert_eq!(restart().await, before, "nothing that it may still need is given up");
     a.db.advance_slots(&[(c.name.clone(), end)]).await.unwrap();
@@ -227,7 +228,7 @@ async fn manually_promoted_standby_is_rewound() {
     }
 
     // The timeline ID is free again for the real epoch.
-    a.db.stop_for_switchover(&b.name, &always_requested()).await.unwrap();
+    a.stop_for_switchover(&b.name).await;
     a.prove_stopped().await;
     let sealed = b.seal(3).await;
     assert_eq!((sealed.wal_epoch, sealed.lineage.clone()), (Epoch(2), lineage));

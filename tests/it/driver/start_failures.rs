@@ -100,7 +100,7 @@ async fn replay_failure_is_reported_with_its_hint() {
     a.session().query(&sql).await.unwrap();
     std::fs::rename(&tablespace, temp_dir.path().join("gone")).unwrap();
 
-    b.start(StartMode::Following(duty.clone())).await;
+    b.start_unchecked(StartMode::Following(duty.clone())).await;
     let mut tree = b.db.tree();
     tree.wait_for(|t| matches!(t, ProcessTree::Exiting { .. })).await.unwrap();
     b.kill_and_prove().await;

@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_guard::{Error, GuardRefusal, TreeState};
 use quorate_host::clock::boot_now;
 
 use super::harness::{
-    GuardEnv, RunningTree, WAIT_TIMEOUT, is_alive, send_signal, stop, until, wait_for_tree,
+    GuardEnv, LEASE_TTL, RunningTree, WAIT_TIMEOUT, is_alive, send_signal, stop, until,
+    wait_for_tree,
 };
 
 #[tokio::test]
@@ -22,10 +24,11 @@ async fn guard_death_kills_every_process() {
 
 #[tokio::test]
 async fn deadline_kills_every_process_even_if_guard_or_init_is_stopped() {
-    for (stop_guard, stop_init) in [(false, false), (true, false), (false, true), (true, true)] {
+    let cases = [(false, false), (true, false), (false, true), (true, true)];
+    join_all(cases.map(|(stop_guard, stop_init)| async move {
         let env = GuardEnv::new();
         let tree = RunningTree::new(&env).await;
-        let deadline = boot_now().plus(Duration::from_secs(1));
+        let deadline = boot_now().plus(LEASE_TTL);
         assert_eq!(tree.client.arm(deadline).await.expect("arm"), deadline);
         if stop_guard {
             stop(tree.guard_pid).await;
@@ -36,14 +39,15 @@ async fn deadline_kills_every_process_even_if_guard_or_init_is_stopped() {
         tree.assert_empties().await;
         assert!(boot_now() >= deadline, "it died before its deadline");
         assert!(!is_alive(tree.guard_pid, tree.guard_start));
-    }
+    }))
+    .await;
 }
 
 #[tokio::test]
 async fn client_disconnect_keeps_the_deadline() {
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
-    tree.client.arm(boot_now().plus(Duration::from_millis(500))).await.expect("arm");
+    tree.client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
     let (init_pid, members) = (tree.init_pid, tree.members.clone());
     drop(tree);
     until("the tree dies", || {
@@ -58,10 +62,9 @@ async fn client_disconnect_keeps_the_deadline() {
 async fn renewals_keep_the_tree_alive() {
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
-    let ttl = Duration::from_millis(1500);
-    let first = tree.client.arm(boot_now().plus(ttl)).await.expect("arm");
+    let first = tree.client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
     while boot_now() < first.plus(Duration::from_millis(500)) {
-        let deadline = boot_now().plus(ttl);
+        let deadline = boot_now().plus(LEASE_TTL);
         assert_eq!(tree.client.arm(deadline).await.expect("renewal"), deadline);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -106,7 +109,7 @@ async fn exited_tree_disarms_and_keeps_its_exit_status() {
     let armed = env.dir().join("armed");
     let script = format!("until [ -e {} ]; do sleep 0.01; done; exit 3", armed.display());
     client.start(&env.sh(&script)).await.expect("start");
-    let deadline = client.arm(boot_now().plus(Duration::from_secs(2))).await.expect("arm");
+    let deadline = client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
     std::fs::write(&armed, "").expect("a file");
     client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
     until("the deadline passes", || {

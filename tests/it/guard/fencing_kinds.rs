@@ -12,8 +12,8 @@ use quorate_guard::{
 use quorate_host::clock::boot_now;
 
 use super::harness::{
-    GuardEnv, RunningTree, WAIT_TIMEOUT, is_alive, pids, process_state, remaining, send_signal,
-    stop, until, wait_for_tree,
+    GuardEnv, LEASE_TTL, RunningTree, WAIT_TIMEOUT, is_alive, pids, process_state, remaining,
+    send_signal, stop, until, wait_for_tree,
 };
 
 fn user_namespace(pid: i32) -> PathBuf {
@@ -43,7 +43,7 @@ async fn an_ordinary_user_is_fenced_by_a_user_namespace() {
         let ipc = fs::read_link(format!("/proc/{}/ns/ipc", tree.init_pid)).expect("namespace");
         assert_eq!(ipc, own_ipc, "the interlock needs a shared IPC namespace");
         if both_stopped {
-            tree.client.arm(boot_now().plus(Duration::from_millis(700))).await.expect("arm");
+            tree.client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
             stop(tree.guard_pid).await;
             stop(tree.init_pid).await;
         } else {
@@ -201,7 +201,7 @@ async fn a_cgroup_is_killed_when_the_guard_dies() {
         let members = start_marked(&client, &in_cgroup(&env, &group), 5).await;
         let guard_pid = client.status().await.expect("status").guard_pid;
         if by_deadline {
-            client.arm(boot_now().plus(Duration::from_millis(500))).await.expect("arm");
+            client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
             stop(guard_pid).await;
         } else {
             send_signal(guard_pid, libc::SIGKILL);

@@ -12,6 +12,10 @@ use tempfile::TempDir;
 /// Timeout for every expected event.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Time until a deadline that a test lets expire. On a busy machine, a shorter one could pass
+/// before the guard is armed, renewed or stopped.
+pub const LEASE_TTL: Duration = Duration::from_secs(3);
+
 /// Polls until the closure returns a value. Panics after [`WAIT_TIMEOUT`].
 pub async fn until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let search = async {

@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use quorate_guard::{Credentials, ProcessExit, StartSpec, TreeState};
 use quorate_harness::postgres_program;
@@ -11,7 +10,7 @@ use quorate_host::clock::boot_now;
 use quorate_testkit::initdb::Template;
 
 use super::harness::{
-    GuardEnv, RunningTree, is_alive, members, process_state, send_signal, stop, until,
+    GuardEnv, LEASE_TTL, RunningTree, is_alive, members, process_state, send_signal, stop, until,
     wait_for_tree,
 };
 
@@ -106,7 +105,7 @@ async fn busy_backends_die_with_the_guard() {
         tree.members = members(tree.init_pid);
         let postmaster = tree.client.status().await.expect("status").postmaster_pid.expect("pid");
         if stopped {
-            tree.client.arm(boot_now().plus(Duration::from_millis(500))).await.expect("arm");
+            tree.client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
             stop(tree.guard_pid).await;
             stop(tree.init_pid).await;
         } else {

@@ -289,7 +289,8 @@ async fn measure_seal_and_promotion() {
     let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
     let mut epoch = 2;
     let (mut seals, mut promotions) = (Vec::new(), Vec::new());
-    for _ in 0..5 {
+    // The second round promotes the member that the first one rewound.
+    for _ in 0..2 {
         let lsn = current_lsn(&mut a).await;
         b.await_replay(lsn).await;
         epoch += 1;

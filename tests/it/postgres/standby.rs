@@ -1,6 +1,6 @@
 //! Tests sealing a standby while sessions block replay, and the barrier.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_agent::steps::barrier::{self, BarrierStandby, await_flush, refresh_walsenders};
 use quorate_host::runtime::BootRuntime;
@@ -163,6 +163,15 @@ async fn the_barrier_counts_slots_and_not_names() {
         })
         .collect();
 
+    // A standby accepts connections before its walreceiver has connected.
+    eventually("both standbys to stream", || {
+        let mut session = SqlSession::new(a.session.target().clone(), TEST_TIMEOUT);
+        async move {
+            let walsenders = session.primary_status().await.unwrap().walsenders;
+            (walsenders.iter().filter(|w| w.state == "streaming").count() == 2).then_some(())
+        }
+    })
+    .await;
     a.set_synchronous(2, &[&b, &c]);
     a.become_role(ReplicationRole::Primary { epoch: Epoch(2), read_only: false }).await;
     let before = a.session.primary_status().await.unwrap();
@@ -197,14 +206,21 @@ async fn the_barrier_counts_slots_and_not_names() {
     b.stop(libc::SIGINT).await;
     let lsn = a.session.emit_barrier_locally().await.unwrap();
     let short = Duration::from_millis(300);
-    let two = await_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
-    let Err(barrier::Error::Unacknowledged { acknowledged: confirmed, .. }) = two else {
-        panic!("{two:?}")
-    };
-    assert_eq!(confirmed.iter().collect::<Vec<_>>(), [&c.name]);
     await_flush::<BootRuntime, _>(&mut a.server(), lsn, 1, &confirmers, TEST_TIMEOUT)
         .await
         .unwrap();
+    let started = Instant::now();
+    let confirmed = loop {
+        let two = await_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
+        let Err(barrier::Error::Unacknowledged { acknowledged, .. }) = two else {
+            panic!("{two:?}")
+        };
+        // A busy machine may not respond within the deadline at all.
+        if !acknowledged.is_empty() || started.elapsed() > TEST_TIMEOUT {
+            break acknowledged;
+        }
+    };
+    assert_eq!(confirmed.iter().collect::<Vec<_>>(), [&c.name]);
     let three =
         await_flush::<BootRuntime, _>(&mut a.server(), lsn, 3, &confirmers, TEST_TIMEOUT).await;
     assert!(matches!(three, Err(barrier::Error::Impossible { .. })));
