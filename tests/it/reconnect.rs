@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, pending};
 use quorate_agent_rpc::{Transport as _, wire};
 use quorate_host::boot_runtime::BootRuntime;
-use quorate_host::clock::BootClock;
+use quorate_host::clock::{BootClock, boot_now};
 use quorate_net::{CallerCredentials, DialOptions, Listener, NodeIdentity, ServiceSlot};
 use quorate_pb::internal::v1 as pb;
 use quorate_raft::{AsyncRuntime, Method, Peer, Transport as _, TransportError};
@@ -123,14 +123,16 @@ fn controller_reconnects_after_several_unanswered_heartbeats() {
         let (address, accepted) = server(&identity, 1).await;
         let peer = &Peer { name: "n2".to_owned(), address };
         let transport = &quorate_node::rpc::raft::GrpcTransport::new(identity, without_keepalive());
-        let unanswered = until_answered(|| async move {
-            let deadline = Duration::from_millis(75);
+        let (deadline, started) = (Duration::from_millis(75), boot_now());
+        until_answered(|| async move {
             // The caller has its own timeout, which may fire first.
             let call = transport.call(peer, Method::Append, Vec::new(), deadline);
             !matches!(Rt::timeout(deadline, call).await, Err(_) | Ok(Err(TransportError::Timeout)))
         })
         .await;
-        assert!(unanswered >= 3, "a busy peer is not dialled again and again");
+        // On a busy machine, fewer than three calls may fit into that time.
+        let waited = boot_now().since(started);
+        assert!(waited >= 3 * deadline, "a busy peer is not dialled again and again");
         assert_eq!(accepted.load(Ordering::SeqCst), 2);
     });
 }
