@@ -35,10 +35,19 @@ assert_exists() { [ -e "$1" ] || fail "$1 is not there"; }
 count() { pgrep -xc --runstates R,S,D,T,t "$1" || true; }
 daemons() { count hanode; }
 sql() { PGPASSWORD=superuser-of-the-test psql -XAtq -h "$socket" -U postgres -d postgres -c "$1"; }
+# Prints the epoch. Fails unless `a` is the primary and has renewed its lease.
+leased_epoch() {
+  hactl status -o json | python3 -c '
+import json, sys
+cluster = json.load(sys.stdin)["clusters"][0]
+assert cluster["primary"] == "a" and cluster["lease_age_ms"] is not None
+print(cluster["epoch"])'
+}
+has_epoch() { [ "$(leased_epoch)" = "$1" ]; }
 # A promoted server stays read-only until the control plane has activated its epoch, so the end of
 # recovery is not enough.
 open_for_writes() {
-  [ "$(sql 'SHOW transaction_read_only')" = off ] && grep -q 'primary a, lease renewed' <(hactl status)
+  [ "$(sql 'SHOW transaction_read_only')" = off ] && leased_epoch
 }
 # Lists a directory on one line.
 entries() { find "$1" -mindepth 1 -maxdepth 1 -printf '%f\n' | LC_ALL=C sort | paste -sd ' '; }
@@ -160,7 +169,7 @@ dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)
 [ "$(cat /run/fake-systemd/quorate.service.pid)" != "$pid" ]
 [ "$(dpkg-query -W -f '${Version}' quorate)" = "$(dpkg-deb -f "$new" Version)" ]
 until_true "rows are written after the upgrade" more_than $(($(written) + 20))
-until_true "the same epoch goes on" bash -c "hactl status | grep -q 'epoch $epoch, primary a, lease renewed'"
+until_true "the same epoch goes on" has_epoch "$epoch"
 server_processes | diff - /tmp/test/tree
 [ "$(stat -c %a /etc/quorate /var/lib/quorate /var/log/quorate | sort -u)" = 751 ] || fail "the upgrade reset a mode"
 grep -q '^cluster = "main"' /etc/quorate/hactl.toml || fail "the operator's file was overwritten"

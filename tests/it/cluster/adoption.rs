@@ -33,8 +33,19 @@ async fn wait_for_finding(cluster: &Cluster, rule: &str, member: &str, expected:
     .await;
 }
 
-async fn goods_summary(cluster: &Cluster, node: &Node) -> String {
-    cluster.superuser(node.index).await.must("SELECT count(*) || ' ' || max(id) FROM goods").await
+/// Waits until `sql` returns `expected` on this node. A standby that streams may still have WAL to
+/// replay.
+async fn wait_for_result(cluster: &Cluster, node: &Node, sql: &str, expected: &str) {
+    until(&format!("{sql} returns {expected} on {}", node.name), HEAL_TIMEOUT, || async {
+        let rows = cluster.superuser(node.index).await.rows(sql).await.ok()?;
+        (rows.first()?.first()? == expected).then_some(())
+    })
+    .await;
+}
+
+/// Waits until the row count and the highest ID of `goods` are as `expected` on this node.
+async fn wait_for_goods(cluster: &Cluster, node: &Node, expected: &str) {
+    wait_for_result(cluster, node, "SELECT count(*) || ' ' || max(id) FROM goods", expected).await;
 }
 
 /// Adopts one Debian server with data and settings. The other members are cloned from it.
@@ -60,7 +71,10 @@ async fn adopts_a_single_debian_server() {
 
     eprintln!("-- it still runs: that is said, and nothing is done to it");
     wait_for_finding(cluster, "adopt.waits", "b", "PostgreSQL runs on").await;
-    let dry = cluster.hactl(&["cluster", "adopt", "--dry-run"]).await;
+    let dry = until("the other members have reported too", HEAL_TIMEOUT, || async {
+        Some(dry_run(cluster, &[]).await).filter(|dry| !dry.stdout.contains("adopt.all-members"))
+    })
+    .await;
     assert!(dry.code == 1 && dry.stdout.contains("adopt.ready"), "{dry:?}");
     let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
     assert!(output.code == 1 && output.stderr.contains("stop it"), "{output:?}");
@@ -93,7 +107,7 @@ async fn adopts_a_single_debian_server() {
     eprintln!("-- its rows, roles and settings are there, on all members");
     cluster.prepare_database().await;
     for node in &cluster.nodes {
-        assert_eq!(goods_summary(cluster, node).await, "1000 1000");
+        wait_for_goods(cluster, node, "1000 1000").await;
         let conn = cluster.superuser(node.index).await;
         for (name, value) in [
             ("work_mem", "7MB"),
@@ -118,8 +132,11 @@ async fn adopts_a_single_debian_server() {
     assert_eq!(debian.start_mode(), "disabled");
     let refused = debian.ctl("start");
     assert!(refused.contains("Cluster is disabled"), "{refused}");
-    let notice = cluster.history().await.into_iter().map(|e| e.to_string());
-    assert!(notice.into_iter().any(|e| e.contains("start-turned-off") && e.contains("undo.sh")));
+    until("the history names the undo script", HEAL_TIMEOUT, || async {
+        let mut events = cluster.history().await.into_iter().map(|e| e.to_string());
+        events.any(|e| e.contains("start-turned-off") && e.contains("undo.sh")).then_some(())
+    })
+    .await;
     let undo = cluster.nodes[1].state_dir().join("member/main.b/adopted/undo.sh");
     let script = std::fs::read_to_string(&undo).expect("a way back");
     assert!(script.contains(path(&debian.start_conf())), "{script}");
@@ -146,7 +163,7 @@ async fn adopts_a_single_debian_server() {
     })
     .await;
     for node in &cluster.nodes {
-        assert_eq!(goods_summary(cluster, node).await, "1000 1000");
+        wait_for_goods(cluster, node, "1000 1000").await;
     }
 
     eprintln!(
@@ -243,7 +260,7 @@ async fn adopts_a_primary_with_standbys() {
     let status = cluster.wait_healthy().await;
     assert_eq!((status.epoch(), status.primary().as_deref()), (2, Some("c")));
     for node in &cluster.nodes {
-        assert_eq!(goods_summary(cluster, node).await, "1001 1001");
+        wait_for_goods(cluster, node, "1001 1001").await;
     }
     let kept = |node: &Node| node.data_dir().join("a-file-of-the-standby").exists();
     assert!(kept(a), "the standby was not copied anew");
@@ -293,7 +310,7 @@ async fn adopts_a_primary_with_standbys() {
     assert!(status.epoch() > before.epoch(), "{} > {}", status.epoch(), before.epoch());
     assert_eq!(status.cluster()["system_id"], before.cluster()["system_id"]);
     for node in &cluster.nodes {
-        assert_eq!(goods_summary(cluster, node).await, "1002 1002");
+        wait_for_goods(cluster, node, "1002 1002").await;
     }
     let conn = cluster.superuser(a.index).await;
     assert_eq!(conn.must("SHOW work_mem").await, "7MB");

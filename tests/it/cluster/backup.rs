@@ -268,7 +268,8 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     let refused = cluster.hactl(&beside).await;
     assert!(refused.code == 1 && refused.stderr.contains("another server has"), "{refused:?}");
     node.start();
-    let conn = cluster.superuser(cluster.primary().await.index).await;
+    cluster.wait_healthy().await;
+    let conn = cluster.superuser(0).await;
 
     eprintln!("-- a damaged page is shown");
     conn.must("CHECKPOINT").await;

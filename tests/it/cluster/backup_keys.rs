@@ -33,7 +33,8 @@ async fn wait_for_status(cluster: &Cluster, is_recoverable: bool) {
 async fn wait_for_key_warning(cluster: &Cluster, is_expected: bool) {
     until(&format!("doctor's warning about the key is {is_expected}"), HEAL_TIMEOUT, || async {
         let doctor = cluster.hactl(&["doctor"]).await;
-        (doctor.stdout.contains("hactl backup key") == is_expected).then_some(())
+        let warns = doctor.stdout.contains("hactl backup key");
+        (!doctor.stdout.is_empty() && warns == is_expected).then_some(())
     })
     .await;
 }
@@ -64,8 +65,12 @@ async fn backups_separate_privileges_and_detect_a_missing_repository() {
     .await;
     write_file(&cluster.dir().join("secret"), &"fedcba9876543210".repeat(4), 0o600);
     wait_for_key_warning(&cluster, true).await;
-    let refused = restored::isolated_hactl(&["backup", "list", "--config", &old_config]).await;
-    assert!(refused.code != 0 && refused.stderr.contains("does not open"), "{refused:?}");
+    let refused = until("the old secret is refused", HEAL_TIMEOUT, || async {
+        let listed = restored::isolated_hactl(&["backup", "list", "--config", &old_config]).await;
+        (listed.code != 0).then_some(listed)
+    })
+    .await;
+    assert!(refused.stderr.contains("does not open"), "{refused:?}");
 
     eprintln!("-- the key is rotated");
     let rotated = on_node(&cluster, &["backup", "rotate-key", "--yes", "-o", "json"]).await;

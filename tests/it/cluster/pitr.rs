@@ -25,10 +25,11 @@ async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutpu
 /// Waits until every member has exactly these rows.
 async fn wait_for_rows(cluster: &Cluster, rows: &str) {
     for node in &cluster.nodes {
-        let conn = cluster.superuser(node.index).await;
         let query = "SELECT string_agg(word, ' ' ORDER BY word) FROM story";
         until(&format!("{} has {rows}", node.name), HEAL_TIMEOUT, || async {
-            (conn.must(query).await == rows).then_some(())
+            // A member that was copied from a backup may not have replayed the table's creation.
+            let found = cluster.superuser(node.index).await.rows(query).await.ok()?;
+            (found.first()?.first()? == rows).then_some(())
         })
         .await;
     }
@@ -91,6 +92,8 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     drop(conn);
     restore(&cluster, &other, &["--time", &now]).await;
     wait_for_rows(&cluster, "a b").await;
-    let aside = cluster.hactl(&["aside"]).await;
-    assert!(aside.stdout.contains("before_restore"), "{aside:?}");
+    until("the data from before the restore is listed", HEAL_TIMEOUT, || async {
+        cluster.hactl(&["aside"]).await.stdout.contains("before_restore").then_some(())
+    })
+    .await;
 }

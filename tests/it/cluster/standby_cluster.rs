@@ -179,19 +179,22 @@ async fn cluster_moves_to_another_data_center_and_back() {
     let libdir = on_primary(&first, "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await;
     std::fs::copy(Path::new(&libdir).join("pgoutput.so"), &library).expect("a library");
     let (x, rule) = (&second.nodes[0], "host postgres all 127.0.0.0/8 scram-sha-256");
-    connect_reader(x, x.sql().port, "template1")
-        .await
-        .expect("the first rules allow every database");
+    until("the first rules allow every database", HEAL_TIMEOUT, || async {
+        connect_reader(x, x.sql().port, "template1").await.ok()
+    })
+    .await;
     set_config(
         &first,
         &["work_mem=9MB", "max_prepared_transactions=10", &format!("hba=[{rule:?}]")],
     )
     .await;
-    until("the primary restarts", HEAL_TIMEOUT, || async {
-        (first.hactl(&["restart", "--rolling", "--yes"]).await.code == 0).then_some(())
+    // A member that restarts before it has received the change keeps the old limit.
+    until("the primary restarts with the new limit", HEAL_TIMEOUT, || async {
+        (first.hactl(&["restart", "--rolling", "--yes"]).await.code == 0).then_some(())?;
+        first.wait_healthy().await;
+        (on_primary(&first, "SHOW max_prepared_transactions").await == "10").then_some(())
     })
     .await;
-    first.wait_healthy().await;
     on_primary(&first, "BEGIN; CREATE TABLE prepared AS SELECT 1 AS i; PREPARE TRANSACTION 'p'")
         .await;
     on_primary(&first, "COMMIT PREPARED 'p'").await;
@@ -204,9 +207,12 @@ async fn cluster_moves_to_another_data_center_and_back() {
         "9MBprepared",
     )
     .await;
-    let removed =
-        connect_reader(x, x.sql().port, "template1").await.err().expect("the rule was removed");
-    assert!(format!("{removed:?}").contains("no pg_hba.conf entry"), "{removed:?}");
+    // The member may be restarting for the new limit, which fails a connection in other ways.
+    until("the rule is removed", HEAL_TIMEOUT, || async {
+        let error = connect_reader(x, x.sql().port, "template1").await.err()?;
+        format!("{error:?}").contains("no pg_hba.conf entry").then_some(())
+    })
+    .await;
     set_config(&first, &[&format!("shared_preload_libraries={}", library.display())]).await;
 
     eprintln!("-- a promotion that cannot finish is refused, and the repository keeps its owner");
@@ -397,8 +403,13 @@ async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
         "--config",
         config.to_str().expect("UTF-8"),
     ];
-    let early = new.hactl(&[&resume[..], &["--dry-run"]].concat()).await;
-    assert!(early.code == 1 && early.stderr.contains("hactl cluster adopt"), "{early:?}");
+    // The daemon may not be listening yet, which fails the command in another way.
+    until("the refusal says to adopt first", HEAL_TIMEOUT, || async {
+        let early = new.hactl(&[&resume[..], &["--dry-run"]].concat()).await;
+        assert_ne!(early.code, 0, "{early:?}");
+        (early.code == 1 && early.stderr.contains("hactl cluster adopt")).then_some(())
+    })
+    .await;
     until("it is adopted", HEAL_TIMEOUT, || async {
         (new.hactl(&["cluster", "adopt", "--primary", "x", "--yes"]).await.code == 0).then_some(())
     })
@@ -439,7 +450,8 @@ const PASSWORD: &str = "it's: right";
 async fn start_streaming_pair(dir: &Path, given: &str) -> (Cluster, Cluster) {
     let [key, password] = ["key", "password"].map(|name| dir.join(name));
     let backup = restored::backup_section(dir, 24);
-    let one = options("one", backup.clone());
+    // A standby's name decides how long it waits for its turn at a backup. `d` does not wait.
+    let one = Options { member_names: "ad", ..options("one", backup.clone()) };
     let first = Cluster::prepare("a_data_centre_that_is_streamed", &one);
     for node in &first.nodes {
         let text = std::fs::read_to_string(node.config()).expect("a file");

@@ -10,10 +10,17 @@ use std::process::Command;
 use std::time::Instant;
 
 use quorate_harness::config::write_file;
-use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, until};
+use quorate_harness::{
+    APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, Options, restart_timing, until,
+};
 
 use super::unmanaged::{UnmanagedServer, path, postgres};
-use super::{adoption_options, dry_run, goods_summary};
+use super::{adoption_options, dry_run, wait_for_goods, wait_for_result};
+
+/// Returns options with a lease that outlasts a stall, because these tests need `a` as the primary.
+fn options() -> Options {
+    Options { timing: restart_timing(), ..adoption_options(3) }
+}
 
 /// Writes a file owned by the `postgres` user.
 fn write_as_postgres(dir: &Path, name: &str, text: &str) {
@@ -92,6 +99,11 @@ async fn adopt(cluster: &Cluster, expected: &[&str]) {
         assert!(!stdout.contains(alarm), "{stdout}");
     }
     cluster.prepare_database().await;
+    // The application can log in to a standby only once that has replayed the role's creation.
+    let role = format!("SELECT count(*) FROM pg_roles WHERE rolname = '{APP_USER}'");
+    for node in &cluster.nodes {
+        wait_for_result(cluster, node, &role, "1").await;
+    }
 }
 
 /// Switches over and back under write load.
@@ -170,7 +182,7 @@ fn patroni_conf(old: &UnmanagedServer<'_>, dir: &Path, more: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn patroni_cluster_is_adopted_and_rolled_back() {
     let name = "what_patroni_leaves_is_taken_over_and_given_back";
-    let cluster = Cluster::prepare(name, &adoption_options(3));
+    let cluster = Cluster::prepare(name, &options());
     let cluster = &cluster;
     let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
     let primary = UnmanagedServer::prepare_dirs(cluster, a);
@@ -251,7 +263,7 @@ async fn patroni_cluster_is_adopted_and_rolled_back() {
     adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
     for node in &cluster.nodes {
-        assert_eq!(goods_summary(cluster, node).await, "1001 1001");
+        wait_for_goods(cluster, node, "1001 1001").await;
         let conn = cluster.superuser(node.index).await;
         assert_eq!(conn.must("SELECT n FROM far").await, "1", "a tablespace comes along");
         assert_eq!(conn.must("SHOW work_mem").await, "7MB");
@@ -279,7 +291,7 @@ fn postgres_dir(dir: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn repmgr_cluster_is_adopted_and_rolled_back() {
     let name = "what_repmgr_leaves_is_taken_over_and_given_back";
-    let cluster = Cluster::prepare(name, &adoption_options(3));
+    let cluster = Cluster::prepare(name, &options());
     let cluster = &cluster;
     let [a, b, _] = &cluster.nodes[..] else { panic!("three nodes") };
     let primary = UnmanagedServer::prepare_dirs(cluster, a);
@@ -322,7 +334,7 @@ async fn repmgr_cluster_is_adopted_and_rolled_back() {
     adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
     for node in &cluster.nodes {
-        assert_eq!(goods_summary(cluster, node).await, "1001 1001");
+        wait_for_goods(cluster, node, "1001 1001").await;
         let conn = cluster.superuser(node.index).await;
         assert_eq!(conn.must("SHOW shared_preload_libraries").await, "");
     }

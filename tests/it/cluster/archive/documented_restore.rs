@@ -95,6 +95,16 @@ async fn hactl(cluster: &Cluster, line: &str) {
     }
 }
 
+/// Waits until the node's tables have these checksums. A standby that streams may still have WAL to
+/// replay.
+async fn wait_for_checksums(cluster: &Cluster, node: &Node, sums: &str) {
+    until(&format!("{} has the checksums {sums}", node.name), HEAL_TIMEOUT, || async {
+        let rows = cluster.superuser(node.index).await.rows(restored::CHECKSUMS).await.ok()?;
+        (rows.first()?.first()? == sums).then_some(())
+    })
+    .await;
+}
+
 pub(super) fn read_manual(page: &str) -> String {
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     std::fs::read_to_string(manual).expect("the manual")
@@ -183,8 +193,7 @@ async fn documented_pitr_from_archive_works() {
     let status = cluster.wait_healthy().await;
     assert_eq!(status.primary().as_deref(), Some("a"));
     for node in &cluster.nodes {
-        let conn = cluster.superuser(node.index).await;
-        assert_eq!(restored::checksums(&conn).await, sums, "{}", node.name);
+        wait_for_checksums(cluster, node, &sums).await;
     }
 }
 
@@ -225,8 +234,8 @@ async fn documented_restore_after_total_loss_works() {
     run_blocks(&new, &store, "", "", &steps[..4]).await;
     new.wait_healthy().await;
     for node in &new.nodes {
+        wait_for_checksums(&new, node, &sums).await;
         let conn = new.superuser(node.index).await;
-        assert_eq!(restored::checksums(&conn).await, sums);
         let query = "SELECT current_setting('work_mem') || current_setting('wal_level') || \
                    current_setting('max_logical_replication_workers')";
         assert_eq!(

@@ -1,6 +1,8 @@
 //! Tests of pgBackRest with a cluster: WAL archiving, base backups and reinitializing a member.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, until, write_file};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, restart_timing, until, write_file,
+};
 
 use super::wal_archive::TestArchive;
 
@@ -20,7 +22,15 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
          restore_files_command = \"{alone} --pg1-path=$QUORATE_DATA --type=none restore\"\n\
          restore_log_command = \"{alone} --pg1-path=$QUORATE_DATA archive-get %f %p\""
     );
-    let options = Options { nodes: 2, parameters, member: vec![member], ..Options::default() };
+    let options = Options {
+        nodes: 2,
+        // A standby's name decides how long it waits for its turn at a backup. `d` does not wait.
+        member_names: "ad",
+        parameters,
+        member: vec![member],
+        timing: restart_timing(),
+        ..Options::default()
+    };
     let cluster = Cluster::prepare("pgbackrest", &options);
     let mut settings = format!(
         "[global]\nrepo1-path={}\nlock-path={}\nlog-level-file=off\ncompress-type=lz4\nrepo1-retention-full=2\n",

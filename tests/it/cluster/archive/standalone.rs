@@ -62,7 +62,8 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     .await;
     node.stop().await;
     node.start();
-    let conn = cluster.superuser(cluster.primary().await.index).await;
+    cluster.wait_healthy().await;
+    let conn = cluster.superuser(0).await;
     let commit = async |sql: &str| {
         let xid = conn.must(&format!("{sql} RETURNING xmin")).await;
         let time = conn.must(&format!("SELECT pg_xact_commit_timestamp('{xid}')")).await;

@@ -68,14 +68,16 @@ impl TestArchive {
         self.dir().join("base")
     }
 
-    /// Returns the archive settings. The command is from the PostgreSQL manual (section 26.3.1) and
-    /// refuses to overwrite a file.
+    /// Returns the archive settings. Like the command in the PostgreSQL manual (section 26.3.1),
+    /// this one refuses to overwrite a file. It renames a complete copy, because a server that is
+    /// killed during `cp` would otherwise leave a truncated segment in the archive for good.
     pub fn parameters(&self) -> Vec<String> {
         let wal = self.wal();
         let wal = path(&wal);
+        let copy = format!("copy=$(mktemp -p {wal}) && cp %p $copy && mv $copy {wal}/%f");
         vec![
             "archive_mode = \"on\"".to_owned(),
-            format!("archive_command = \"test ! -f {wal}/%f && cp %p {wal}/%f\""),
+            format!("archive_command = \"test ! -f {wal}/%f && {copy}\""),
         ]
     }
 
