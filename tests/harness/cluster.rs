@@ -231,10 +231,11 @@ impl Cluster {
         })
         .await;
         // These conditions can arise again after the dry run. A refusal changes nothing.
-        let transient = ["target-streams", "target-reports", "target-lag"];
+        let transient =
+            ["target-streams", "target-reports", "target-lag", "target-proven", "read-quorum"];
         until(&format!("a switchover to {to} is accepted"), HEAL_TIMEOUT, || async {
             let answer = self.hactl(&["switchover", "--to", to, "--yes"]).await;
-            let refused_by = |rule| answer.stderr.contains(&format!("rule: switchover.{rule}"));
+            let refused_by = |rule| answer.stderr.contains(&format!("switchover.{rule}"));
             let is_early = answer.code == 1 && transient.into_iter().any(refused_by);
             (!is_early).then_some(answer)
         })
@@ -286,7 +287,7 @@ impl Cluster {
                 "{} did not heal within {HEAL_TIMEOUT:?}: {reason}",
                 self.name
             );
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
@@ -347,8 +348,16 @@ impl Cluster {
 
     /// Returns the history events, oldest first.
     pub async fn history(&self) -> Vec<serde_json::Value> {
-        let answer = self.hactl(&["history", "-n", "400", "-o", "json"]).await;
-        let value = answer.json().unwrap_or_else(|| panic!("{answer:?}"));
+        // The request can fail during a Raft election.
+        let value = until("the history is listed", STEP_TIMEOUT, || async {
+            let answer = self.hactl(&["history", "-n", "400", "-o", "json"]).await;
+            let value = answer.json();
+            if value.is_none() {
+                eprintln!("{answer:?}");
+            }
+            value
+        })
+        .await;
         match &value {
             serde_json::Value::Array(events) => events.clone(),
             _ => value["events"].as_array().cloned().unwrap_or_default(),

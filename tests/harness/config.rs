@@ -76,6 +76,12 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns the default options with a long lease, for tests whose subject is not the lease. With
+    /// the default one, a stall of two seconds causes a failover.
+    pub fn long_lease() -> Self {
+        Self { timing: restart_timing(), ..Self::default() }
+    }
+
     /// Name of the member of node `i`, from 0.
     pub fn member_name(&self, i: usize) -> String {
         self.member_names.chars().nth(i).expect("a letter for each member").to_string()

@@ -94,15 +94,18 @@ impl Tree {
     /// Records in the background the time at which the namespace becomes empty.
     pub fn watch_exit(&self) -> TreeExitWatch {
         let (tree, stop) = (self.clone(), Arc::new(AtomicBool::new(false)));
-        let stopped = stop.clone();
+        let (stopped, started) = (stop.clone(), Instant::now());
         // Use a thread, so that scanning all processes does not delay the test's clients.
         let thread = std::thread::spawn(move || {
             let init = tree.init;
+            let mut seen_alive = started;
             loop {
+                let checked = Instant::now();
                 // Init exits last, so the cheap check for it comes before the full scan.
                 if !init.is_alive() && tree.processes().is_empty() {
-                    return Some(Instant::now());
+                    return Some(seen_alive);
                 }
+                seen_alive = checked;
                 if stopped.load(Ordering::SeqCst) {
                     return None;
                 }
@@ -120,7 +123,8 @@ pub struct TreeExitWatch {
 }
 
 impl TreeExitWatch {
-    /// Returns the time at which the tree exited. Panics if it does not exit within the timeout.
+    /// Waits until the tree has exited, and returns when it was last seen running. That is within
+    /// milliseconds of the exit, and a stall of the watcher cannot make the exit look late.
     pub async fn exit_time(mut self) -> Instant {
         let thread = self.thread.take().expect("asked once");
         poll_until("the end of the process tree", STEP_TIMEOUT, || {

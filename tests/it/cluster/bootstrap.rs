@@ -4,13 +4,13 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, Mode, Options, STEP_TIMEOUT, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_is_complete() {
-    let cluster = Cluster::start("bootstrap", &Options::default()).await;
+    let cluster = Cluster::start("bootstrap", &Options::long_lease()).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
 
@@ -64,19 +64,32 @@ async fn a_new_cluster_is_complete() {
         // An inactive slot must not hold back vacuum indefinitely.
         let pinned = "SELECT count(*) FROM pg_replication_slots WHERE NOT active \
                       AND xmin IS NOT NULL";
-        assert_eq!(conn.must(pinned).await, "0", "{}", node.member);
+        // A slot is inactive while its standby reconnects. The deadline is well below the 30 s
+        // after which the agent would release the xmin anyway.
+        let what = format!("no inactive slot holds an xmin on {}", node.member);
+        until(&what, Duration::from_secs(10), || async {
+            (conn.must(pinned).await == "0").then_some(())
+        })
+        .await;
     }
 
     // Timeline IDs equal epochs. Timeline 1 never has a primary.
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
-    let timeline = conn.must("SELECT timeline_id FROM pg_control_checkpoint()").await;
-    assert_eq!(timeline, status.epoch().to_string());
+    // The first checkpoint after a promotion runs in the background.
+    until("a checkpoint on the epoch's timeline", STEP_TIMEOUT, || async {
+        let timeline = conn.must("SELECT timeline_id FROM pg_control_checkpoint()").await;
+        (timeline == status.epoch().to_string()).then_some(())
+    })
+    .await;
     assert!(status.epoch() >= 2);
     let clear = "SELECT count(*) FROM pg_authid WHERE rolpassword NOT LIKE 'SCRAM-SHA-256$%'";
     assert_eq!(conn.must(clear).await, "0");
     let sync = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
-    assert_eq!(conn.must(sync).await, "2");
+    until("both standbys are in the quorum", STEP_TIMEOUT, || async {
+        (conn.must(sync).await == "2").then_some(())
+    })
+    .await;
 
     for node in &cluster.nodes {
         let hba = fs::read_to_string(node.data_dir().join("pg_hba.conf")).expect("pg_hba.conf");

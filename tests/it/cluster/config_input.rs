@@ -42,7 +42,7 @@ async fn update(cluster: &Cluster, endpoint: &str, edit: impl Fn(&mut v1::Cluste
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_clients_and_incomplete_files_lose_no_settings() {
-    let options = Options { nodes: 1, prepared: false, ..Options::default() };
+    let options = Options { nodes: 1, prepared: false, ..Options::long_lease() };
     let cluster = &Cluster::start("old_clients_and_incomplete", &options).await;
     let node = &cluster.nodes[0];
     let socket = format!("unix:{}", node.state_dir().join("run/api.sock").display());

@@ -304,7 +304,8 @@ fn is_controller_down(node: &Node) -> bool {
 /// leader's. Writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_disk_of_a_raft_store_is_full() {
-    let options = Options::default();
+    // The primary's daemon is restarted within its lease.
+    let options = Options::long_lease();
     let cluster = Cluster::prepare("the_disk_of_a_raft_store_is_full", &options);
     let mount = |n: &Node| SmallDisk::mount(&n.state_dir().join("raft"), RAFT_MIB);
     let Some(disks) = cluster.nodes.iter().map(mount).collect::<Option<Vec<_>>>() else {
@@ -321,7 +322,7 @@ async fn the_disk_of_a_raft_store_is_full() {
     let bulk = RaftLogFiller::new(primary, &cluster);
 
     for on_leader in [false, true] {
-        let victim = if on_leader { cluster.raft_leader().await } else { primary };
+        let victim = if on_leader { cluster.stable_leader().await } else { primary };
         eprintln!("-- full on {}", victim.name);
         let disk = &disks[victim.index];
         disk.fill_to(50 << 20);

@@ -105,7 +105,7 @@ async fn member_waits_for_a_late_mounted_volume() {
     };
     let copies = || async {
         let history = cluster.history().await;
-        history.iter().filter(|e| e.to_string().contains("it was copied from")).count()
+        history.iter().filter(|e| e["kind"]["noticed"]["code"] == "copied").count()
     };
     let before = copies().await;
 
@@ -204,6 +204,8 @@ async fn reverting_all_members_requires_a_forced_failover() {
         })
         .await;
     }
+    // The daemons log the reverted data before they have elected a leader and reported to it.
+    cluster.leader_status().await;
     let output =
         cluster.hactl(&["failover", "--accept-data-loss", "--yes", "--timeout", "2m"]).await;
     assert_eq!(output.code, 0, "{output:?}");

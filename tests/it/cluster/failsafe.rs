@@ -66,8 +66,11 @@ async fn a_primary_outlives_all_controllers() {
     .await;
     assert_eq!(primary.tree().init, init, "the same PostgreSQL goes on");
     // The remaining nodes show the last known state, and that there is no leader.
-    let output = cluster.hactl(&["--timeout", "3s", "status", "-o", "json"]).await;
-    let last_known = output.json().map(Status).unwrap_or_else(|| panic!("{output:?}"));
+    let (last_known, output) = until("a node shows its last known state", STEP_TIMEOUT, || async {
+        let output = cluster.hactl(&["--timeout", "3s", "status", "-o", "json"]).await;
+        Some((Status(output.json()?), output))
+    })
+    .await;
     assert!(!last_known.is_from_leader() && output.code != 0, "{output:?}");
     assert_eq!((last_known.epoch(), failsafe(&last_known)), (before.epoch(), "armed".to_owned()));
 

@@ -119,11 +119,9 @@ async fn commits_wait_while_all_standbys_are_frozen() {
     .await;
     let waiting = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity \
                    WHERE wait_event = 'SyncRep' AND usename = 'app'";
-    until("a waiting commit is cancelled", STEP_TIMEOUT, || async {
-        (conn.must(waiting).await != "0").then_some(())
-    })
-    .await;
-    until("its client takes it for unknown", STEP_TIMEOUT, || async {
+    // Cancel repeatedly, because the client of a waiting commit may have timed out already.
+    until("a client takes a canceled commit for unknown", STEP_TIMEOUT, || async {
+        conn.must(waiting).await;
         let unknown =
             |e: &Entry| matches!(&e.outcome, Outcome::Unknown(w) if w.contains("WARNING"));
         cluster.journal.entries().iter().any(unknown).then_some(())

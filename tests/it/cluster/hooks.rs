@@ -38,7 +38,7 @@ before_promotion*)
 after_bootstrap*)
     exec {psql} -qAt "$3" -c "CREATE TABLE hooked AS SELECT '$2' AS by" ;;
 "on_role_change primary")
-    if test -e {dir}/wish/sleep; then echo $$ > {dir}/log/sleeper; exec sleep 1000; fi ;;
+    if test -e {dir}/wish/sleep.$2; then echo $$ > {dir}/log/sleeper; exec sleep 1000; fi ;;
 esac
 "#,
             dir = hooks.dir.path().display(),
@@ -67,7 +67,7 @@ esac
             "before_promotion_required = true".to_owned(),
             "before_promotion_timeout_ms = 10000".to_owned(),
             format!("after_bootstrap = \"{program}\""),
-            "timeout_ms = 30000".to_owned(),
+            "timeout_ms = 20000".to_owned(),
         ];
         Options { member, ..Options::default() }
     }
@@ -223,7 +223,8 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     cluster.wait_healthy().await;
 
     eprintln!("-- a hook that never ends does not hold up a fence");
-    hooks.set_flag("sleep");
+    // The flag names the member, so that a late hook of the previous primary does not sleep.
+    hooks.set_flag(&format!("sleep.{}", third.member));
     let output = cluster.switchover(&third.member).await;
     assert_eq!(output.code, 0, "{output:?}");
     let epoch = cluster.wait_healthy().await.epoch();
@@ -241,7 +242,7 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     })
     .await;
     poll_until("its time is over", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
-    hooks.clear_flag("sleep");
+    hooks.clear_flag(&format!("sleep.{}", third.member));
     hooks.wait_for_invocation(third, &format!("on_role_change fenced {epoch}")).await;
     for node in cluster.nodes.iter().filter(|n| n.index != third.index) {
         node.start();
@@ -249,22 +250,22 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     cluster.wait_healthy().await;
     until("its failure is an event", HEAL_TIMEOUT, || async {
         let failed = notices(cluster, "hook-failed").await;
-        failed.iter().any(|(m, t)| *m == third.member && t.contains("did not end")).then_some(())
+        failed.iter().any(|(m, t)| *m == third.member && t.contains("20000 ms")).then_some(())
     })
     .await;
 
     eprintln!("-- a hook that never ends does not hold up the end of the daemon, and ends with it");
-    hooks.set_flag("sleep");
     let last = cluster.standbys().await[0];
+    hooks.set_flag(&format!("sleep.{}", last.member));
     let output = cluster.switchover(&last.member).await;
     assert_eq!(output.code, 0, "{output:?}");
     let sleeper = hooks.sleeper().await;
     last.daemon().signal(libc::SIGTERM);
     // Shorter than the hook's timeout.
-    let status = last.wait_for_exit(Duration::from_secs(20)).await;
+    let status = last.wait_for_exit(Duration::from_secs(12)).await;
     assert!(status.success(), "{status:?}");
     poll_until("it has ended", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
-    hooks.clear_flag("sleep");
+    hooks.clear_flag(&format!("sleep.{}", last.member));
     last.start();
     cluster.wait_healthy().await;
 

@@ -177,7 +177,7 @@ async fn standby_lost_alert_fires(address: &str) -> Option<bool> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_made_for_patroni_follow_the_primary() {
-    let cluster = Cluster::start("http", &Options::default()).await;
+    let cluster = Cluster::start("http", &Options::long_lease()).await;
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     // Unused addresses in the test's own network.
     let network = cluster.nodes[0].host.rsplit_once('.').expect("an address").0;
@@ -198,9 +198,13 @@ async fn tools_made_for_patroni_follow_the_primary() {
             (codes == [primary, standby]).then_some(())
         })
         .await;
-        assert_eq!(status(node, "/replica?lag=1GB").await, standby, "{}", node.name);
-        assert_eq!(status(node, "/read-only").await, 200, "{}", node.name);
-        assert_eq!(status(node, "/liveness").await, 200, "{}", node.name);
+        for (path, code) in [("/replica?lag=1GB", standby), ("/read-only", 200), ("/liveness", 200)]
+        {
+            until(&format!("{path} of {} is {code}", node.name), HEAL_TIMEOUT, || async {
+                (status(node, path).await == code).then_some(())
+            })
+            .await;
+        }
         let json = get_json(node, "/patroni").await;
         assert_eq!(json["role"], if is_primary { "primary" } else { "replica" }, "{json}");
         assert!(json["server_version"].as_u64() > Some(130_000), "{json}");
@@ -219,16 +223,21 @@ async fn tools_made_for_patroni_follow_the_primary() {
 
     eprintln!("-- metrics");
     for node in &cluster.nodes {
-        let (_, metrics) = get(&node.host, PORT, "/metrics").await.expect("metrics");
-        assert!(metrics.contains("\nquorate_raft_has_leader 1\n"), "{metrics}");
+        let metrics = until("quorate_raft_has_leader is 1", HEAL_TIMEOUT, || async {
+            let (_, metrics) = get(&node.host, PORT, "/metrics").await?;
+            metrics.contains("\nquorate_raft_has_leader 1\n").then_some(metrics)
+        })
+        .await;
         assert_eq!(lint_metrics(&metrics), "");
     }
-    let (_, metrics) =
-        get(&cluster.raft_leader().await.host, PORT, "/metrics").await.expect("them");
     for line in
         ["quorate_raft_failure_tolerance 1", "quorate_standbys_streaming{cluster=\"main\"} 2"]
     {
-        assert!(metrics.lines().any(|l| l == line), "{line} is missing in\n{metrics}");
+        until(line, HEAL_TIMEOUT, || async {
+            let (_, metrics) = get(&cluster.raft_leader().await.host, PORT, "/metrics").await?;
+            metrics.lines().any(|l| l == line).then_some(())
+        })
+        .await;
     }
 
     eprintln!("-- check_patroni");

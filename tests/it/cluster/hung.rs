@@ -118,6 +118,22 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     let inner = conn.must(sql).await.parse().expect("a number");
     let checkpointer = node.tree().find_by_inner_pid(inner).expect("a process");
     checkpointer.freeze().await;
+
+    // This part runs during the 30 s that the checkpointer's alarm takes.
+    eprintln!("-- clients take all connections");
+    let mut held = take_all_connections(node).await;
+    let started = Instant::now();
+    while !is_raised(&cluster, &node.member, "connections-exhausted").await {
+        assert!(started.elapsed() < HEAL_TIMEOUT, "no alarm with {} connections", held.len());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        // A connection of the agent may have occupied a slot that is free now.
+        held.extend(Conn::open(&quorate_harness::application(&[node.sql()], false)).await.ok());
+    }
+    cluster.wait_for_rows(10).await;
+    drop(held);
+    wait_for_alarm_cleared(&cluster, &node.member, "connections-exhausted").await;
+
+    eprintln!("-- the stalled checkpointer is reported");
     wait_for_alarm(&cluster, &node.member, "checkpointer").await;
     // A switchover needs a clean shutdown and therefore a checkpoint. Nothing is stopped without
     // one.
@@ -133,14 +149,6 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     let during = cluster.wait_healthy().await;
     assert_eq!(during.epoch(), before.epoch(), "commits work: nobody fails over");
 
-    eprintln!("-- clients take all connections");
-    let held = take_all_connections(node).await;
-    wait_for_alarm(&cluster, &node.member, "connections-exhausted").await;
-    cluster.wait_for_rows(10).await;
-    drop(held);
-    wait_for_alarm_cleared(&cluster, &node.member, "connections-exhausted").await;
-    let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "nobody fails over");
     assert_eq!(history_matching(&cluster, "given-up").await, Vec::<String>::new());
     cluster.verify_rows(writers, since).await;
 }

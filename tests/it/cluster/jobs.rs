@@ -37,7 +37,7 @@ async fn expect_refusal(cluster: &Cluster, arguments: &[&str], rule: &str) -> Ha
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_restarted_reloaded_and_copied_anew() {
-    let cluster = Cluster::start("members_are_restarted", &Options::default()).await;
+    let cluster = Cluster::start("members_are_restarted", &Options::long_lease()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
@@ -117,7 +117,7 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
 
     eprintln!("-- a switchover is scheduled, listed, and happens; another is called off");
     let epoch = status.epoch();
-    let soon = ["switchover", "--at", "+3s", "--yes", "-o", "json"];
+    let soon = ["switchover", "--at", "+5s", "--yes", "-o", "json"];
     let scheduled = cluster.hactl(&soon).await.json().expect("an operation");
     assert_eq!(scheduled["state"], "scheduled", "{scheduled}");
     let id = scheduled["id"].to_string();

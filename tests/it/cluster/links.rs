@@ -54,8 +54,11 @@ fn only_blocked_replication_causes_a_failover() {
         assert_ne!(after.primary(), Some(old.member.clone()));
         cluster.wait_for_rows(20).await;
         until("the history gives the reason", HEAL_TIMEOUT, || async {
-            let history = cluster.hactl(&["history"]).await.stdout;
-            history.contains("standbys could not connect").then_some(())
+            let history = cluster.history().await;
+            history
+                .iter()
+                .any(|e| e["kind"]["epoch_closed"]["reason"] == "unreachable")
+                .then_some(())
         })
         .await;
         cluster.network().heal(old.index);

@@ -39,7 +39,7 @@ async fn wait_for_alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
 /// Manual changes that bypass the control plane are detected and cause no outage or data loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_changes_are_detected_and_reverted() {
-    let cluster = Cluster::start("hands_are_noticed", &Options::default()).await;
+    let cluster = Cluster::start("hands_are_noticed", &Options::long_lease()).await;
     let before = cluster.wait_healthy().await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
@@ -127,7 +127,7 @@ async fn slot_of_a_long_absent_member_expires() {
     let options = Options {
         cluster: vec!["slot_ttl_ms = 50000".to_owned()],
         parameters: vec!["wal_keep_size = 0".to_owned(), "max_wal_size = \"64MB\"".to_owned()],
-        ..Options::default()
+        ..Options::long_lease()
     };
     let cluster = Cluster::start("a_member_is_away", &options).await;
     let since = Instant::now();
@@ -154,12 +154,12 @@ async fn slot_of_a_long_absent_member_expires() {
     })
     .await;
     assert_eq!(conn.must(&slot("restart_lsn")).await, restart_lsn, "its WAL is still kept");
-    wait_for_notice(&cluster, "released", &absent.member).await;
+    wait_for_notice(&cluster, "slot-released", &absent.member).await;
     until("its slot is dropped", HEAL_TIMEOUT, || async {
         conn.must(&slot("slot_name")).await.is_empty().then_some(())
     })
     .await;
-    wait_for_notice(&cluster, "dropped", &absent.member).await;
+    wait_for_notice(&cluster, "slot-dropped", &absent.member).await;
     // Recycle the WAL that the member needs.
     for _ in 0..3 {
         cluster.wait_for_rows(5).await;
@@ -170,7 +170,7 @@ async fn slot_of_a_long_absent_member_expires() {
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
     wait_for_notice(&cluster, "does not have WAL", &absent.member).await;
-    wait_for_notice(&cluster, "is heard of again", &absent.member).await;
+    wait_for_notice(&cluster, "slot-made", &absent.member).await;
     until("its slot is used again", HEAL_TIMEOUT, || async {
         (conn.must(&slot("active")).await == "true").then_some(())
     })

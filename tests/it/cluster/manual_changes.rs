@@ -6,7 +6,7 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_changes_are_detected_and_repaired() {
-    let cluster = Cluster::start("things_are_changed_by_hand", &Options::default()).await;
+    let cluster = Cluster::start("things_are_changed_by_hand", &Options::long_lease()).await;
 
     eprintln!("-- slots are dropped, and settings of ours overridden");
     let since = Instant::now();

@@ -48,7 +48,7 @@ async fn wait_for_stop_with_data(node: &Node) {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_is_removed_and_added_again() {
     // The control plane keeps its majority when the last member is lost.
-    let options = Options { nodes: 5, witnesses: 2, ..Options::default() };
+    let options = Options { nodes: 5, witnesses: 2, ..Options::long_lease() };
     let cluster = Cluster::start("a_standby_leaves_and_comes_back", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -62,7 +62,7 @@ async fn standby_is_removed_and_added_again() {
     eprintln!("-- the primary is not removed");
     assert_refused(
         &cluster.hactl(&["member", "remove", "-y", &primary.member]).await,
-        "switch over",
+        "member.remove-standby",
     );
     assert_refused(&cluster.hactl(&["member", "remove", "-y", "nobody"]).await, "nobody");
 
@@ -97,7 +97,7 @@ async fn standby_is_removed_and_added_again() {
     assert!(output.stdout.contains("[[member]]"), "{output:?}");
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "none of that was an outage");
-    assert_refused(&cluster.hactl(&["member", "add", "main", &gone.member]).await, "already");
+    assert_refused(&cluster.hactl(&["member", "add", "main", &gone.member]).await, "member.new");
     let kinds_now = event_kinds(cluster).await;
     for kind in ["member_removal_started", "member_removed", "member_permitted"] {
         assert!(kinds_now.iter().any(|k| k == kind), "{kind}: {kinds_now:?}");
@@ -127,7 +127,7 @@ async fn standby_is_removed_and_added_again() {
 /// Creates and removes a second cluster on the same nodes and control plane.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_on_one_control_plane() {
-    let cluster = Cluster::start("two_clusters_on_one_control_plane", &Options::default()).await;
+    let cluster = Cluster::start("two_clusters_on_one_control_plane", &Options::long_lease()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
@@ -143,7 +143,10 @@ async fn two_clusters_on_one_control_plane() {
     write_file(&spec, "bootstrap_members = [\"x\"]\n[parameters]\nwork_mem = \"5MB\"\n", 0o644);
     let made = cluster.hactl(&["cluster", "create", "second", "-f", path]).await;
     assert_eq!(made.code, 0, "{made:?}");
-    assert_refused(&cluster.hactl(&["cluster", "create", "second", "-f", path]).await, "already");
+    assert_refused(
+        &cluster.hactl(&["cluster", "create", "second", "-f", path]).await,
+        "cluster.new",
+    );
 
     eprintln!("-- its member comes, beside a standby of the first");
     let node = cluster.standbys().await[0];
@@ -171,10 +174,14 @@ async fn two_clusters_on_one_control_plane() {
     assert!(shown.stdout.contains("cluster created, asked for by"), "{shown:?}");
 
     eprintln!("-- it is not removed while it runs, and then by force");
-    assert_refused(
-        &cluster.hactl(&["cluster", "remove", "-y", "second"]).await,
-        "these members run: x",
-    );
+    // Another rule refuses it while the member's report is late.
+    until("the running member prevents the removal", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["cluster", "remove", "-y", "second"]).await;
+        assert_eq!(output.code, 1, "{output:?}");
+        (output.stderr.contains("cluster.members-run") && output.stderr.contains(": x"))
+            .then_some(())
+    })
+    .await;
     let output = cluster.hactl(&["cluster", "remove", "-y", "--force", "second"]).await;
     assert_eq!(output.code, 0, "{output:?}");
     assert_eq!(second().await, None);
@@ -223,7 +230,7 @@ async fn two_clusters_on_one_control_plane() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_went_to_another_host_is_not_taken_back() {
     let name = "a_name_that_went_to_another_host_is_not_taken_back";
-    let cluster = Cluster::start(name, &Options::default()).await;
+    let cluster = Cluster::start(name, &Options::long_lease()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
