@@ -24,7 +24,8 @@ pub struct Role {
     /// The leader known to this node, possibly itself.
     pub leader: Option<LeaderInfo>,
     pub is_leader: bool,
-    /// This node is the leader and has committed an entry in its own term.
+    /// This node is the leader and has applied an entry of its own term, so its applied state
+    /// includes everything that earlier leaders acknowledged.
     pub established: bool,
     /// The current Raft term. It must not be used as a fencing token for PostgreSQL primaries.
     pub term: u64,
@@ -75,8 +76,7 @@ fn role_from_metrics<RT: AsyncRuntime>(
     Role {
         leader: leader_id.and_then(|id| Some(LeaderInfo { id, peer: peer(&id)? })),
         is_leader: own.is_some(),
-        established: own.is_some()
-            && m.local_committed.is_some_and(|id| Some(id.leader_id.term) == own),
+        established: m.last_applied.is_some_and(|id| Some(id.leader_id.term) == own),
         term: m.current_term,
         since,
         ended: m.running_state.as_ref().err().map(fatal_reason),
@@ -144,4 +144,30 @@ pub(super) async fn publish_role<RT: AsyncRuntime>(
     }
     (last.leader, last.is_leader, last.established) = (None, false, false);
     publish.send_replace(last);
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::ServerState;
+    use quorate_host::boot_runtime::BootRuntime;
+
+    use super::*;
+    use crate::types::{Vote, log_id};
+
+    /// Status requests read the applied state of an established leader without a read barrier.
+    #[test]
+    fn leader_is_established_only_after_applying_an_entry_of_its_term() {
+        let mut metrics = RaftMetrics::<TypeConfig<BootRuntime>>::new_initial(1);
+        metrics.state = ServerState::Leader;
+        metrics.vote = Vote::new_committed(3, 1);
+        metrics.local_committed = Some(log_id(3, 9));
+        for (applied, established) in
+            [(None, false), (Some(log_id(2, 7)), false), (Some(log_id(3, 9)), true)]
+        {
+            metrics.last_applied = applied;
+            let role = role_from_metrics(&metrics, &BTreeMap::new(), BootTime::default());
+            assert!(role.is_leader);
+            assert_eq!(role.established, established, "applied: {applied:?}");
+        }
+    }
 }
