@@ -82,8 +82,6 @@ impl Cluster {
 
     fn lay_out(name: &str, network: Network, options: &Options) -> Cluster {
         let permit = ClusterPermit::acquire();
-        // The path must be short because of the limit on Unix socket paths, and accessible to the
-        // `postgres` user.
         let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
         let dir = dir.keep();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");

@@ -11,7 +11,9 @@ use std::ptr::null;
 /// Makes `command` run in a mount namespace in which the directory of every test cluster is empty
 /// and read-only, except the one that contains `own`.
 pub fn isolate(command: &mut Command, own: Option<&Path>) {
-    let entries = std::fs::read_dir("/tmp").expect("/tmp").flatten().map(|entry| entry.path());
+    let entries =
+        std::fs::read_dir(quorate_testkit::scratch::root()).expect("the scratch directory");
+    let entries = entries.flatten().map(|entry| entry.path());
     let is_cluster = |dir: &Path| {
         dir.file_name().is_some_and(|name| name.as_bytes().starts_with(b"quo-"))
             && dir.join("n1.toml").exists()

@@ -5,6 +5,7 @@
 
 pub mod initdb;
 pub mod port;
+pub mod scratch;
 
 use std::ffi::OsStr;
 use std::fmt;
