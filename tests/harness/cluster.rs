@@ -201,7 +201,7 @@ impl Cluster {
     ) -> HactlOutput {
         until("the leader knows the parameters", HEAL_TIMEOUT, || async {
             let answer = self.hactl_once(arguments, environment).await;
-            let is_early = answer.code != 0 && answer.stderr.contains("has told this leader yet");
+            let is_early = answer.code != 0 && answer.stderr.contains("spec.catalogue");
             (!is_early).then_some(answer)
         })
         .await
