@@ -82,7 +82,7 @@ impl Cluster {
 
     fn lay_out(name: &str, network: Network, options: &Options) -> Cluster {
         let permit = ClusterPermit::acquire();
-        let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+        let dir = quorate_testkit::scratch::dir();
         let dir = dir.keep();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");
         let reaper = Some(Reaper::watch(&dir));

@@ -75,7 +75,7 @@ pub fn create_server_dir(path: PathBuf) -> PathBuf {
 impl Postgres {
     /// Starts a new primary with data checksums. All such primaries share one system identifier.
     pub fn primary() -> Postgres {
-        let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+        let root = quorate_testkit::scratch::dir();
         std::fs::set_permissions(root.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
         let data = create_server_dir(root.path().join("data"));
         create_server_dir(root.path().join("archive"));

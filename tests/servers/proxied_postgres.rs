@@ -81,7 +81,7 @@ pub fn psql(port: u16, options: &str, sql: &str) -> Result<String, String> {
 }
 
 fn temp_data_dir() -> (tempfile::TempDir, PathBuf, u16) {
-    let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+    let root = quorate_testkit::scratch::dir();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).expect("chmod");
     if let Some(user) = server_uid() {
         std::os::unix::fs::chown(root.path(), Some(user), Some(user)).expect("chown");

@@ -74,7 +74,7 @@ async fn start_uploader(
 
 impl ArchivedCluster {
     async fn start() -> Self {
-        let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").unwrap();
+        let root = quorate_testkit::scratch::dir();
         fs::set_permissions(root.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .unwrap();
         let data = create_server_dir(root.path().join("data"));

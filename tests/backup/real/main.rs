@@ -34,7 +34,7 @@ struct TestRepository {
 
 impl TestRepository {
     fn new() -> TestRepository {
-        let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+        let dir = quorate_testkit::scratch::dir();
         let repositories = Repositories::directory(dir.path()).expect("a site");
         TestRepository { dir, repositories, cipher: Cipher::new(&[7; 32]) }
     }
