@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::driver::{
-    DataStorage, Error, Maintenance, Monitoring, PrimaryRole, ProcessControl, RewindOutcome,
-    ServerStatus, StandbyRole, StartMode,
+    DataStorage, Error, Maintenance, Monitoring, ProcessControl, RewindOutcome, ServerStatus,
+    StandbyRole, StartMode,
 };
 use quorate_config::Secret;
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
