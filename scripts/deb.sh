@@ -33,7 +33,9 @@ rm "$tree/etc/quorate/hanode.toml"
 install -m 0644 packaging/etc/hactl.toml "$tree/etc/quorate/hactl.toml"
 doc_dir=$tree/usr/share/doc/quorate
 install -d -m 0755 "$doc_dir/examples"
-install -m 0644 docs/* "$doc_dir"
+find docs -type f -printf '%P\n' | while read -r page; do
+  install -D -m 0644 "docs/$page" "$doc_dir/$page"
+done
 scripts/copyright.sh >"$doc_dir/copyright"
 # The changelog is the commit history. An exported source tree has none.
 built=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs coverage-guided fuzzing for SECONDS per target: fuzz.sh [SECONDS [TARGET...]]
 # Replays one input: fuzz.sh replay TARGET FILE
-# See docs/fuzzing.md.
+# See docs/design/fuzzing.md.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"

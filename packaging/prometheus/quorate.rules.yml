@@ -159,4 +159,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }}/{{ $labels.member }}: {{ $labels.code }}"
-          description: "docs/trouble.md says what to do; `hactl status` has the details."
+          description: "docs/troubleshooting.md says what to do; `hactl status` has the details."

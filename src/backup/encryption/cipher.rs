@@ -273,7 +273,7 @@ mod tests {
         assert!(Cipher::new(&old).decrypt("a", &after, 10).is_err());
     }
 
-    /// Checks the per-object key of format 2 by following docs/backup-format.md, independently of
+    /// Checks the per-object key of format 2 by following docs/design/backup-format.md, independently of
     /// the production code.
     #[test]
     fn format_2_uses_a_key_derived_for_the_object() {

@@ -258,7 +258,7 @@ fn text(control_plane: &str, probes: &[ControllerProbe]) -> String {
         "- {reachable} of {} answer here, and {majority} are needed: nothing is decided\n- a primary \
          is killed when its lease runs out; standbys go on serving reads of what they have\n- start \
          the controllers that are missing: the cluster then recovers without your help. Only where a \
-         majority of them is lost for good: `hactl recover --help` and docs/recovery.md\n",
+         majority of them is lost for good: `hactl recover --help` and docs/quorum-loss.md\n",
         probes.len()
     ));
     out

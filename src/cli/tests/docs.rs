@@ -14,9 +14,16 @@ use crate::{Cli, failure};
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let mut paths = vec![root.join("README.md")];
-    // The directory also contains images.
-    let files = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    paths.extend(files.filter(|path| path.extension().is_some_and(|end| end == "md")));
+    let mut dirs = vec![root.join("docs")];
+    while let Some(dir) = dirs.pop() {
+        for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.is_dir() {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|end| end == "md") {
+                paths.push(path);
+            }
+        }
+    }
     paths.sort();
     paths.into_iter().map(|p| (p.clone(), std::fs::read_to_string(&p).unwrap())).collect()
 }
@@ -129,23 +136,25 @@ fn every_alarm_and_notice_is_documented() {
         let arms = source.lines().filter(|l| l.trim().starts_with(&format!("{enum_name}::")));
         arms.filter_map(|l| Some(l.split_once("=> \"")?.1.split('"').next()?.to_owned())).collect()
     };
-    let trouble = page("trouble.md");
+    let trouble = page("troubleshooting.md");
     let (alarms, notices) = (names("AlarmCode"), names("NoticeCode"));
     assert!(alarms.len() >= 27 && notices.len() >= 19, "{alarms:?} {notices:?}");
     for name in alarms {
-        assert!(trouble.contains(&format!("| `{name}` |")), "alarm {name} in trouble.md");
+        assert!(trouble.contains(&format!("| `{name}` |")), "alarm {name} in troubleshooting.md");
     }
     for name in notices {
-        assert!(trouble.contains(&format!("`{name}`")), "notice {name} in trouble.md");
+        assert!(trouble.contains(&format!("`{name}`")), "notice {name} in troubleshooting.md");
     }
 }
 
 #[test]
 fn every_rule_is_documented() {
-    let trouble = page("trouble.md");
+    let trouble = page("troubleshooting.md");
     let missing = Rule::ALL.iter().filter(|rule| !trouble.contains(&format!("`{}`", rule.name)));
     assert_no_problems(
-        &missing.map(|rule| format!("rule {} in trouble.md", rule.name)).collect::<Vec<_>>(),
+        &missing
+            .map(|rule| format!("rule {} in troubleshooting.md", rule.name))
+            .collect::<Vec<_>>(),
     );
     // Conversely, the first column of the rule tables must list only existing rules.
     let tables = trouble.split("## What explain says").nth(1).unwrap();
@@ -153,16 +162,16 @@ fn every_rule_is_documented() {
     let unknown = names.flat_map(|cell| cell.trim_end_matches('`').split("`, `"));
     let unknown = unknown.filter(|name| Rule::ALL.iter().all(|rule| rule.name != *name));
     assert_no_problems(
-        &unknown.map(|name| format!("{name} in trouble.md is no rule")).collect::<Vec<_>>(),
+        &unknown.map(|name| format!("{name} in troubleshooting.md is no rule")).collect::<Vec<_>>(),
     );
 }
 
 #[test]
 fn every_doctor_check_is_documented() {
-    let trouble = page("trouble.md");
+    let trouble = page("troubleshooting.md");
     let missing = doctor::CHECK_NAMES.iter().filter(|name| !trouble.contains(&format!("`{name}`")));
     assert_no_problems(
-        &missing.map(|name| format!("check {name} in trouble.md")).collect::<Vec<_>>(),
+        &missing.map(|name| format!("check {name} in troubleshooting.md")).collect::<Vec<_>>(),
     );
 }
 
@@ -264,8 +273,7 @@ fn internal_links_resolve() {
                 continue;
             }
             let (file, part) = link.split_once('#').unwrap_or((link, ""));
-            let at = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
-            let at = if file.starts_with("../") { path.parent().unwrap().join(file) } else { at };
+            let at = if file.is_empty() { path.clone() } else { path.parent().unwrap().join(file) };
             let heading = |l: &str| l.starts_with('#') && anchor(l) == part;
             let target = || std::fs::read_to_string(&at).unwrap_or_default();
             if !at.exists() || (!part.is_empty() && !target().lines().any(heading)) {

@@ -3,7 +3,7 @@
 //! A primary whose lease renewals go unanswered asks *every* peer of its epoch to abstain from any
 //! grant for the length of a lease. The lease is extended only if all of them promise. An epoch
 //! that may have been extended this way is succeeded, without a proven stop, only once a sealed
-//! peer shows that its promise has lapsed. `docs/leases.md` has the proof.
+//! peer shows that its promise has lapsed. `docs/design/leases.md` has the proof.
 //!
 //! Failsafe applies only to unreachable controllers. A controller that refuses a renewal ends it,
 //! and it never starts an epoch.

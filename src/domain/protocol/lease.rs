@@ -3,7 +3,7 @@
 //! The holder counts from *before* it sent the acknowledged renewal, and the leader from *after* it
 //! received it. The holder's lease therefore ends first, whatever the network delay. The remaining
 //! difference between clock rates is covered by [`LeaseTiming::failover_wait`]. The proof is in
-//! `docs/leases.md`.
+//! `docs/design/leases.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! Each *target* accepts arbitrary bytes, feeds them to one part of the product, and fails on a
 //! panic, excessive memory use, a failed round trip or a violated invariant. libFuzzer generates
 //! the bytes, guided by coverage, and an integration test replays the checked-in inputs. See
-//! `docs/fuzzing.md`.
+//! `docs/design/fuzzing.md`.
 //!
 //! The Raft and agent RPC code is built without RocksDB and networking.
 

@@ -1,4 +1,4 @@
-//! Tests that follow the multi-step procedures in `docs/operate.md`.
+//! Tests that follow the multi-step procedures in `docs/operations.md`.
 
 use std::time::Instant;
 
