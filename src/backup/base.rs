@@ -54,18 +54,21 @@ pub enum Error {
     #[error(transparent)]
     Repository(#[from] crate::Error),
     /// PostgreSQL refused a command, or the connection was lost.
-    #[error("PostgreSQL does not let a backup be taken: {0}")]
+    #[error("could not take a base backup from PostgreSQL: {0}")]
     Server(String),
-    #[error("the standby was promoted while the backup was taken: order it again")]
+    #[error("the standby was promoted during the base backup. Hint: run `hactl backup now` again")]
     Promoted,
     #[error(transparent)]
     Unreadable(#[from] ReadError),
     /// A pack (a repository object with data blocks) that this backup shares with earlier ones was
     /// deleted.
-    #[error("{pack} was removed while the backup was taken: order it again")]
+    #[error(
+        "{pack} was deleted from the repository during the base backup. Hint: run `hactl backup \
+         now` again"
+    )]
     Removed { pack: String },
     /// The backup was canceled.
-    #[error("the backup was given up")]
+    #[error("the base backup was canceled")]
     Stopped,
 }
 
@@ -317,7 +320,7 @@ fn referenced_packs(entries: &mut [ManifestEntry], packs: PackTable) -> Vec<Pack
 fn new_id(at: WallMillis, newest: Option<&str>) -> String {
     let random = || {
         let mut bytes = [0; 2];
-        getrandom::fill(&mut bytes).expect("the system has random numbers");
+        getrandom::fill(&mut bytes).expect("the system random number generator works");
         u16::from_ne_bytes(bytes)
     };
     let named = |seconds: u64| {

@@ -103,6 +103,8 @@ pub async fn check(
     if report.broken_backups.is_empty() {
         report.lost.retain(|name| !name.starts_with("pack/"));
     }
+    // The problems are compared with the stored report by their text. Rewording one would make a
+    // known loss count as new after an upgrade.
     let is_known = |old: &&CheckReport| {
         report.lost.is_subset(&old.lost) && report.problems.iter().all(|p| old.problems.contains(p))
     };

@@ -39,7 +39,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     let file = || config.file.display().to_string();
     let backup = config.backup.as_ref().ok_or_else(|| Error::NoBackup { file: file() })?;
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
-        tracing::debug!(%error, "the kernel does not end this process first");
+        tracing::debug!(%error, "could not raise the OOM score of the backup process");
     }
     crate::tune_allocator();
     for member in &config.members {

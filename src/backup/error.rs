@@ -26,9 +26,10 @@ pub enum Error {
     Refused(String),
     /// The cluster was promoted in another data center, so this control plane must stop writing.
     #[error(
-        "cluster {cluster} was promoted in the data centre of control plane {leader}: two must not lead, so it ends here. \
-         `hactl cluster demote {cluster}` has it follow. If that control plane is gone for good, and this cluster was \
-         restored, use `hactl backup resume`"
+        "cluster {cluster} was promoted in the data center of control plane {leader}, and must \
+         stop here to prevent split brain. Hint: run `hactl cluster demote {cluster}` to make it \
+         a standby cluster. If that control plane is permanently lost and this cluster was \
+         restored from its backups, run `hactl backup resume` instead"
     )]
     Deposed {
         cluster: String,
@@ -36,7 +37,7 @@ pub enum Error {
         leader: String,
     },
     /// An object is corrupt, or was encrypted with another key.
-    #[error("{name} cannot be read: {reason}")]
+    #[error("could not read {name}: {reason}")]
     Damaged {
         /// Name of the damaged object.
         name: String,
@@ -44,7 +45,7 @@ pub enum Error {
     },
     /// An object of this name exists with different content. Neither version is touched: names are
     /// used once, so one of the writers is wrong.
-    #[error("{repository}: {name} is there already, with another content")]
+    #[error("{repository}: {name} already exists with different content")]
     Conflict {
         /// The repository's configured address.
         repository: String,

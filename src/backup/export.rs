@@ -19,10 +19,11 @@ pub enum Error {
     /// A repository failed, or an object is damaged in all of them.
     #[error(transparent)]
     Repository(#[from] crate::Error),
-    #[error("there is no backup {0:?}: `hactl backup list` shows their names")]
+    #[error("backup {0:?} does not exist. Hint: run `hactl backup list`")]
     UnknownBackup(String),
     #[error(
-        "the repositories do not have all WAL from {from} to {to} on timeline {timeline}; they have {available}"
+        "the repositories do not have all WAL from {from} to {to} on timeline {timeline} \
+         (available: {available})"
     )]
     MissingWal {
         /// The first LSN of the requested WAL export.
@@ -36,7 +37,7 @@ pub enum Error {
     /// The backup's configuration files cannot be converted for a standalone server.
     #[error(transparent)]
     Configuration(#[from] quorate_postgres::data_dir::standalone::Error),
-    #[error("cannot write the export: {0}")]
+    #[error("could not write the export: {0}")]
     Output(#[source] io::Error),
 }
 

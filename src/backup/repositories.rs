@@ -139,11 +139,15 @@ impl Repositories {
     pub fn open(configs: &[RepositoryConfig], write_quorum: usize) -> Result<Self, Error> {
         let mut problems = problems(configs);
         if configs.is_empty() {
-            problems.push("there is no site: name one with its `address`".to_owned());
+            problems.push(
+                "no backup repository is configured: add [[backup.repository]] with an `address`"
+                    .to_owned(),
+            );
         } else if write_quorum == 0 || write_quorum > configs.len() {
             let count = configs.len();
             problems.push(format!(
-                "`write_sites = {write_quorum}`: set a number from 1 to {count}, as there are sites"
+                "`write_repositories = {write_quorum}` is out of range: set a value from 1 to \
+                 {count}, the number of repositories"
             ));
         }
         if !problems.is_empty() {
@@ -175,7 +179,7 @@ impl Repositories {
     pub fn directory(path: &Path) -> Result<Self, Error> {
         let address = path.display().to_string();
         if !path.is_dir() {
-            return Err(Error::Refused(format!("{address} is no directory: make it first")));
+            return Err(Error::Refused(format!("{address} is not a directory: create it first")));
         }
         Self::open(&[RepositoryConfig { address, ..RepositoryConfig::default() }], 1)
     }
@@ -236,7 +240,9 @@ impl Repositories {
     fn unreachable_error(repository: &Repository) -> StoreError {
         StoreError::new(
             FailureKind::Timeout,
-            repository.failure().unwrap_or_else(|| "it is late".to_owned()),
+            repository
+                .failure()
+                .unwrap_or_else(|| "the repository did not respond in time".to_owned()),
         )
     }
 
@@ -442,7 +448,7 @@ impl Repositories {
             Some(range) if content.len() as u64 != range.end.saturating_sub(range.start) => {
                 Err(Error::Damaged {
                     name: name.to_owned(),
-                    reason: "it is shorter than it was".to_owned(),
+                    reason: "the object is truncated".to_owned(),
                 })
             }
             _ => open(content),
@@ -604,7 +610,7 @@ impl Repositories {
                 false => {
                     let index =
                         self.repositories.iter().position(|other| std::ptr::eq(other, repository));
-                    self.admit(index.expect("it is one of these repositories")).await?;
+                    self.admit(index.expect("the repository belongs to this set")).await?;
                     repository.remove(names).await
                 }
             }

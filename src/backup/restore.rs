@@ -39,16 +39,16 @@ use crate::{Cipher, Repositories};
 pub enum Error {
     #[error(transparent)]
     Repository(#[from] crate::Error),
-    #[error("there is no backup {0}")]
+    #[error("backup {0} does not exist")]
     UnknownBackup(String),
     /// The target directory is unsuitable for this backup.
-    #[error("{} cannot be restored to: {reason}", path.display())]
+    #[error("cannot restore to {}: {reason}", path.display())]
     InvalidTarget { path: PathBuf, reason: String },
     /// A file cannot be written or read.
     #[error("{}: {reason}", path.display())]
     File { path: PathBuf, reason: io::Error },
     /// The restore was canceled.
-    #[error("the restore was given up")]
+    #[error("the restore was canceled")]
     Canceled,
 }
 

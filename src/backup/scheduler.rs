@@ -48,8 +48,8 @@ pub use self::refresh::{SchedulerSignals, archive_target, request_refresh};
 pub use self::settings::BackupPolicy;
 use self::survey::BackupFailure;
 use self::survey_schedule::SurveySchedule;
-pub use crate::member::BackupMember;
-pub use crate::repositories::{OpenRepository, RepositoryWatch};
+use crate::member::BackupMember;
+use crate::repositories::{OpenRepository, RepositoryWatch};
 use crate::test_restore::Verification;
 use crate::wal::now;
 use crate::{Error, Repositories};
@@ -79,7 +79,7 @@ pub type OnDeposedFn = Arc<dyn Fn(BackupMember, String) -> BoxFuture<'static, ()
 enum SchedulerError {
     #[error(transparent)]
     Repository(#[from] Error),
-    #[error("PostgreSQL does not answer: {0}")]
+    #[error("could not query PostgreSQL: {0}")]
     Server(#[from] connection::Error),
 }
 
@@ -196,7 +196,7 @@ impl BackupScheduler {
                 }
                 // The agent reports problems of the server.
                 SchedulerError::Server(error) => {
-                    debug!(%error, "PostgreSQL is not asked");
+                    debug!(%error, "could not query PostgreSQL; retrying");
                     self.drain().await;
                 }
             }

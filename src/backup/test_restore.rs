@@ -98,11 +98,11 @@ impl TestRestoreRecord {
     /// The record could not be stored.
     pub async fn create(&self, repositories: &Repositories, cipher: &Cipher) -> Result<(), Error> {
         let name = self.name();
-        let text = serde_json::to_vec(self).expect("it has texts and numbers only");
+        let text = serde_json::to_vec(self).expect("the record has only strings and numbers");
         repositories.create(&name, cipher.encrypt(&name, &text).into()).await?;
         // The record is stored. Old records that cannot be removed now are removed next time.
         if let Err(error) = remove_old(&repositories.skip_unreachable(), cipher).await {
-            tracing::warn!(%error, "old test restore records stay");
+            tracing::warn!(%error, "could not remove old test restore records");
         }
         Ok(())
     }
@@ -246,7 +246,7 @@ pub fn evaluate(
     let newer_backup = newest.filter(|newest| newest.began > last.began);
     let is_first_failure = records.iter().rev().nth(1).is_none_or(|before| before.damage.is_none());
     let next = match (is_first_failure, newer_backup.is_some()) {
-        (true, false) => "a full base backup is taken next",
+        (true, false) => "a full base backup will be taken next",
         (true, true) => "a full base backup was taken and will be tested",
         (false, _) => {
             "the previous test restore failed too, so the data itself may be damaged: run pg_amcheck on each member"

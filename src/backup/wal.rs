@@ -76,8 +76,8 @@ pub fn open_history(
 ) -> Result<Bytes, Error> {
     let damaged =
         |reason: &str| Error::Damaged { name: name.to_owned(), reason: reason.to_owned() };
-    let object = str::from_utf8(object).map_err(|_| damaged("it is not a history file"))?;
-    let lines = object.strip_suffix('\n').ok_or_else(|| damaged("it is truncated"))?;
+    let object = str::from_utf8(object).map_err(|_| damaged("not a timeline history file"))?;
+    let lines = object.strip_suffix('\n').ok_or_else(|| damaged("the object is truncated"))?;
     let (text, last) = object.split_at(lines.rfind('\n').map_or(0, |at| at + 1));
     let (text, signature) = match last.strip_prefix(SIGNATURE_PREFIX) {
         Some(signature) => (text, signature.strip_suffix('\n')),
@@ -85,15 +85,15 @@ pub fn open_history(
     };
     match (repositories.keys(), signature) {
         (Some(keys), Some(signature)) if !keys.verify(name, text.as_bytes(), signature) => {
-            return Err(damaged("its signature does not match"));
+            return Err(damaged("the signature does not match"));
         }
         (Some(keys), None) if !keys.allows_unsigned(name, text.as_bytes()) => {
-            return Err(damaged("its signature is missing"));
+            return Err(damaged("the signature is missing"));
         }
         _ => {}
     }
     let number = name.rsplit('/').next().and_then(|last| u32::from_str_radix(last, 16).ok());
-    let timeline = Timeline(number.ok_or_else(|| damaged("its name is not a timeline ID"))?);
+    let timeline = Timeline(number.ok_or_else(|| damaged("the name is not a timeline ID"))?);
     TimelineHistory::parse(timeline, text).map_err(|error| damaged(&error.to_string()))?;
     Ok(Bytes::copy_from_slice(text.as_bytes()))
 }
@@ -120,7 +120,7 @@ async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Re
         Ok(Some(stored)) if ends(&stored) == ends(own) => Ok(()),
         Ok(_) => repositories.create(&name, object).await,
         Err(error @ Error::Damaged { .. }) => {
-            warn!(%error, "replacing the timeline history in the repositories");
+            warn!(%error, "replacing a damaged timeline history file in the repositories");
             repositories.overwrite(&name, &object).await
         }
         Err(error) => Err(error),
@@ -455,7 +455,7 @@ mod tests {
         );
         let mut fetcher = fetcher.await.unwrap();
         let error = fetcher.get(&segment_name(3)).await.unwrap_err().to_string();
-        assert!(error.contains("no log from 0/3003E8 to 0/500000"), "{error}");
+        assert!(error.contains("no WAL from 0/3003E8 to 0/500000"), "{error}");
         // A fetcher that is cut at the gap returns all WAL before it, and none after it.
         let mut fetcher = fetcher.cut_at(Some(Lsn(3 * MIB + 1000)));
         let wal = std::fs::read(fetcher.get(&segment_name(3)).await.unwrap().unwrap()).unwrap();
@@ -509,7 +509,7 @@ mod tests {
         let mut fetcher = fetcher.unwrap();
         assert!(fetcher.get(&segment_name(2)).await.unwrap().is_some());
         let error = fetcher.get(&segment_name(3)).await.unwrap_err().to_string();
-        assert!(error.contains("no log from 0/300000 to 0/400000"), "{error}");
+        assert!(error.contains("no WAL from 0/300000 to 0/400000"), "{error}");
         assert!(fetcher.get(&segment_name(4)).await.unwrap().is_some());
     }
 }

@@ -49,10 +49,10 @@ impl ErrorResponse {
     /// The client did not use TLS, which is required. `has_certificate` says whether the proxy can
     /// offer TLS.
     pub fn tls_required(has_certificate: bool) -> Self {
-        let message = "this proxy takes encrypted connections only";
+        let message = "this proxy accepts only TLS connections";
         let hint = match has_certificate {
-            true => "Connect with sslmode=require, or with more.",
-            false => "It has no certificate now: its log says why.",
+            true => "Connect with sslmode=require or a stricter mode.",
+            false => "The proxy has no usable TLS certificate: check its log.",
         };
         Self::new("28000", message, hint)
     }
@@ -60,9 +60,13 @@ impl ErrorResponse {
     /// The client supports channel binding but was told that the proxy does not: a possible
     /// downgrade attack.
     pub fn channel_binding_downgrade() -> Self {
-        let message =
-            "the client can bind its login to the connection, and was told that this proxy cannot";
-        Self::new("28000", message, "Somebody may stand between the two.")
+        let message = "SCRAM channel binding negotiation error: the client supports channel binding, but \
+             was told that this proxy does not";
+        Self::new(
+            "28000",
+            message,
+            "The connection may have been intercepted by a man in the middle.",
+        )
     }
 
     /// Builds the error for a client that exceeds a connection limit of the proxy.
@@ -73,33 +77,37 @@ impl ErrorResponse {
     /// Builds the error for a client session for which the proxy has no PostgreSQL server
     /// available.
     pub fn no_server(message: String) -> Self {
-        Self::new("57P03", message, "Try again: the cluster heals by itself where it can.")
+        Self::new(
+            "57P03",
+            message,
+            "Retry the connection. If the error persists, run `hactl status`.",
+        )
     }
 
     /// The session's server is no longer the primary.
     pub fn primary_changed(message: String) -> Self {
-        Self::new("57P01", message, "Connect anew: you are led to the new primary.")
+        Self::new("57P01", message, "Reconnect to be routed to the current primary.")
     }
 
     /// The server of a read-only session is no longer a standby.
     pub fn no_longer_standby(message: String) -> Self {
-        Self::new("57P01", message, "Connect anew: you are led to a standby.")
+        Self::new("57P01", message, "Reconnect to be routed to a standby.")
     }
 
     pub fn shutting_down() -> Self {
-        Self::new("57P01", "the proxy is being stopped", "Connect anew.")
+        Self::new("57P01", "the proxy is shutting down", "Reconnect.")
     }
 
     /// Builds the error that tells a client that it is unknown whether its transaction committed.
     pub fn commit_outcome_unknown(message: String) -> Self {
-        let hint = "Check whether it was committed before you repeat it.";
+        let hint = "Check whether the transaction was committed before you retry it.";
         Self::new("08007", message, hint)
     }
 
     /// The transaction was lost in a change of primary. The session continues.
     pub fn transaction_lost() -> Self {
-        let message = "the primary has changed, and this transaction is lost";
-        Self::new("40001", message, "Repeat the transaction.")
+        let message = "the transaction was aborted because the primary changed";
+        Self::new("40001", message, "Retry the transaction.")
     }
 
     /// Builds the error for a query that was canceled while it waited in the proxy for a server

@@ -50,23 +50,26 @@ const OOM_SCORE: &str = "500";
 /// Error from starting the proxy process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{}: has no section [proxy]: add one, with [[proxy.cluster]]", file.display())]
+    #[error("{}: section [proxy] is missing. Hint: add it, with at least one [[proxy.cluster]]", file.display())]
     NoProxy { file: PathBuf },
     /// The control API client cannot be created.
     #[error(transparent)]
     Client(#[from] quorate_client::Error),
     /// The API token or the CA certificate is invalid.
-    #[error("key or authority: {0}")]
+    #[error("invalid API token or CA certificate: {0}")]
     Credentials(String),
     /// A reload would replace a proxy that has routes with one that has none.
-    #[error("endpoints: no leader there says where the servers are: correct them, or reload later")]
+    #[error(
+        "could not get routes from a Raft leader at `endpoints`. Hint: correct the option, or \
+         reload when the control plane is reachable"
+    )]
     NoRoutes,
     #[error(transparent)]
     Start(#[from] StartError),
     /// The handover from the previous proxy failed.
     #[error(transparent)]
     Lock(#[from] HandoverError),
-    #[error("signals cannot be received: {0}")]
+    #[error("could not install signal handlers: {0}")]
     Signals(std::io::Error),
 }
 
@@ -229,7 +232,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     for cluster in &settings.clusters {
         let [rw, ro] =
             [cluster.rw, cluster.ro].map(|a| a.map(|a| a.to_string()).unwrap_or_default());
-        info!(cluster = cluster.name, rw, ro, "clients are led to PostgreSQL");
+        info!(cluster = cluster.name, rw, ro, "listening for client connections");
     }
     let mut successor = None;
     let reloads = async {
@@ -249,7 +252,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         drop(lock);
         info!(
             clients = proxy.client_count(),
-            "no more clients are taken; those that are there go on"
+            "stopped accepting connections; waiting for clients to disconnect"
         );
         tokio::select! {
             () = proxy.wait_until_empty() => {}
@@ -267,6 +270,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
 /// Makes the proxy the first process that the kernel kills when memory runs out.
 fn raise_oom_score() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
-        warn!(%error, "where memory runs out, the proxy is not the first to end");
+        warn!(%error, "could not raise the OOM score of the proxy; the kernel may kill another process \
+             first");
     }
 }

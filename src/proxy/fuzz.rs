@@ -29,15 +29,15 @@ pub fn fuzz_startup(bytes: &[u8]) {
         // The normalized startup packet must parse, and normalizing it again must not change it.
         let startup = PooledStartup::new(&start);
         let Ok(StartupPacket::Startup(again)) = startup::parse(&startup.start.raw) else {
-            panic!("a server does not take what it is begun with: {:?}", startup.start)
+            panic!("the normalized startup packet does not parse: {:?}", startup.start)
         };
         assert_eq!((&again.user, &again.raw), (&start.user, &PooledStartup::new(&again).start.raw));
     }
     let mut available = 0;
     while let ProxyHeader::Incomplete(more) = proxy_protocol::parse_header(&bytes[..available]) {
-        assert!(more > 0, "it waits for nothing");
+        assert!(more > 0, "an incomplete header needs more bytes");
         available += more;
-        assert!(available <= 5000, "a header has no end");
+        assert!(available <= 5000, "the header length is unbounded");
         if available > bytes.len() {
             break;
         }
@@ -54,7 +54,7 @@ pub fn fuzz_startup(bytes: &[u8]) {
         if let Some(verifier) = ScramVerifier::parse(stored)
             && let Ok((exchange, _)) = ScramServer::start(verifier, &text, None)
         {
-            assert!(exchange.verify_proof(&text).is_err(), "nobody has proved anything");
+            assert!(exchange.verify_proof(&text).is_err(), "an arbitrary proof was accepted");
         }
     }
     let _ = (
@@ -75,12 +75,20 @@ pub fn fuzz_sql(text: &[u8]) {
         )
     };
     let analysis = analyze(text);
-    assert_eq!(analysis, analyze(&text.to_ascii_uppercase()), "letters of another size");
-    assert_eq!(analysis, analyze(&[b" \n", text, b" "].concat()), "with blanks around it");
+    assert_eq!(
+        analysis,
+        analyze(&text.to_ascii_uppercase()),
+        "the analysis depends on letter case"
+    );
+    assert_eq!(
+        analysis,
+        analyze(&[b" \n", text, b" "].concat()),
+        "the analysis depends on surrounding whitespace"
+    );
     if analysis.2 == ReadClass::Query {
         assert!(
             !analysis.0.changes_session && !analysis.0.commits,
-            "it only reads, and changes something"
+            "a read-only query has side effects"
         );
     }
     let mut tracker = SessionTracker::default();

@@ -30,7 +30,7 @@ pub(crate) struct MessageStream<S = Stream> {
 }
 
 fn protocol_error() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "this is not the protocol of PostgreSQL")
+    io::Error::new(io::ErrorKind::InvalidData, "invalid PostgreSQL protocol message")
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> MessageStream<S> {

@@ -223,7 +223,7 @@ async fn admit_client(
             startup,
             Established { server, registration: open, backend: target, cancel_key: key, keys },
         )) => {
-            debug!(cluster, client = %address, user = startup.user, server = target.name, "a client is in");
+            debug!(cluster, client = %address, user = startup.user, server = target.name, "client connected");
             let guard = CommitGuard::new(port, &startup, keys.as_ref());
             let mut relay = Relay::new(client, server, guard, open.control.clone());
             relay.watermark = port.cluster.user_watermark(&startup);
@@ -298,8 +298,10 @@ async fn connect_and_authenticate(
                 match timeout(port.login_timeout, authentication).await {
                     Ok(authenticated) => authenticated,
                     Err(_) => {
-                        let message =
-                            format!("the login took over {} ms", port.login_timeout.as_millis());
+                        let message = format!(
+                            "authentication timed out after {} ms",
+                            port.login_timeout.as_millis()
+                        );
                         return Err(ErrorResponse::protocol_violation(message).into());
                     }
                 }
@@ -312,7 +314,7 @@ async fn connect_and_authenticate(
                 if port.kind == PortKind::Rw && authenticated.keys.is_some() =>
             {
                 Err(LoginFailure::TryNextServer(
-                    "it does not take writes by its own word".to_owned(),
+                    "the server reports that it does not accept writes".to_owned(),
                 ))
             }
             _ => Ok(authenticated),
@@ -320,8 +322,8 @@ async fn connect_and_authenticate(
         match authenticated {
             Ok(authenticated) => return Ok((authenticated, target)),
             Err(LoginFailure::TryNextServer(reason)) => {
-                debug!(server = target.name, why = %reason, "a server cannot be had");
-                last_error = Some(format!("{} cannot be had: {reason}", target.name));
+                debug!(server = target.name, %reason, "server is not available");
+                last_error = Some(format!("{} is not available: {reason}", target.name));
                 match port.kind {
                     PortKind::Rw if Instant::now() + RETRY_BACKOFF >= deadline => {
                         return Err(no_server_error(port, last_error).into());
@@ -338,16 +340,17 @@ async fn connect_and_authenticate(
 pub(crate) fn no_server_error(port: &ProxyPort, last_error: Option<String>) -> ErrorResponse {
     let (name, snapshot) = (&port.cluster.settings.name, port.cluster.snapshot());
     let reason = match snapshot.cluster.primary_isolated {
-        true => "the primary is cut off from its controllers and standbys".to_owned(),
+        true => "the primary cannot reach its controllers and standbys".to_owned(),
         false => last_error.unwrap_or_else(|| snapshot.cluster.no_primary_reason()),
     };
     let what = match port.kind {
-        PortKind::Rw => "takes writes",
+        PortKind::Rw => "accepts writes",
         PortKind::Ro => "serves reads",
     };
     let (epoch, wait) = (snapshot.cluster.epoch, port.wait_timeout.as_millis());
-    let text =
-        format!("no server of cluster {name} {what} (epoch {epoch}): {reason}; waited {wait} ms");
+    let text = format!(
+        "no server of cluster {name} {what} (timeline {epoch}): {reason}; waited {wait} ms"
+    );
     ErrorResponse::no_server(text)
 }
 
@@ -422,16 +425,19 @@ async fn complete_startup(
     match (port.kind, role) {
         (PortKind::Rw, ServerRole::Standby) => {
             let text =
-                format!("{name} is a standby by its own word, and was said to be the primary");
+                format!("{name} was expected to be the primary, but reports that it is a standby");
             return Err(ErrorResponse::no_server(text).into());
         }
         (PortKind::Rw, ServerRole::WritesHeld) => {
-            return Err(ErrorResponse::no_server(format!("{name} does not take writes yet")).into());
+            return Err(
+                ErrorResponse::no_server(format!("{name} does not accept writes yet")).into()
+            );
         }
         (PortKind::Ro, ServerRole::Primary | ServerRole::WritesHeld) if target.epoch.is_none() => {
-            return Err(
-                ErrorResponse::no_server(format!("{name} is no standby by its own word")).into()
-            );
+            return Err(ErrorResponse::no_server(format!(
+                "{name} was expected to be a standby, but reports that it is a primary"
+            ))
+            .into());
         }
         _ => {}
     }
@@ -498,7 +504,8 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 // The standby was promoted, so the session now belongs to that epoch.
                 if port.cluster.settings.primary_reads == PrimaryReads::Never {
                     let name = &session.backend.name;
-                    let text = format!("{name} is primary now, and primary_reads is \"never\"");
+                    let text =
+                        format!("{name} was promoted to primary, and primary_reads is \"never\"");
                     increment(&port.cluster.counters.ended);
                     return session
                         .relay

@@ -23,7 +23,7 @@ pub const REPORTED_SESSIONS_MAX: usize = 30;
 
 /// Why a session with outdated credentials cannot move to the next primary.
 const CREDENTIALS_OUTDATED: &str =
-    "its password has changed or expired, so the proxy cannot log in for it again";
+    "its password has changed or expired, so the proxy cannot log in again on its behalf";
 
 /// Reference point for the timestamps in session statuses.
 static CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);

@@ -167,7 +167,10 @@ impl Stream {
         let Self::Plain(stream) = self else { return Ok(self) };
         let stream = certificate.acceptor.accept(stream).await?;
         if require_alpn && stream.get_ref().1.alpn_protocol() != Some(ALPN_PROTOCOL) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it does not name PostgreSQL"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "direct TLS connection without the ALPN protocol \"postgresql\"",
+            ));
         }
         let (stream, end_point) = (stream.into(), certificate.channel_binding.clone());
         Ok(Self::Tls(Box::new(TlsConnection { stream, end_point, is_trusted: true })))

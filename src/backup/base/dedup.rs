@@ -42,7 +42,7 @@ impl PackTable {
         if let Some(number) = self.numbers.get(id) {
             return *number;
         }
-        let number = u32::try_from(self.all.len()).expect("so many packs fit nowhere");
+        let number = u32::try_from(self.all.len()).expect("the number of packs fits in u32");
         self.all.push(Pack { id: id.to_owned(), bytes: 0, contents: None, needs: Vec::new() });
         self.numbers.insert(id.to_owned(), number);
         number
@@ -77,7 +77,7 @@ impl DedupIndex {
                 Ok(Some(manifest)) => dedup.add_manifest(manifest, &stored, &mut packs),
                 Ok(None) => {}
                 Err(error @ Error::Damaged { .. }) => {
-                    warn!(%error, "the next backup is a full one")
+                    warn!(%error, "could not read the previous backup's manifest; taking a full backup")
                 }
                 Err(error) => return Err(error),
             }
@@ -103,7 +103,9 @@ impl DedupIndex {
                     dedup.add_pack(&contents, packs.index_of(&contents.packs[0]));
                 }
                 Ok(_) => {}
-                Err(error) => warn!(%error, "what it has is written once more"),
+                Err(error) => {
+                    warn!(%error, "could not read a pack of an interrupted backup; uploading its data again")
+                }
             }
         }
         Ok((dedup, packs))

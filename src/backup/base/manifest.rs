@@ -78,8 +78,9 @@ impl BackupSummary {
         let more = if self.damaged.len() > PAGES_LISTED_MAX { " and more" } else { "" };
         let member = self.label.strip_prefix("quorate ").unwrap_or(&self.label);
         Some(format!(
-            "backup {} of member {member} has wrong checksums in {pages}{more}: look at the disk of that member, give \
-             it new data with `hactl reinit`, and take another backup",
+            "backup {} of member {member} has checksum failures in {pages}{more}. Hint: check \
+             the disk of {member}, re-clone it with `hactl reinit {member}`, then run `hactl \
+             backup now`",
             self.id
         ))
     }
@@ -236,7 +237,8 @@ impl Manifest {
     /// Too few repositories stored it.
     pub async fn create(&self, repositories: &Repositories, cipher: &Cipher) -> Result<(), Error> {
         let id = &self.summary.id;
-        let json = |value: serde_json::Result<Vec<u8>>| value.expect("these types can be written");
+        let json =
+            |value: serde_json::Result<Vec<u8>>| value.expect("the manifest is serializable");
         let summary = cipher.encrypt(&name(id), &json(serde_json::to_vec(&self.summary)));
         let list = cipher.encrypt(&list_name(id), &json(serde_json::to_vec(&self.list)));
         let length = u32::try_from(summary.len()).expect("a summary is short");
@@ -271,7 +273,7 @@ fn decrypt_manifest<L: DeserializeOwned>(
     id: &str,
     object: &[u8],
 ) -> Result<(BackupSummary, L), Error> {
-    let (summary, rest) = split(object).ok_or_else(|| damaged(id, "it is too short"))?;
+    let (summary, rest) = split(object).ok_or_else(|| damaged(id, "the object is truncated"))?;
     let summary = decrypt_summary(cipher, id, summary)?;
     let list = cipher.decrypt(&list_name(id), rest, LIST_BYTES_MAX)?;
     Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
@@ -401,6 +403,6 @@ async fn read_summary(
         return Ok(Some(summary));
     }
     // The summary is longer than the first read.
-    let whole = |all| open(all)?.ok_or_else(|| damaged(id, "it is too short"));
+    let whole = |all| open(all)?.ok_or_else(|| damaged(id, "the object is truncated"));
     repositories.read_as(&object.name, None, whole).await
 }

@@ -71,7 +71,8 @@ impl<'a> PackWriter<'a> {
 
     /// Compresses and encrypts data blocks, and appends them to the pack as one frame.
     pub fn add_frame(&mut self, plain: &[u8]) -> Frame {
-        let at = u32::try_from(self.bytes.len()).expect("a pack is closed long before");
+        let at =
+            u32::try_from(self.bytes.len()).expect("a pack is closed long before u32 overflows");
         let encrypted = self.cipher.encrypt(&frame_name(&self.packs[0], at), plain);
         self.bytes.extend_from_slice(&encrypted);
         Frame {
@@ -97,7 +98,7 @@ impl<'a> PackWriter<'a> {
         part.write(&mut self.lists);
         self.lengths.push(self.lists.len() - before);
         self.plain += part.bytes as usize;
-        u32::try_from(self.lengths.len() - 1).expect("a pack is closed long before")
+        u32::try_from(self.lengths.len() - 1).expect("a pack is closed long before u32 overflows")
     }
 
     pub fn is_empty(&self) -> bool {
@@ -170,7 +171,7 @@ impl PackContents {
         let part = part.filter(|part| {
             part.blocks.iter().all(|block| (block.frame.pack as usize) < self.packs.len())
         });
-        part.ok_or_else(|| damaged(&self.packs[0], "its contents are not those of a pack"))
+        part.ok_or_else(|| damaged(&self.packs[0], "invalid table of contents"))
     }
 }
 
@@ -185,7 +186,7 @@ pub async fn list(repositories: &Repositories) -> Result<BTreeMap<String, u64>, 
         Ok(found) => found,
         Err(error) => {
             let (reachable, _) = repositories.reachable().await?;
-            warn!(%error, "the backup goes on without it");
+            warn!(%error, "could not list the packs of a repository; continuing the backup without it");
             reachable.list("pack", "").await?
         }
     };
@@ -201,7 +202,7 @@ pub async fn read<T>(
     decode: impl Fn(Bytes) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let found = repositories.read_as(&name(id), Some(range), decode).await?;
-    found.ok_or_else(|| damaged(id, "no site has it"))
+    found.ok_or_else(|| damaged(id, "the object is missing from every repository"))
 }
 
 /// Decrypts and decompresses a frame, a group of data blocks in a backup pack.
@@ -223,17 +224,18 @@ pub async fn contents(
     bytes: u64,
     offset: Option<u64>,
 ) -> Result<PackContents, Error> {
-    let end =
-        bytes.checked_sub(TRAILER_BYTES as u64).ok_or_else(|| damaged(id, "it is too short"))?;
+    let end = bytes
+        .checked_sub(TRAILER_BYTES as u64)
+        .ok_or_else(|| damaged(id, "the object is truncated"))?;
     let offset = match offset {
         Some(offset) => offset,
         None => {
             let tail = read(repositories, id, end..bytes, Ok).await?;
-            u64::from_le_bytes(tail[..].try_into().expect("that many were read"))
+            u64::from_le_bytes(tail[..].try_into().expect("the whole trailer was read"))
         }
     };
     if offset >= end || end - offset > CONTENTS_BYTES_MAX as u64 {
-        return Err(damaged(id, "its end does not say where its contents begin"));
+        return Err(damaged(id, "invalid table of contents offset in the trailer"));
     }
     read(repositories, id, offset..end, |encrypted| decrypt_contents(cipher, id, &encrypted)).await
 }
@@ -245,8 +247,7 @@ pub fn decrypt_contents(
     encrypted: &[u8],
 ) -> Result<PackContents, Error> {
     let plain = cipher.decrypt(&contents_name(id), encrypted, CONTENTS_BYTES_MAX)?;
-    PackContents::parse(id, plain)
-        .ok_or_else(|| damaged(id, "its contents are not those of a pack"))
+    PackContents::parse(id, plain).ok_or_else(|| damaged(id, "invalid table of contents"))
 }
 
 #[cfg(test)]

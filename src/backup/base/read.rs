@@ -48,7 +48,7 @@ pub fn part(file: &File, offset: u64, into: &mut [u8; PART_BYTES]) -> io::Result
 
 /// Allocates a buffer for one file part, the unit in which a backup reads files.
 pub fn part_buffer() -> Box<[u8; PART_BYTES]> {
-    vec![0; PART_BYTES].into_boxed_slice().try_into().expect("it has this length")
+    vec![0; PART_BYTES].into_boxed_slice().try_into().expect("the buffer has PART_BYTES bytes")
 }
 
 /// Verifies the checksums of the pages in `content`, which was read at `offset`. Torn pages are

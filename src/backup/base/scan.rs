@@ -75,7 +75,7 @@ pub struct DataDirListing {
 
 /// Failure to read a file or directory.
 #[derive(Debug, thiserror::Error)]
-#[error("{} cannot be read: {why}", path.display())]
+#[error("could not read {}: {why}", path.display())]
 pub struct ReadError {
     pub path: PathBuf,
     pub why: io::Error,
@@ -189,7 +189,7 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
                 && !is_readable(&at, &metadata)
             {
                 // Such as `lost+found`. The server cannot depend on what its user cannot read.
-                warn!(path = %at.display(), "left out of the backup: PostgreSQL's user cannot read it");
+                warn!(path = %at.display(), "skipping a path that the PostgreSQL user cannot read");
                 continue;
             }
             let (mode, name) =

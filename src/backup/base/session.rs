@@ -69,14 +69,16 @@ async fn with_timeout<T>(
             Some(db_error) => db_error.message().to_owned(),
             None => error.to_string(),
         })),
-        Err(_) => Err(Error::Server(format!("no answer within {} s", limit.as_secs()))),
+        Err(_) => Err(Error::Server(format!("timed out after {} s", limit.as_secs()))),
     }
 }
 
 fn column<T: std::str::FromStr>(row: &Row, nth: usize) -> Result<T, Error> {
     let text = row.try_get::<_, Option<&str>>(nth).ok().flatten();
     let value = text.and_then(|text| text.parse().ok());
-    value.ok_or_else(|| Error::Server(format!("unexpected {text:?} in column {nth} of an answer")))
+    value.ok_or_else(|| {
+        Error::Server(format!("unexpected value {text:?} in column {nth} of a query result"))
+    })
 }
 
 /// Returns the first word of a field of `backup_label`.
@@ -151,7 +153,7 @@ impl<'a> BackupSession<'a> {
         let start = label_field(&label, "START WAL LOCATION").and_then(|text| text.parse().ok());
         let timeline = label_field(&label, "START TIMELINE").and_then(|text| text.parse().ok());
         let (Some(start), Some(timeline)) = (start, timeline) else {
-            return Err(Error::Server(format!("the label of the backup is not one: {label:?}")));
+            return Err(Error::Server(format!("invalid backup label: {label:?}")));
         };
         let sql = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8::text, \
                    txid_snapshot_xmax(txid_current_snapshot())::text, \

@@ -167,7 +167,7 @@ impl BackupRun {
             self.runtime.block_on(self.pack_cache.get(&self.repositories, &self.cipher, &pack));
         let part =
             contents.and_then(|contents| Ok((contents.packs.clone(), contents.part(slot.1)?)));
-        let part = part.inspect_err(|error| warn!(%error, "what it has is written once more"));
+        let part = part.inspect_err(|error| warn!(%error, "could not read a pack of an earlier backup; uploading its data again"));
         part.ok().map(|(packs, part)| (slot, packs, part))
     }
 
@@ -210,7 +210,7 @@ impl BackupRun {
         let content = loop {
             match self.read(path, 0, &mut buffer)? {
                 None | Some([]) => {
-                    return Err(Error::Server("its control file is gone".to_owned()));
+                    return Err(Error::Server("the control file is missing or empty".to_owned()));
                 }
                 Some(content) if content == before => break before,
                 Some(content) => before = content.to_vec(),

@@ -61,9 +61,10 @@ pub(crate) fn validate(
             wal::open_history(&repo.repositories, name, content)?;
             Ok(ValidObject::Other)
         }
-        ("key", _) if repo.keys.is_intact(name, content) == Some(false) => {
-            Err(Error::Damaged { name: name.to_owned(), reason: "it has changed".to_owned() })
-        }
+        ("key", _) if repo.keys.is_intact(name, content) == Some(false) => Err(Error::Damaged {
+            name: name.to_owned(),
+            reason: "the key object is corrupt or was modified".to_owned(),
+        }),
         (folder, _) if is_encrypted(folder) => {
             cipher.decrypt(name, content, CONTROL_BYTES_MAX).map(|_| ValidObject::Other)
         }
@@ -81,7 +82,7 @@ fn is_encrypted(folder: &str) -> bool {
 fn truncated(id: &str) -> Error {
     Error::Damaged {
         name: pack::name(id),
-        reason: "it is truncated, or its end has changed".to_owned(),
+        reason: "the object is truncated, or its trailer is corrupt".to_owned(),
     }
 }
 

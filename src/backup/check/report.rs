@@ -120,12 +120,14 @@ impl RepositoryReport {
     pub fn summary(&self) -> Option<String> {
         let Self { repository, damaged, missing, repaired, unrepaired, .. } = self;
         if let Some(error) = &self.error {
-            return Some(format!("repository {repository} could not be checked: {error}"));
+            return Some(format!("could not check repository {repository}: {error}"));
         }
         let example = self.findings.iter().find(|finding| finding.repaired == (*unrepaired == 0));
-        let example = example.map_or_else(String::new, |one| format!(" (such as {})", one.object));
+        let example =
+            example.map_or_else(String::new, |one| format!(" (for example {})", one.object));
+        let objects = if *missing == 1 { "object" } else { "objects" };
         let found = format!(
-            "repository {repository}: {damaged} damaged and {missing} missing objects{example}"
+            "repository {repository}: {damaged} damaged and {missing} missing {objects}{example}"
         );
         match (repaired, unrepaired) {
             (0, 0) => None,
@@ -168,12 +170,14 @@ impl CheckReport {
         let first = self.lost.first()?;
         let objects = match self.lost.len() - 1 {
             0 => format!("{first} is"),
+            1 => format!("{first} and 1 more object are"),
             more => format!("{first} and {more} more objects are"),
         };
         let backups: Vec<_> = self.broken_backups.iter().map(String::as_str).collect();
         let backups = match backups[..] {
             [] => String::new(),
-            _ => format!(" (needed by backup {})", backups.join(", ")),
+            [one] => format!(" (needed by backup {one})"),
+            _ => format!(" (needed by backups {})", backups.join(", ")),
         };
         Some(format!("{objects} damaged or missing in every repository{backups}"))
     }
@@ -201,7 +205,7 @@ impl CheckReport {
     ) -> Result<(), Error> {
         let older = test_restore::check_names(&repo.repositories).await?;
         let name = test_restore::check_name(self.ended, older.last());
-        let json = serde_json::to_vec(self).expect("it has only strings and numbers");
+        let json = serde_json::to_vec(self).expect("the report has only strings and numbers");
         let encrypted = repo.cipher.encrypt(&name, &json).into();
         for index in repositories {
             repo.repositories.repair_copy(*index, &name, &encrypted).await?;

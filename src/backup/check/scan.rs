@@ -118,9 +118,9 @@ impl<'a> Scan<'a> {
                 Ok(Some(text)) if names_cluster(&text) => one.is_ours = true,
                 Ok(text) => {
                     let problem = text.map_or(CopyProblem::Missing, |_| CopyProblem::Damaged);
-                    let reason = "the location may be empty or belong to something else, so nothing \
-                               is written there. Check its address and its mount, or run \
-                               `hactl backup accept-repository`";
+                    let reason = "the location may be empty or belong to something else, so writes to it \
+                         are suspended. Check its `address` and that it is mounted, or run \
+                         `hactl backup accept-repository`";
                     one.record(IDENTITY, CopyState::Bad(problem, reason.to_owned()));
                 }
                 Err(error) => one.record(IDENTITY, CopyState::Unknown(error)),

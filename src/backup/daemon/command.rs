@@ -95,7 +95,7 @@ impl CommandJob {
             (self.status_file.clone(), serde_json::to_string(result).unwrap_or_default());
         let written = spawn_blocking(move || atomic_file::write(&path, &text, 0o600)).await;
         if let Ok(Err(error)) = written {
-            warn!(%error, file = %self.status_file.display(), "cannot be written");
+            warn!(%error, file = %self.status_file.display(), "could not write the backup status file");
         }
     }
 }
@@ -113,7 +113,9 @@ pub async fn run_scheduler(job: CommandJob) {
     let mut reported = false;
     let mut client = match Client::new(&job.endpoints, REQUEST_TIMEOUT) {
         Ok(client) => client,
-        Err(error) => return warn!(%error, "the command for base backups does not run"),
+        Err(error) => {
+            return warn!(%error, "could not create a control plane client; the external backup command will not run");
+        }
     };
     let (mut none_since, mut delay) = (None, POLL_INTERVAL);
     loop {
@@ -143,14 +145,14 @@ pub async fn run_scheduler(job: CommandJob) {
         if !turns::is_due(&inputs, job.interval, remote.turn, &job.member) {
             continue;
         }
-        info!(cluster = job.cluster, command = job.command, "a base backup by your command");
+        info!(cluster = job.cluster, command = job.command, "running the external backup command");
         (result.since, result.problem) = (Some(now()), None);
         job.write_status(&result).await;
         match job.run(remote.turn).await {
             Ok(()) => result.ended = Some(now()),
             Err(reason) => {
-                warn!(cluster = job.cluster, why = reason, "the command for base backups failed");
-                result.problem = Some(format!("the command for base backups failed: {reason}"));
+                warn!(cluster = job.cluster, reason, "the external backup command failed");
+                result.problem = Some(format!("the external backup command failed: {reason}"));
                 delay = RETRY_BACKOFF;
             }
         }

@@ -34,7 +34,10 @@ pub(super) async fn back_up_revisions(
 ) {
     let mut client = match Client::new(&endpoints, REQUEST_TIMEOUT) {
         Ok(client) => client,
-        Err(error) => return warn!(%error, "the cluster configuration is not backed up"),
+        Err(error) => {
+            return warn!(%error, "could not create a control plane client; the cluster configuration will not be \
+             backed up");
+        }
     };
     let (mut stored_version, mut delay, mut failures) = (None, PRIMARY_INTERVAL, 0_u32);
     loop {

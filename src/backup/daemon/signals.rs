@@ -72,7 +72,9 @@ async fn wait_for_signal(kind: SignalKind) {
 async fn relay_token(cluster: String, endpoints: Vec<String>, token: watch::Sender<Option<u64>>) {
     let mut client = match Client::new(&endpoints, STATUS_TIMEOUT) {
         Ok(client) => client,
-        Err(error) => return warn!(%error, "no control plane client; polling the repositories"),
+        Err(error) => {
+            return warn!(%error, "could not create a control plane client; polling the repositories instead");
+        }
     };
     let mut last_response = Instant::now();
     loop {

@@ -149,7 +149,7 @@ pub(super) async fn run(follower: StandbyClusterTask) {
             warn!(
                 cluster = member.cluster,
                 member = member.name,
-                why = reason,
+                reason,
                 "could not follow the primary cluster"
             );
             follower
@@ -174,7 +174,12 @@ pub(super) fn on_remote_promotion(endpoints: Vec<String>, follows: bool) -> OnDe
                 return;
             }
             let (cluster, requester) = (member.cluster, format!("the promotion in {new_owner}"));
-            warn!(cluster, leader = new_owner, "another data centre leads: the cluster ends here");
+            warn!(
+                cluster,
+                control_plane = new_owner,
+                "the cluster was promoted in another data center; removing it from this control \
+                 plane"
+            );
             let request = v1::RemoveClusterRequest {
                 cluster,
                 force: true,
@@ -186,7 +191,7 @@ pub(super) fn on_remote_promotion(endpoints: Vec<String>, follows: bool) -> OnDe
                 c.remove_cluster(request).await
             };
             if let Err(error) = client.ask(false, &request, call).await {
-                warn!(%error, "the cluster does not end here yet");
+                warn!(%error, "could not remove the cluster from this control plane yet");
             }
         })
     })
@@ -244,8 +249,9 @@ impl StandbyClusterTask {
         let reason =
             &fallback.as_ref().filter(|fallback| fallback.mode != StandbyMode::Reads)?.reason;
         Some(format!(
-            "PostgreSQL does not start with the cluster's settings, so this member serves no reads and a promotion \
-             would be refused: {reason}. Fix the cause, or override the parameter with `hactl config set`"
+            "PostgreSQL does not start with the cluster's parameters, so this member serves no \
+             reads and cannot be promoted: {reason}. Hint: fix the cause, or override the \
+             parameter with `hactl config set`"
         ))
     }
 
@@ -278,7 +284,7 @@ impl StandbyClusterTask {
             atomic_file::write(&path, &text, 0o600)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-            warn!(%error, file = %self.member.status_file.display(), "cannot be written");
+            warn!(%error, file = %self.member.status_file.display(), "could not write the backup status file");
         }
     }
 
@@ -325,7 +331,8 @@ impl StandbyClusterTask {
             .await;
             self.restore_newest_backup(&primary, &user).await?;
         }
-        let (binaries, control) = self.inspect_data(&user).await?.ok_or("the data is gone")?;
+        let (binaries, control) =
+            self.inspect_data(&user).await?.ok_or("the data directory is missing or empty")?;
         let timeline = primary.wal_range.timeline();
         let program = std::env::current_exe().map_err(error_text)?;
         let job = RecoveryJob {
@@ -340,8 +347,8 @@ impl StandbyClusterTask {
             user: &user,
             program: &program,
         };
-        let (cluster, leader) = (&self.member.cluster, &primary.owner);
-        info!(cluster, member = self.member.name, leader, %timeline, "follows the other data centre");
+        let (cluster, control_plane) = (&self.member.cluster, &primary.owner);
+        info!(cluster, member = self.member.name, control_plane, %timeline, "replaying WAL from the primary cluster");
         let (stored, _) =
             configuration::read_newest(&primary.repository).await.map_err(error_text)?;
         let sources = SpecSources { local: self.local_configuration(), stored };
@@ -431,11 +438,16 @@ impl StandbyClusterTask {
                 let folders = repositories.folders(cluster).await.map_err(error_text)?;
                 match folders.as_slice() {
                     [one] => one.rsplit('/').next().unwrap_or_default().to_owned(),
-                    [] => return Err(format!("there are no backups of cluster {cluster} yet")),
+                    [] => {
+                        return Err(format!(
+                            "the repositories have no backups of cluster {cluster} yet"
+                        ));
+                    }
                     _ => {
                         return Err(format!(
-                            "there are backups of several clusters with the name {cluster}: restore the right one here \
-                             with `hactl restore --into {}`",
+                            "the repositories have backups of several clusters named {cluster}. \
+                             Hint: restore the right one with `hactl restore --system NUMBER \
+                             --into {}`",
                             self.settings.data_dir.display()
                         ));
                     }
@@ -444,7 +456,10 @@ impl StandbyClusterTask {
         };
         let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
         let Some(owner) = repositories.owner().await.map_err(error_text)? else {
-            return Err(format!("there are no backups of cluster {cluster} with this data yet"));
+            return Err(format!(
+                "the repositories have no backups of cluster {cluster} with this system \
+                 identifier yet"
+            ));
         };
         if owner.control_plane == self.member.control_plane {
             return Ok(None);
@@ -465,7 +480,7 @@ impl StandbyClusterTask {
             .latest_wal_range()
             .await
             .map_err(error_text)?
-            .ok_or("the sites have no log yet")?;
+            .ok_or("the repositories have no WAL yet")?;
         let backups = BackupList::read(&repository.repositories, &repository.cipher)
             .await
             .map_err(error_text)?
@@ -515,7 +530,7 @@ impl StandbyClusterTask {
         );
         let backup = &found.map_err(error_text)?.0.backup.id;
         let (cluster, member) = (&self.member.cluster, &self.member.name);
-        info!(cluster, member, backup, "is restored, to follow the other data centre");
+        info!(cluster, member, backup, "restoring a base backup for the standby cluster");
         restore_over(&self.settings.data_dir, user, self.threads, repository, backup)
             .await
             .map_err(error_text)?;

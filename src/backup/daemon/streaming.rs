@@ -75,7 +75,11 @@ impl RemoteStreaming<'_> {
     pub(super) fn problem(&self) -> Option<String> {
         let StreamingState { failures: misses, last_error: reason, .. } = &self.state;
         (*misses >= FAILURES_MAX).then(|| {
-            format!("it follows the sites alone, and does not stream: check [member.stream] and the line. {reason}")
+            format!(
+                "not streaming from the primary cluster, only replaying WAL from the \
+                 repositories: {reason}. Hint: check [member.stream] and the network to the \
+                 other data center"
+            )
         })
     }
 
@@ -88,10 +92,10 @@ impl RemoteStreaming<'_> {
             return Ok(());
         }
         (self.state.conninfo, self.state.reload_pending) = (conninfo.to_owned(), true);
-        let value = conf::quote(conninfo).ok_or("a path has a line break")?;
+        let value = conf::quote(conninfo).ok_or("a path contains a line break")?;
         self.write(CONNINFO_FILE, &format!("primary_conninfo = {value}\n"))?;
         session.reload().await.map_err(|error| error.to_string())?;
-        info!(member = %self.member.name, conninfo, "the way to the other data centre");
+        info!(member = %self.member.name, conninfo, "changed primary_conninfo for streaming from the primary cluster");
         self.state.reload_pending = false;
         Ok(())
     }
@@ -106,7 +110,8 @@ impl RemoteStreaming<'_> {
     async fn find_primary(&self) -> Result<String, String> {
         // Read the password each time, so that a new one needs no restart.
         let password = self.member.stream_password(self.settings).map_err(|e| e.to_string())?;
-        let password = Password::new(password.expose()).ok_or("the password cannot be used")?;
+        let password =
+            Password::new(password.expose()).ok_or("the replication password is invalid")?;
         let login = Login::new(&self.settings.user, password).map_err(|e| e.to_string())?;
         let passfile = self.write("pgpass", &login.passfile_line())?;
         let (error_tx, error_rx) = std::sync::mpsc::channel();
@@ -163,11 +168,13 @@ impl RemoteStreaming<'_> {
         }
         let mut columns = output.stdout.split('|');
         if columns.next() != Some(&self.system.to_string()) {
-            return Err("it has the data of another cluster".to_owned());
+            return Err("the server has a different system identifier".to_owned());
         }
         match (columns.next().unwrap_or_default(), self.job.timeline.0) {
             (theirs, ours) if theirs == ours.to_string() => Ok(()),
-            (theirs, ours) => Err(format!("it leads timeline {theirs}, and the sites name {ours}")),
+            (theirs, ours) => Err(format!(
+                "the server is on timeline {theirs}, but the repositories are on timeline {ours}"
+            )),
         }
     }
 }

@@ -112,7 +112,7 @@ pub async fn remove_leftovers(member: &quorate_config::MemberConfig) {
             && let Ok(user) = OsUser::resolve(run_as.as_deref())
             && let Err(error) = work_dir::remove(&user, &dir)
         {
-            warn!(%error, dir = %dir.display(), "what trial restores have left stays");
+            warn!(%error, dir = %dir.display(), "could not remove the files of earlier test restores");
         }
     };
     drop(spawn_blocking(remove).await);
@@ -148,13 +148,13 @@ pub fn scheduler_callback(env: TestRestoreEnv) -> TestRestoreFn {
             let (record, report) = verify(&member, &repository, &env, scope, &progress).await?;
             let (cluster, backup) = (&member.cluster, &record.backup);
             for found in report.repositories.iter().filter_map(|one| one.summary()) {
-                warn!(cluster, found, "repository check");
+                warn!(cluster, found, "the repository check found problems");
             }
             let repositories = record.verified_repositories.join(", ");
             match (&record.damage, &record.skipped) {
                 (Some(damage), _) => warn!(cluster, backup, damage, "test restore failed"),
                 (None, Some(SkippedTableCheck { why: reason, .. })) => {
-                    warn!(cluster, backup, why = reason, "test restore did not check the tables");
+                    warn!(cluster, backup, reason, "test restore did not check the tables");
                 }
                 (None, None) => info!(cluster, backup, repositories, "test restore passed"),
             }
@@ -202,8 +202,11 @@ async fn attempt(
         BackupList::read(&available.repositories, &repository.cipher).await.map_err(text)?;
     let started = Instant::now();
     let wal_range = loop {
-        let wal_range =
-            available.latest_wal_range().await.map_err(text)?.ok_or("there is no WAL yet")?;
+        let wal_range = available
+            .latest_wal_range()
+            .await
+            .map_err(text)?
+            .ok_or("the repositories have no WAL yet")?;
         // The WAL of a backup that has just ended is still being uploaded.
         let is_wal_missing = backups.newest().is_some_and(|newest| newest.stop > wal_range.to);
         if !is_wal_missing || started.elapsed() > WAL_WAIT_TIMEOUT {
@@ -276,7 +279,7 @@ pub async fn free_space_when_low(env: TestRestoreEnv) {
         let idle =
             spawn_blocking(move || task_env.dir.exists() && task_env.lock(&task_user).is_ok());
         if idle.await.unwrap_or(false) {
-            info!(dir = %env.dir.display(), why = reason, "what a trial restore has left is removed");
+            info!(dir = %env.dir.display(), reason, "removing the files of the last test restore to free disk space");
             env.remove_files(&user).await;
         }
         sleep(IDLE_SPACE_CHECK_INTERVAL).await;
@@ -308,7 +311,7 @@ impl TestRestoreEnv {
         if left.level() != SpaceLevel::Enough {
             let megabytes = |bytes: u64| bytes.div_ceil(1 << 20);
             return Err(format!(
-                "there is no room for it beside the data: it takes {} MB more, and {} MB are free in {}",
+                "not enough disk space for a test restore: {} MB more needed, {} MB free in {}",
                 megabytes(more + space.low_bytes()),
                 megabytes(space.free_bytes),
                 self.dir.display()
@@ -325,7 +328,7 @@ impl TestRestoreEnv {
         };
         let file = user.run_as(open).flatten();
         let file = file.map_err(|error| format!("{}: {error}", self.dir.display()))?;
-        file.try_lock().map_err(|_| "another one is being tried here".to_owned())?;
+        file.try_lock().map_err(|_| "another test restore is running on this member".to_owned())?;
         Ok(file)
     }
 
@@ -338,7 +341,7 @@ impl TestRestoreEnv {
             if let Ok(Some(space)) = space.await
                 && space.level() != SpaceLevel::Enough
             {
-                return format!("the disk of {} is filling up", self.dir.display());
+                return format!("disk space is low in {}", self.dir.display());
             }
         }
     }
@@ -351,7 +354,7 @@ impl TestRestoreEnv {
             work_dir::remove(&user, &env.dir)
         });
         if let Ok(Err(error)) = removed.await {
-            warn!(%error, dir = %self.dir.display(), "what a trial restore has left stays");
+            warn!(%error, dir = %self.dir.display(), "could not remove the files of the test restore");
         }
     }
 
@@ -431,8 +434,10 @@ impl TestRestoreEnv {
         let end = history.ok().and_then(Result::ok).flatten().map(|history| history.start());
         match end {
             Some(end) if ends_early(end, wal_range.to, control.segment_bytes) => {
-                let reason =
-                    format!("the log can be replayed to {end} only, and goes to {}", wal_range.to);
+                let reason = format!(
+                    "WAL replay stopped at {end}, but the archived WAL ends at {}",
+                    wal_range.to
+                );
                 Ok(TestRestoreFindings::damaged(reason))
             }
             _ => Ok(findings),
@@ -573,7 +578,7 @@ fn is_local_failure(log: &str) -> bool {
 fn failure_summary(reason: &str, log: &str) -> String {
     let is_end = |line: &&str| line.contains("FATAL:") || line.contains("PANIC:");
     match log.lines().rfind(is_end) {
-        Some(line) => format!("{reason}; PostgreSQL said: {}", line.trim()),
+        Some(line) => format!("{reason}; server log: {}", line.trim()),
         None => reason.to_owned(),
     }
 }
@@ -617,10 +622,10 @@ mod tests {
     #[test]
     fn failure_summary_includes_last_fatal_message() {
         let log = "LOG:  x\nFATAL:  requested timeline 3 is not there\nLOG:  shut down\n";
-        let summary = failure_summary("it has ended", log);
+        let summary = failure_summary("the server exited", log);
         assert_eq!(
             summary,
-            "it has ended; PostgreSQL said: FATAL:  requested timeline 3 is not there"
+            "the server exited; server log: FATAL:  requested timeline 3 is not there"
         );
         assert_eq!(failure_summary("gone", "LOG:  x"), "gone");
         assert!(

@@ -60,7 +60,7 @@ impl KeyEntry {
             }
             UnboundKey::new(&AES_256_GCM, context.sign().as_ref())
         };
-        LessSafeKey::new(key.expect("a key of AES-256 has 32 bytes"))
+        LessSafeKey::new(key.expect("an AES-256 key has 32 bytes"))
     }
 }
 
@@ -177,7 +177,7 @@ impl Cipher {
     /// The system's random number generator fails.
     pub fn encrypt(&self, name: &str, plaintext: &[u8]) -> Vec<u8> {
         let mut nonce = [0; NONCE_LEN];
-        getrandom::fill(&mut nonce).expect("the system has random numbers");
+        getrandom::fill(&mut nonce).expect("the system random number generator works");
         let newest = self.entries().first().cloned().expect("an open repository has a key");
         let (number, key) = (newest.number, newest.object_key(&nonce, name));
         let compressed_max = zstd::zstd_safe::compress_bound(plaintext.len());
@@ -193,7 +193,7 @@ impl Cipher {
             || Compressor::new(ZSTD_LEVEL),
             |context| context.compress_to_buffer(plaintext, &mut output),
         )
-        .expect("memory is compressed into memory");
+        .expect("the buffer holds the compression bound");
         let (aead_nonce, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(name.as_bytes()));
         let tag = key
             .seal_in_place_separate_tag(
@@ -201,7 +201,7 @@ impl Cipher {
                 aad,
                 &mut ciphertext[KEY_ID_BYTES + NONCE_LEN..],
             )
-            .expect("it is not that long");
+            .expect("the object is within the AES-GCM size limit");
         ciphertext.extend(tag.as_ref());
         ciphertext
     }
@@ -213,23 +213,27 @@ impl Cipher {
     pub fn decrypt(&self, name: &str, ciphertext: &[u8], length: usize) -> Result<Vec<u8>, Error> {
         let damaged =
             |reason: &str| Error::Damaged { name: name.to_owned(), reason: reason.to_owned() };
-        let short = || damaged("it is too short");
+        let short = || damaged("the object is truncated");
         let (number, rest) = ciphertext.split_first_chunk::<KEY_ID_BYTES>().ok_or_else(short)?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(short)?;
         let Some(entry) = self.entry(*number) else {
             let number = hex::encode(number);
-            return Err(damaged(&format!("another key wrote it ({number}), or it has changed")));
+            return Err(damaged(&format!(
+                "the object was encrypted with another key ({number}), or is corrupt"
+            )));
         };
         let key = entry.object_key(nonce, name);
         let (aead_nonce, aad) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
         let mut rest = rest.to_vec();
         let compressed = key.open_in_place(aead_nonce, aad, &mut rest);
-        let compressed = compressed.map_err(|_| damaged("it has changed, or had another name"))?;
+        let compressed = compressed.map_err(|_| {
+            damaged("decryption failed: the object is corrupt, or was modified or renamed")
+        })?;
         // Use the size in the frame header: `length` may be far more than can be allocated.
         let declared = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten();
         let length = match declared.map(usize::try_from) {
             Some(Ok(declared)) if declared <= length => declared,
-            _ => return Err(damaged("it is longer than it may be")),
+            _ => return Err(damaged("the object exceeds its maximum size")),
         };
         with_context(&DECOMPRESSOR, Decompressor::new, |context| {
             context.decompress(compressed, length)

@@ -131,7 +131,7 @@ impl Keys {
     pub(crate) fn for_reader(printed: Option<&str>, secrets: &[&[u8]]) -> Result<Self, Error> {
         let parsed = printed.map(printed::parse_keys).transpose();
         let parsed =
-            parsed.map_err(|reason| Error::Refused(format!("the key is mistyped: {reason}")))?;
+            parsed.map_err(|reason| Error::Refused(format!("invalid encryption key: {reason}")))?;
         let keys = Self::new(&parsed.unwrap_or_default(), BTreeSet::new());
         keys.state().policy.unwrapping = secrets.iter().map(|secret| secret.to_vec()).collect();
         Ok(keys)
@@ -160,7 +160,7 @@ impl Keys {
             return Ok(());
         }
         Err(Error::Refused(format!(
-            "this is the key {}, and the backups there have the key {}",
+            "wrong encryption key: the given key is {}, but the backups use key {}",
             own.join(" and "),
             Vec::from_iter(listed).join(" or ")
         )))
@@ -221,9 +221,10 @@ impl Keys {
         match missing.find(|key| own.iter().all(|own| own != key)) {
             None => Ok(()),
             Some(key) => Err(Error::Refused(format!(
-                "the backups have a newer encryption key ({key}) that is not available here, so nothing written since the \
-                 key rotation or the change of the secret can be read. Hint: use the current secret, or the current \
-                 output of `hactl backup key` as --key-file or key_file. If both are lost, restore with an explicit target, \
+                "the backups have a newer encryption key ({key}) that is not available here, so \
+                 nothing written since the key rotation or the change of the secret can be read. \
+                 Hint: use the current secret, or pass the current output of `hactl backup key` \
+                 as --key-file or key_file. If both are lost, restore with an explicit target, \
                  and give the new cluster another `address`"
             ))),
         }
@@ -234,12 +235,14 @@ impl Keys {
             return Ok(());
         }
         let reason = if self.has_listed_keys() {
-            "these backups have a key that the secret of this control plane does not open: give the current or the \
-             earlier secret, or the key as it was printed by --key-file. A restored cluster goes on with them after \
-             `hactl backup resume --key-file FILE`"
+            "the secret of this control plane cannot decrypt the encryption key of these \
+             backups. Hint: use the secret that they were written with, or pass the output of \
+             `hactl backup key` with --key-file. To continue these backups on a restored \
+             cluster, run `hactl backup resume --key-file FILE`"
         } else {
-            "the repositories have no encryption key of this cluster. Hint: check that they are mounted and that \
-             `address` is right, or give the printed key with --key-file"
+            "the repositories have no encryption key for this cluster. Hint: check that they are \
+             mounted and that `address` is correct, or pass the output of `hactl backup key` \
+             with --key-file"
         };
         Err(Error::Refused(reason.to_owned()))
     }
@@ -392,11 +395,12 @@ impl Keys {
         let secret = self.state().policy.wrapping.first().cloned();
         let (Some(newest), Some(secret)) = (self.cipher.keys().first().copied(), secret) else {
             return Err(Error::Refused(
-                "only a member of the cluster can rotate its key".to_owned(),
+                "the encryption key can be rotated only on a member of the cluster".to_owned(),
             ));
         };
-        let exhausted =
-            || Error::Refused("the key cannot be rotated more than 65535 times".to_owned());
+        let exhausted = || {
+            Error::Refused("the encryption key cannot be rotated more than 65535 times".to_owned())
+        };
         self.adopt(
             material::next_key(&newest, &secret, repositories.prefix()).ok_or_else(exhausted)?,
             repositories,
@@ -499,7 +503,7 @@ mod tests {
         let keys = Keys::read(&repositories, &[NEW, OLD]).await.unwrap();
         assert_eq!(keys.cipher().decrypt("a", &ciphertext, 10).unwrap(), b"plain");
         let refusal = Keys::read(&repositories, &[NEW]).await.unwrap_err().to_string();
-        assert!(refusal.contains("earlier secret"), "{refusal}");
+        assert!(refusal.contains("cannot decrypt the encryption key"), "{refusal}");
     }
 
     #[tokio::test]
@@ -520,6 +524,6 @@ mod tests {
         Keys::open(&elsewhere, &[OLD]).await.unwrap();
         let refusal =
             Keys::import_printed(&elsewhere, &printed, &[]).await.unwrap_err().to_string();
-        assert!(refusal.starts_with("this is the key"), "{refusal}");
+        assert!(refusal.starts_with("wrong encryption key"), "{refusal}");
     }
 }

@@ -105,7 +105,7 @@ impl WalExport {
         match self.take(&name).await? {
             Some(file) => Ok(Some((name, file))),
             None => {
-                let reason = "no repository has it any more".to_owned();
+                let reason = "the segment is no longer in any repository".to_owned();
                 Err(crate::Error::Damaged { name, reason }.into())
             }
         }

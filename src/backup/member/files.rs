@@ -47,7 +47,7 @@ pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
         opened => opened,
     }?);
     if !file.metadata()?.is_file() || is_in_procfs(&file) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
     Ok(file)
 }

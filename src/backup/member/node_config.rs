@@ -25,7 +25,10 @@ pub(crate) const SUPERUSER: &str = "postgres";
 /// An error in setting up the backup process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{file}: has no section [backup]: add one, with [[backup.site]]")]
+    #[error(
+        "{file}: section [backup] is missing. Hint: add it, with at least one \
+         [[backup.repository]]"
+    )]
     NoBackup { file: String },
     /// The control plane secret or a PostgreSQL password cannot be read.
     #[error("{0}")]
@@ -58,7 +61,7 @@ pub fn open_repositories(backup: &quorate_config::BackupConfig) -> Result<Reposi
 pub fn read_key_file(file: &Path) -> Result<String, Error> {
     let error = |reason: String| Error::Key { file: file.to_owned(), reason };
     let text = atomic_file::read(file).map_err(|e| error(e.to_string()))?;
-    text.ok_or_else(|| error("there is no such file".to_owned()))
+    text.ok_or_else(|| error("no such file".to_owned()))
 }
 
 /// Returns the control plane endpoints for a process on this node: the node's socket first, then
@@ -109,7 +112,7 @@ fn backup_member(
     // Replace an invalid password with a placeholder. The server rejects it, which matters only if
     // the passwordless login fails too.
     let password = Password::new(password.expose()).or_else(|| Password::new("none"));
-    let Some(password) = password else { unreachable!("a word is a password") };
+    let Some(password) = password else { unreachable!("the placeholder is a valid password") };
     let node = config.clone();
     let secret_source = SecretSource(Arc::new(move || current_secrets(&node).ok()));
     Ok(BackupMember {

@@ -101,7 +101,8 @@ pub async fn read_newest(
 ) -> Result<(Option<StoredSpec>, Vec<String>), Error> {
     let NewestVersion { stored, damaged } =
         configuration::newest(&repository.repositories, &repository.cipher).await?;
-    let warn = |error| format!("a newer cluster configuration is lost: {error}");
+    let warn =
+        |error| format!("could not read a newer version of the cluster configuration: {error}");
     let mut warnings: Vec<_> = damaged.iter().map(warn).collect();
     if stored.is_none() {
         warnings.push(

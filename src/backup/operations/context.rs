@@ -128,14 +128,17 @@ impl BackupContext {
         clusters.retain(|(_, system_id)| system.is_none_or(|system| system == system_id));
         match clusters.as_slice() {
             [one] => Ok(one.clone()),
-            [] => Err(failed("there are no backups of it")),
+            [] => Err(failed("no matching backups were found in the repositories")),
             many => {
                 let list: Vec<_> = many
                     .iter()
                     .map(|(name, system_id)| format!("{name} (system {system_id})"))
                     .collect();
                 let list = list.join(", ");
-                Err(Error::InvalidInput(format!("name one by --cluster and --system: {list}")))
+                Err(Error::InvalidInput(format!(
+                    "the repositories have backups of several clusters; select one with \
+                     --cluster and --system: {list}"
+                )))
             }
         }
     }
@@ -147,8 +150,8 @@ impl BackupContext {
         member: Option<&str>,
     ) -> Result<&MemberConfig, Error> {
         let Some(node) = &self.node else {
-            let message =
-                "this machine has no node: type it on that of the member that is to get the data";
+            let message = "no node is configured on this host: run the command on the node of the member \
+                 that it applies to";
             return Err(Error::InvalidInput(message.to_owned()));
         };
         let is_selected = |local: &&MemberConfig| {
@@ -161,11 +164,12 @@ impl BackupContext {
         match (matching.next(), matching.next()) {
             (Some(local), None) => Ok(local),
             (None, _) => Err(Error::InvalidInput(format!(
-                "this node has no such member: type it on the node of the member. Here is {}",
+                "this node has no such member: run the command on the member's node. Members on \
+                 this node: {}",
                 all.join(", ")
             ))),
             _ => Err(Error::InvalidInput(format!(
-                "name one by --cluster and --member: {}",
+                "this node has several members; select one with --cluster and --member: {}",
                 all.join(", ")
             ))),
         }

@@ -62,8 +62,8 @@ pub struct CopyJob {
 /// # Errors
 /// The text does not have that form.
 pub fn parse_tablespace_mapping(text: &str) -> Result<(u32, PathBuf), String> {
-    let (number, dir) = text.split_once('=').ok_or("it has no `=`")?;
-    Ok((number.parse().map_err(|_| "it has no number")?, PathBuf::from(dir)))
+    let (number, dir) = text.split_once('=').ok_or("expected OID=DIR")?;
+    Ok((number.parse().map_err(|_| "the tablespace OID is not a number")?, PathBuf::from(dir)))
 }
 
 /// Why a copy from the backups failed. The caller then clones another member.
@@ -107,7 +107,7 @@ fn host_error(error: impl ToString) -> Error {
 /// The copy failed, and the contents of the destination are unusable.
 pub async fn copy(config: &Config, job: &CopyJob) -> Result<(), Error> {
     let Some(backup) = &config.backup else {
-        return unusable("there is no section [backup]");
+        return unusable("the node configuration has no [backup] section");
     };
     let mut members = node_config::members(config)?.into_iter().zip(&config.members);
     let is_target = |m: &BackupMember| m.cluster == job.cluster && m.name == job.member;
@@ -147,7 +147,7 @@ async fn copy_from_repository(
 ) -> Result<(), Error> {
     let timeline = Timeline(request.timeline);
     let Some(wal_range) = repository.wal_range_of(timeline).await? else {
-        return unusable("the sites have no log of the primary yet");
+        return unusable("the repositories have no WAL of the primary's timeline yet");
     };
     let found = BackupList::read(&repository.repositories, &repository.cipher).await?;
     let suspect = repository.suspect_backups().await;
@@ -163,12 +163,14 @@ async fn copy_from_repository(
     }
     let behind = wal_range.to.0.saturating_sub(chosen.start.0);
     if behind > chosen.data_bytes.max(REPLAY_BYTES_ALLOWED) {
-        return unusable(format!("{behind} bytes of log would have to be replayed"));
+        return unusable(format!(
+            "the newest backup is too old: {behind} bytes of WAL would have to be replayed"
+        ));
     }
     let in_backup = tablespaces(&repository.repositories, &repository.cipher, &chosen.id).await?;
     let requested: BTreeMap<u32, PathBuf> = request.tablespaces.iter().cloned().collect();
     if !in_backup.keys().eq(requested.keys()) {
-        return unusable("the primary has other tablespaces than the backup");
+        return unusable("the tablespaces of the primary differ from those in the backup");
     }
 
     let job = restore::RestoreJob {
@@ -188,7 +190,7 @@ async fn copy_from_repository(
     let bytes = controldata::read(&binaries, user, &request.data_dir).await?.segment_bytes;
     // Restoring the files took time, so include the WAL that was archived meanwhile.
     let Some(wal_range) = repository.wal_range_of(timeline).await? else {
-        return unusable("the log is gone");
+        return unusable("the WAL of the primary's timeline is no longer in the repositories");
     };
     let wal = request.data_dir.join("pg_wal");
     let backup_wal = BackupWal {
@@ -291,7 +293,11 @@ impl BackupWal<'_> {
             let name = Segment { timeline: fetcher.timeline_of(number), number }.file_name(bytes);
             match fetcher.get(&name).await? {
                 Some(path) => install(&path).map_err(write_error(&path))?,
-                None => return unusable(format!("the sites lack {name} of the log")),
+                None => {
+                    return unusable(format!(
+                        "WAL segment {name} is missing from the repositories"
+                    ));
+                }
             }
         }
         drop(fetcher);

@@ -16,10 +16,10 @@ pub enum Error {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// Checks of the control plane refused the operation.
-    #[error("{} checks of the control plane failed", .0.len())]
+    #[error("{} of the control plane's checks failed", .0.len())]
     ChecksFailed(Vec<v1::Check>),
     /// The restored data would not fit.
-    #[error("the restored data takes {needed} bytes, and {free} are free in {}", dir.display())]
+    #[error("not enough disk space for the restore: {needed} bytes needed, {free} bytes free in {}", dir.display())]
     InsufficientSpace { needed: u64, free: u64, dir: PathBuf },
     /// A request to the control plane failed.
     #[error(transparent)]
@@ -46,34 +46,38 @@ pub enum Refusal {
     #[error("{reason}")]
     UnreachableTarget { reason: String, may_be_idle: bool },
 
-    #[error("member {member} follows another data centre")]
+    #[error("member {member} belongs to a standby cluster")]
     StandbyCluster { member: String },
-    #[error("the sites have no backups of cluster {cluster} (system {system})")]
+    #[error("the repositories have no backups of cluster {cluster} (system {system})")]
     NoBackups { cluster: String, system: String },
     #[error("member {member} is neither a primary nor a streaming standby")]
     NotRunning { member: String },
     #[error("member {member} has no data in {}", dir.display())]
     NoData { member: String, dir: PathBuf },
     #[error(
-        "the sites have timeline {archived}, and this data is on timeline {local}, which is no later one"
+        "the local data is on timeline {local}, which is not newer than timeline {archived} in \
+         the repositories"
     )]
     TimelineNotNewest { archived: Timeline, local: Timeline },
-    #[error("the sites have another timeline {0}")]
+    #[error("the repositories have a different history for timeline {0}")]
     TimelineConflict(Timeline),
 
-    #[error("member {member} does not follow another data centre")]
+    #[error("member {member} is not configured for a standby cluster")]
     NotStandbyCluster { member: String },
-    #[error("the data of member {member} is not there yet")]
+    #[error("the data of member {member} has not been restored yet")]
     DataNotRestored { member: String },
-    #[error("cluster {cluster} is led here already")]
+    #[error("cluster {cluster} is already the primary cluster in this control plane")]
     AlreadyPromoted { cluster: String },
-    #[error("cluster {cluster} is led by control plane {owner}")]
+    #[error("cluster {cluster} is still the primary cluster in control plane {owner}")]
     NotDemoted { cluster: String, owner: String },
-    #[error("cluster {cluster} was demoted: its token is missing")]
+    #[error("cluster {cluster} was demoted, but no demotion token was given")]
     TokenMissing { cluster: String },
-    #[error("the sites have the log of timeline {timeline} until {until}, and it ends at {end}")]
+    #[error(
+        "the repositories have the WAL of timeline {timeline} only up to {until}, but it ends at \
+         {end}"
+    )]
     WalIncomplete { timeline: Timeline, until: Lsn, end: Lsn },
-    #[error("the sites have no log of timeline {0}")]
+    #[error("the repositories have no WAL of timeline {0}")]
     TimelineMissing(Timeline),
     #[error("member {member} is not registered, or has the tag nofailover or delay_ms")]
     NotPromotable { member: String },
@@ -83,20 +87,20 @@ pub enum Refusal {
     TooFewStandbys { needed: usize, standbys: usize },
     #[error("member {member} cannot become the primary: {reason}")]
     RehearsalFailed { member: String, reason: String },
-    #[error("cluster {cluster} was promoted in control plane {owner} meanwhile")]
+    #[error("cluster {cluster} was promoted in control plane {owner} in the meantime")]
     PromotedElsewhere { cluster: String, owner: String },
-    #[error("cluster {cluster} is promoted in another data centre at this moment")]
+    #[error("cluster {cluster} is being promoted in another data center at the same time")]
     ConcurrentPromotion { cluster: String },
-    #[error("the primary is not open for writes yet")]
+    #[error("the primary does not accept writes yet")]
     PrimaryNotOpen,
 
-    #[error("cluster {cluster} is not led here")]
+    #[error("cluster {cluster} is not the primary cluster in this control plane")]
     NotPromoted { cluster: String },
-    #[error("the cluster has no primary now")]
+    #[error("the cluster currently has no primary")]
     NoPrimary,
-    #[error("the primary is {primary}")]
+    #[error("the primary is {primary}, which is not on this node")]
     PrimaryElsewhere { primary: String },
-    #[error("PostgreSQL was not shut down in order in {}", dir.display())]
+    #[error("PostgreSQL in {} was not shut down cleanly", dir.display())]
     UncleanShutdown { dir: PathBuf },
 }
 
@@ -105,41 +109,44 @@ impl Refusal {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::MemberDataDir { .. } => {
-                "restore beside it, or take the whole cluster back with --in-place"
+                "restore into another directory, or restore the whole cluster with --in-place"
             }
             Self::UnreachableTarget { may_be_idle: true, .. } => {
                 "an idle cluster archives its WAL every 10 minutes: omit the target to restore every archived \
                  commit, or run SELECT pg_switch_wal() on the primary and try again"
             }
             Self::UnreachableTarget { may_be_idle: false, .. } => "",
-            Self::StandbyCluster { .. } => "use `hactl cluster promote`",
-            Self::NoBackups { .. } => "there is nothing to do: they begin by themselves",
+            Self::StandbyCluster { .. } => "run `hactl cluster promote` instead",
+            Self::NoBackups { .. } => "no action is needed: backups start automatically",
             Self::NotRunning { .. } => {
                 "run `hactl cluster adopt` first, and wait until `hactl status` shows a primary"
             }
-            Self::NoData { .. } => "type it on the node of the primary",
+            Self::NoData { .. } => "run the command on the primary's node",
             Self::TimelineNotNewest { .. } | Self::TimelineConflict(_) => {
-                "if the cluster that wrote it is gone, restore once more; else give this one another path in `address`"
+                "if the cluster that wrote that timeline is gone, restore again; otherwise give \
+                 this cluster another path in `address`"
             }
             Self::NotStandbyCluster { .. } => {
-                "set follow = true in [[member]] on every node of the cluster, and restart hanode there"
+                "set standby_cluster = true in [[member]] on every node of the cluster, and \
+                 restart hanode on each"
             }
             Self::DataNotRestored { .. } => {
-                "see `hactl status`: wait for it, or type it on a node whose member has its data"
+                "wait for the restore, which `hactl status` shows, or run the command on a node \
+                 whose member has its data"
             }
             Self::AlreadyPromoted { .. } | Self::NotPromoted { .. } | Self::NoPrimary => {
-                "see `hactl status`"
+                "run `hactl status`"
             }
             Self::NotDemoted { .. } => {
-                "end it there with `hactl cluster demote`, and give its token; if that data centre is lost, use \
-                 --accept-data-loss"
+                "run `hactl cluster demote` there, and pass its token with --token; if that data \
+                 center is lost, use --accept-data-loss"
             }
             Self::TokenMissing { .. } => {
-                "give --token as `hactl cluster demote` has printed it; if that data centre is lost, use \
-                 --accept-data-loss"
+                "pass the token that `hactl cluster demote` printed with --token; if that data \
+                 center is lost, use --accept-data-loss"
             }
             Self::WalIncomplete { .. } | Self::TimelineMissing(_) => {
-                "wait until the sites have all of it"
+                "wait until the remaining WAL is archived, and try again"
             }
             Self::NotPromotable { .. } => {
                 "promote another member, or remove the tag and restart hanode"
@@ -151,13 +158,15 @@ impl Refusal {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"
             }
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
-            Self::ConcurrentPromotion { .. } => "promote it in one of them only",
-            Self::PrimaryNotOpen => "see `hactl status` and `hactl explain`",
+            Self::ConcurrentPromotion { .. } => "promote it in one data center only",
+            Self::PrimaryNotOpen => "run `hactl explain` to see what the primary is waiting for",
             Self::PrimaryElsewhere { .. } => {
-                "type it on the node of that member, or switch over to one of this node first"
+                "run the command on the primary's node, or first switch over to a member of this \
+                 node"
             }
             Self::UncleanShutdown { .. } => {
-                "create the cluster again, and adopt this data: see install.md"
+                "create the cluster again, and adopt this data with `hactl cluster adopt`: see \
+                 docs/migrate.md"
             }
         }
     }

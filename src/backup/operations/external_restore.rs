@@ -103,7 +103,7 @@ impl ExternalRestore<'_> {
         let Some((start, from)) =
             backup_start(&self.as_user(&label, || fs::read_to_string(&label))?)
         else {
-            return unusable("restore_files_command has left no backup_label that can be read");
+            return unusable("restore_files_command did not create a valid backup_label");
         };
         self.as_user(data, || self.prepare(&wal))?;
         standalone::prepare_member_copy(data, self.user)
@@ -130,7 +130,8 @@ impl ExternalRestore<'_> {
         let ends_on = control.newest_timeline().max(from);
         if history.timeline_of(start) != from || history.shared_until(ends_on, Lsn(0)) < stop {
             return unusable(format!(
-                "the backup of the tool does not lead to timeline {timeline}"
+                "the backup from restore_files_command is not in the history of timeline \
+                 {timeline}"
             ));
         }
         for entry in history.entries.iter().filter(|entry| entry.timeline >= from) {
@@ -156,7 +157,7 @@ impl ExternalRestore<'_> {
             end.0 += bytes;
         }
         if end <= start || end < stop {
-            return unusable(format!("restore_log_command gives no log from {end} on"));
+            return unusable(format!("restore_wal_command could not fetch the WAL at {end}"));
         }
         // Not every tool syncs what it writes.
         for dir in [data, &wal] {

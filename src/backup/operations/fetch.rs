@@ -51,7 +51,7 @@ fn fetch(socket: &Path, name: &str, to: &Path) -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("hanode: {name} of the log: {error}");
+            eprintln!("hanode: could not fetch WAL file {name}: {error}");
             ExitCode::from(EXIT_ABORT_RECOVERY)
         }
     }
@@ -71,7 +71,7 @@ fn request_file(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
             let copied = io::copy(&mut response, &mut file)?;
             match length.trim() == copied.to_string() {
                 true => Ok(true),
-                false => Err(io::Error::other("the answer is not complete")),
+                false => Err(io::Error::other("incomplete response")),
             }
         }
         NOT_FOUND => Ok(false),

@@ -154,7 +154,7 @@ impl HotStandby<'_> {
     ) -> io::Result<bool> {
         let quoted = |path: &Path| {
             conf::quote(&path.to_string_lossy())
-                .ok_or_else(|| io::Error::other("a path has a line break"))
+                .ok_or_else(|| io::Error::other("a path contains a line break"))
         };
         let base = if self.serves_reads() { "postgresql.base.conf" } else { "postgresql.conf" };
         let mut text = format!("include_if_exists {}\n", quoted(&self.member.data_dir.join(base))?);

@@ -83,7 +83,7 @@ pub enum Error {
     #[error(transparent)]
     Repository(#[from] crate::Error),
     /// PostgreSQL's OS user cannot run the `restore_command`.
-    #[error("user {user} cannot run {}, which fetches the log: {reason}", program.display())]
+    #[error("user {user} cannot run {}, which is the restore_command that fetches WAL: {reason}", program.display())]
     Program {
         user: String,
         /// Path of the copy of this executable in the spool directory, which PostgreSQL runs as its
@@ -91,7 +91,9 @@ pub enum Error {
         program: PathBuf,
         reason: String,
     },
-    #[error("PostgreSQL did not reach the target: {reason}\nEnd of the server log:\n{log}")]
+    #[error(
+        "PostgreSQL did not reach the recovery target: {reason}\nEnd of the server log:\n{log}"
+    )]
     Recovery {
         /// Why the recovery failed, as far as it is known.
         reason: String,
@@ -514,7 +516,7 @@ async fn replay_once<'a, T>(
         if !follows {
             wait_until_ready(job, &stale_lock, &exited).await?;
         }
-        let callback = callback.take().ok_or("it was started twice")?;
+        let callback = callback.take().ok_or("the server was started twice")?;
         let server_exit = async {
             while !exited.load(Ordering::Relaxed) {
                 sleep(POLL_INTERVAL).await;
@@ -522,7 +524,7 @@ async fn replay_once<'a, T>(
         };
         let output = tokio::select! {
             output = callback(spool.clone()) => output,
-            () = server_exit, if follows => return Err("it has ended".to_owned()),
+            () = server_exit, if follows => return Err("the server exited".to_owned()),
         };
         let stop = ["stop", "--silent", "--wait", "--mode=fast", "--timeout=3600", "-D"];
         let pg_ctl = Command::new(&job.binaries.program("pg_ctl"), job.user, STOP_TIMEOUT);
@@ -561,21 +563,22 @@ async fn replay_once<'a, T>(
         *progress.last_record.lock_unpoisoned() = ended_before_target(&log);
         if let Some((gap, last)) = job.cut.zip(ended_before_target(&log)) {
             hint = Some(format!(
-                "the log at the sites has a gap from {gap} on, and the target may lie in it: `--lsn {last}` has all \
-                 that is before it"
+                "the archived WAL has a gap from {gap} on, which may contain the target: use \
+                 `--lsn {last}` to restore everything before the gap"
             ));
         }
         if log.contains("could not access file") {
             hint = Some(
-                "a library is missing on this machine: install it, or add --set shared_preload_libraries="
+                "a library is missing on this host: install it, or add --set \
+                 shared_preload_libraries="
                     .to_owned(),
             );
         }
         if !hidden.is_empty() && log.contains("Read-only file system") {
             let dirs: Vec<_> = hidden.iter().map(|dir| dir.display().to_string()).collect();
             hint = Some(format!(
-                "the log makes a tablespace that another server has, in {}: take a new base backup, or restore on \
-                 another machine",
+                "the WAL creates a tablespace in {}, which another server uses: take a new base \
+                 backup, or restore on another host",
                 dirs.join(" or ")
             ));
         }
@@ -675,7 +678,7 @@ async fn wait_until_ready(
             return Ok(());
         }
         if exited.load(Ordering::Relaxed) {
-            return Err("it has ended before that".to_owned());
+            return Err("the server exited during recovery".to_owned());
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -686,7 +689,7 @@ async fn wait_until_ready(
 pub(crate) fn connection_target(socket_dir: PathBuf) -> Server {
     let login = Password::new("none").map(|password| Login::new(SUPERUSER, password));
     let (Some(Ok(login)), Ok(port)) = (login, PORT.parse()) else {
-        unreachable!("a word is a password, and the port a number")
+        unreachable!("the placeholder password and the port are valid")
     };
     let (dbname, access) = (DEFAULT_DATABASE.to_owned(), LoginFallback::default());
     Server { socket_dir, port, login, dbname, fallback: access }
@@ -704,16 +707,18 @@ async fn wait_until_paused(data: &Path, socket_dir: PathBuf) -> Result<Lsn, Stri
                 // If the server cannot accept connections yet at the target, it is promoted instead
                 // of pausing.
                 (Ok(false), ..) => {
-                    return Err("it could not wait there, too close behind the base backup: name a moment a little \
-                                later, or one before that backup"
-                        .to_owned());
+                    return Err(
+                        "the server could not pause at a target so close to the end of the base \
+                         backup: choose a slightly later target, or one before that backup"
+                            .to_owned(),
+                    );
                 }
                 _ => {}
             }
         }
         sleep(POLL_INTERVAL).await;
     }
-    Err("it has ended before that".to_owned())
+    Err("the server exited during recovery".to_owned())
 }
 
 /// Returns the server's command-line options, which override all configuration files.

@@ -31,7 +31,7 @@ use crate::wal::{self, DamageStop, WalRange};
 /// Timeout for requests to the control plane during a restore, which also works without it.
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const NO_WAL: &str = "there is no WAL that leads there";
+const NO_WAL: &str = "the repositories have no WAL for the requested timeline";
 /// Number of timeline IDs that a restored server skips if the repository cannot say which one is
 /// free.
 const TIMELINES_SKIPPED: u32 = 8;
@@ -399,8 +399,10 @@ pub(super) async fn restore_and_replay(
         (Ok(()), _) => {}
     }
     if replay.is_at_end() && recovery.target != RecoveryTarget::Latest {
-        context
-            .note("the repositories have no commit after that time: all their WAL was replayed")?;
+        context.note(
+            "the repositories have no commit after the target time, so all archived WAL was \
+                 replayed",
+        )?;
     }
     Ok(RestoreOutcome { binaries, incomplete })
 }

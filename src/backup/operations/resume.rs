@@ -46,7 +46,9 @@ pub struct BackupTransfer<'a> {
 impl<'a> BackupTransfer<'a> {
     /// Finds the backups that belong to the data of a member of this node.
     pub async fn load(context: &'a BackupContext, member: &'a MemberConfig) -> Result<Self, Error> {
-        let Some(node) = &context.node else { return Err(failed("this machine has no node")) };
+        let Some(node) = &context.node else {
+            return Err(failed("no node is configured on this host"));
+        };
         if member.follow {
             return Err(Refusal::StandbyCluster { member: member.name.to_string() }.into());
         }

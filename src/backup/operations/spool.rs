@@ -50,7 +50,9 @@ pub(crate) async fn acquire(user: &OsUser, spool: &Path) -> io::Result<File> {
                 sleep(LOCK_TIMEOUT / 100).await
             }
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::other("another recovery works on this data: wait for it"));
+                return Err(io::Error::other(
+                    "another recovery is using this data directory: wait for it to finish",
+                ));
             }
         }
     }

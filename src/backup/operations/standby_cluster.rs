@@ -57,7 +57,7 @@ pub struct DemotionToken {
 
 /// Text that is not a [`DemotionToken`].
 #[derive(Debug, thiserror::Error)]
-#[error("is no token: it looks like 7:0/3A0001C8")]
+#[error("not a demotion token: expected a value such as 7:0/3A0001C8")]
 pub struct InvalidToken;
 
 impl DemotionToken {
@@ -110,7 +110,7 @@ impl<'a> LocalClusterMember<'a> {
     ) -> Result<Self, Error> {
         let settings = context.select_local_member(name, member)?;
         let Some(node) = &context.node else {
-            return Err(failed("this machine has no node"));
+            return Err(failed("no node is configured on this host"));
         };
         if !settings.follow {
             return Err(Refusal::NotStandbyCluster { member: settings.name.to_string() }.into());
@@ -172,7 +172,7 @@ impl<'a> LocalClusterMember<'a> {
             while is_in_use(data) {
                 if started.elapsed() > STOP_TIMEOUT {
                     return Err(failed(format!(
-                        "PostgreSQL does not stop: see {}",
+                        "timed out waiting for PostgreSQL in {} to stop",
                         data.display()
                     )));
                 }
@@ -280,7 +280,8 @@ impl<'a> Promotion<'a> {
                     Some(&SetOverrides::default()),
                 );
                 context.note(
-                    "The repositories have not changed their owner, and this member follows again.",
+                    "The owner of the repositories is unchanged, and this member resumes replay \
+                     as part of the standby cluster.",
                 )?;
             }
             checked?;
@@ -418,8 +419,8 @@ async fn newest_backup(repository: &OpenRepository, archived: &WalRange) -> Resu
     ) {
         Ok((choice, _)) => Ok(choice.backup.id.clone()),
         Err(refusal) => Err(failed(format!(
-            "{refusal}, in the other data centre. If that is lost, `hactl restore` brings back what the sites have before \
-             their gap"
+            "{refusal} in the other data center. If that data center is lost, `hactl restore` \
+             restores the data up to the gap in the archived WAL"
         ))),
     }
 }

@@ -42,7 +42,7 @@ pub async fn read(
 ) -> Result<StoredSpec, Error> {
     let damaged = |why: String| Error::Damaged { name: name.to_owned(), reason: why };
     let content = repositories.read_decrypted(cipher, name, BYTES_MAX).await?;
-    let content = content.ok_or_else(|| damaged("it is listed but missing".to_owned()))?;
+    let content = content.ok_or_else(|| damaged("the object is listed but missing".to_owned()))?;
     serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))
 }
 

@@ -79,7 +79,7 @@ impl BackupMember {
     ) -> Result<T, Error> {
         let member = self.clone();
         let done = tokio::task::spawn_blocking(move || work(&member)).await;
-        done.map_err(|error| Error::Refused(format!("a task failed: {error}")))
+        done.map_err(|error| Error::Refused(format!("a background task failed: {error}")))
     }
 
     async fn load_state(&self, system: &str) -> Result<MemberState, Error> {
@@ -297,7 +297,11 @@ impl RepositoryWatch {
         let OpenRepository { repositories, keys, .. } = &self.repository;
         keys.require_newest()?;
         keys.create_next(repositories).await?;
-        info!(cluster = self.member.cluster, key = keys.number(), "new backup encryption key");
+        info!(
+            cluster = self.member.cluster,
+            key = keys.number(),
+            "created a new backup encryption key"
+        );
         repositories.recheck(true).await
     }
 
@@ -337,8 +341,9 @@ impl RepositoryWatch {
 fn empty_location_error(repositories: &Repositories, member: &BackupMember) -> Error {
     let address = repositories.health().swap_remove(0).address;
     let reason = format!(
-        "this member has archived WAL before, but the location is empty, so nothing is written there. Hint: mount its file \
-         system, or check `address`. To use the location as it is now, run `hactl backup accept-repository {address} --cluster {}`",
+        "the location is empty although this member has archived WAL before, so writes to it are \
+         suspended. Hint: mount its file system, or check `address`. To use the location as it \
+         is now, run `hactl backup accept-repository {address} --cluster {}`",
         member.cluster
     );
     Error::WrongRepository { repository: address, reason }
@@ -447,7 +452,7 @@ async fn system_identifier(member: &BackupMember) -> Result<String, Error> {
     let mut session = SqlSession::new(member.server.clone(), QUERY_TIMEOUT);
     let query = "SELECT system_identifier::text AS system FROM pg_control_system()";
     let query_error =
-        |error: connection::Error| Error::Refused(format!("PostgreSQL does not answer: {error}"));
+        |error: connection::Error| Error::Refused(format!("could not query PostgreSQL: {error}"));
     let row = session.row(query).await.map_err(query_error)?;
     Ok(row.text("system").map_err(query_error)?.to_owned())
 }

@@ -404,7 +404,7 @@ impl Repositories {
 }
 
 fn unparsable_id_error() -> StoreError {
-    let reason = "the object `id` there is of another program: use another path in `address`";
+    let reason = "the object `id` belongs to another program: use another path in `address`";
     StoreError::new(FailureKind::ForeignOwner, reason)
 }
 
@@ -413,13 +413,14 @@ fn foreign_owner_message(id: &IdObject) -> String {
     let RepositoryOwner { cluster, system, control_plane } = &id.owner;
     match control_plane.as_str() {
         "" => format!(
-            "cluster {cluster} was demoted, and waits for its promotion in one of its data centres: `hactl cluster promote \
-             {cluster}`"
+            "cluster {cluster} was demoted and has not been promoted in any data center yet. \
+             Hint: run `hactl cluster promote {cluster}` in one of them"
         ),
         _ => format!(
-            "this place belongs to cluster {cluster} with system identifier {system}, of the control plane \
-             {control_plane}: use another path in `address`. Only if that control plane is gone for good, take it over \
-             with `hactl backup resume`"
+            "this repository belongs to cluster {cluster} (system identifier {system}) of \
+             control plane {control_plane}. Hint: use another path in `address`. Only if that \
+             control plane is permanently lost, take the repository over with `hactl backup \
+             resume`"
         ),
     }
 }

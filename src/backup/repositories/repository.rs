@@ -198,7 +198,7 @@ impl Repository {
     async fn store(&self) -> Result<Arc<StoreClient>, StoreError> {
         if let RepositoryKind::Directory(path) = &self.target.kind {
             let timeout_error =
-                |_| StoreError::new(FailureKind::Timeout, "the directory does not answer");
+                |_| StoreError::new(FailureKind::Timeout, "timed out accessing the directory");
             timeout(RESPONSE_TIMEOUT, self.check_directory(path))
                 .await
                 .map_err(timeout_error)??;
@@ -218,8 +218,10 @@ impl Repository {
     /// or missing, and writing there would fill the underlying disk.
     async fn check_directory(&self, path: &Path) -> Result<(), StoreError> {
         let found = tokio::fs::metadata(path).await.map_err(|error| {
-            let reason =
-                format!("the directory cannot be used: {error}. Make it, or mount its disk");
+            let reason = format!(
+                "could not access the directory: {error}. Create it, or mount its file \
+                     system"
+            );
             StoreError::new(FailureKind::Permanent, reason)
         })?;
         let now = Some((found.dev(), found.ino()));
@@ -231,8 +233,8 @@ impl Repository {
                 Err(_) => None,
             };
             if first.is_none() {
-                let reason =
-                    "the directory has been replaced by an empty one: is its disk mounted?";
+                let reason = "the directory was replaced by an empty one: check that its file system is \
+                     mounted";
                 return Err(StoreError::new(FailureKind::Permanent, reason));
             }
         }
@@ -271,7 +273,7 @@ impl Repository {
                 send(store).await.map_err(|error| classify_error(&error))
             };
             let response = timeout(time_limit, attempt).await.unwrap_or_else(|_| {
-                let reason = format!("there was no answer within {} seconds", time_limit.as_secs());
+                let reason = format!("timed out after {} s", time_limit.as_secs());
                 Err(StoreError::new(FailureKind::Timeout, reason))
             });
             match &response {
@@ -391,12 +393,13 @@ impl Repository {
             Some(existing) if content.starts_with(&existing) => {
                 self.put(name, content, PutMode::Overwrite).await
             }
-            Some(_) => {
-                Err(StoreError::new(FailureKind::Exists, "it is there with another content"))
-            }
+            Some(_) => Err(StoreError::new(
+                FailureKind::Exists,
+                "the object already exists with different content",
+            )),
             None if self.conditional_writes.load(Ordering::Relaxed) => {
                 Err(self.read_back_failure_of(name).unwrap_or_else(|| {
-                    StoreError::new(FailureKind::Transient, "somebody else is writing it")
+                    StoreError::new(FailureKind::Transient, "another process is writing the object")
                 }))
             }
             None => self.put(name, content, PutMode::Overwrite).await,

@@ -143,7 +143,7 @@ impl Repositories {
 
     fn observed_of(&self, repository: &Repository) -> &SharedObservations {
         let index = self.repositories.iter().position(|other| std::ptr::eq(other, repository));
-        &self.observed[index.expect("it is one of these repositories")]
+        &self.observed[index.expect("the repository belongs to this set")]
     }
 
     pub(super) fn record_damage(&self, repository: &Repository, name: &str) {

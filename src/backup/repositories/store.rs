@@ -36,9 +36,9 @@ use secret_file::StaticCredentials;
 /// A client cannot be built from a repository's settings.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
-    #[error("`{option} = \"{}\"` cannot be read: {error}", path.display())]
+    #[error("could not read `{option} = \"{}\"`: {error}", path.display())]
     File { option: &'static str, path: PathBuf, error: io::Error },
-    #[error("`account` is missing: it is neither in the settings nor in `secret_file`")]
+    #[error("`account` is missing: set it in [[backup.repository]] or in `secret_file`")]
     NoAccount,
     #[error(
         "`account` or the session token in `secret_file` contains a space or a special character"
@@ -52,17 +52,18 @@ pub(super) enum OpenError {
         "the container credentials endpoint is not encrypted and not local: use https://, or set `plain_http = true`"
     )]
     ContainerEndpoint,
-    #[error("`authority_file` contains no certificate: it must be in PEM format")]
+    #[error("`ca_file` contains no certificate: it must be in PEM format")]
     NoAuthority,
     #[error(
-        "this host has no CA certificates for HTTPS: install the package ca-certificates, or set `authority_file`"
+        "this host has no CA certificates for HTTPS: install the package ca-certificates, or set \
+         `ca_file`"
     )]
     NoCaCertificates,
     #[error("`proxy_secret_file` has no colon: write USER:PASSWORD")]
     ProxyLogin,
     #[error("could not create the HTTP client: {}", root_cause(.0))]
     Client(reqwest::Error),
-    #[error("its settings are not accepted: {0}")]
+    #[error("invalid repository settings: {0}")]
     Settings(#[from] object_store::Error),
 }
 

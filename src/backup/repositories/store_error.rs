@@ -104,10 +104,10 @@ pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
     if !text.contains("Server returned ") {
         return match source {
             object_store::Error::NotFound { .. } => {
-                StoreError::new(FailureKind::Missing, "it is not there")
+                StoreError::new(FailureKind::Missing, "the object does not exist")
             }
             object_store::Error::AlreadyExists { .. } => {
-                StoreError::new(FailureKind::Exists, "it is there")
+                StoreError::new(FailureKind::Exists, "the object already exists")
             }
             _ => classify_transport_error(source),
         };
@@ -143,14 +143,14 @@ fn classify_transport_error(source: &object_store::Error) -> StoreError {
         return StoreError::new(FailureKind::TooShort, deepest);
     }
     let hint = if deepest.contains("UnknownIssuer") || deepest.contains("unknown issuer") {
-        ": put the certificate of the store's CA into `authority_file`"
+        ": set `ca_file` to the certificate of the object store's CA"
     } else if deepest.contains("NotValidYet") || deepest.contains("not valid yet") {
-        ": is this machine's clock right?"
+        ": check this host's clock"
     } else {
         ""
     };
     if deepest.contains("timed out") || deepest.contains("deadline has elapsed") {
-        return StoreError::new(FailureKind::Timeout, "there was no answer in time");
+        return StoreError::new(FailureKind::Timeout, "the request timed out");
     }
     StoreError::new(FailureKind::Transient, format!("{deepest}{hint}"))
 }
@@ -158,7 +158,7 @@ fn classify_transport_error(source: &object_store::Error) -> StoreError {
 /// Classifies an error response. All stores put an error code into XML, and the codes mean the same
 /// in all of them.
 fn classify_response(text: &str) -> StoreError {
-    let status = between(text, "status code: ", ":").unwrap_or("an error");
+    let status = between(text, "status code: ", ":").unwrap_or("unknown");
     let code = between(text, "<Code>", "</Code>").unwrap_or_default();
     let message = between(text, "<Message>", "</Message>").unwrap_or_default();
     let message = message.lines().next().unwrap_or_default();
@@ -170,20 +170,26 @@ fn classify_response(text: &str) -> StoreError {
     let clock = || {
         let server_time = between(text, "<ServerTime>", "</ServerTime>");
         let server_time =
-            server_time.map(|time| format!(": there it is {time}")).unwrap_or_default();
+            server_time.map(|time| format!(" (store time: {time})")).unwrap_or_default();
         permanent(&format!(
-            "this machine's clock and the store's differ by more than 15 minutes{server_time}. \
-             Set this machine's clock, and let chrony or systemd-timesyncd keep it"
+            "the clocks of this host and the object store differ by more than 15 \
+             minutes{server_time}: synchronize this host's clock with chrony or \
+             systemd-timesyncd"
         ))
     };
     match code {
-        "NoSuchKey" | "BlobNotFound" => StoreError::new(FailureKind::Missing, "it is not there"),
-        _ if status.starts_with("416") => StoreError::new(FailureKind::TooShort, "it is too short"),
+        "NoSuchKey" | "BlobNotFound" => {
+            StoreError::new(FailureKind::Missing, "the object does not exist")
+        }
+        _ if status.starts_with("416") => {
+            StoreError::new(FailureKind::TooShort, "the object is shorter than the requested range")
+        }
         "BlobAlreadyExists" | "PreconditionFailed" | "ConditionNotMet" => {
-            StoreError::new(FailureKind::Exists, "it is there")
+            StoreError::new(FailureKind::Exists, "the object already exists")
         }
         "NotImplemented" if message.contains("encryption") => permanent(
-            "the store does not offer this encryption: correct or remove `server_side_encryption` and `kms_key_id`",
+            "the object store does not support this encryption: correct or remove \
+             `server_side_encryption` and `kms_key_id`",
         ),
         "NotImplemented" => {
             StoreError::new(FailureKind::Unsupported, format!("{status}: {message}"))
@@ -193,9 +199,9 @@ fn classify_response(text: &str) -> StoreError {
             "an object is in an archive storage class and cannot be read: restore it in the store, and remove the \
              lifecycle rule that archived it",
         ),
-        "InvalidStorageClass" => {
-            permanent("the store does not offer this `storage_class`: correct or remove it")
-        }
+        "InvalidStorageClass" => permanent(
+            "the object store does not support this `storage_class`: correct or remove it",
+        ),
         _ if code.starts_with("KMS.") && code.contains("Throttl") => StoreError::new(
             FailureKind::Transient,
             format!("the KMS is throttling requests ({code})"),
@@ -211,34 +217,37 @@ fn classify_response(text: &str) -> StoreError {
         "BadDigest" | "XAmzContentChecksumMismatch" | "XAmzContentSHA256Mismatch" => {
             StoreError::new(
                 FailureKind::Transient,
-                format!("the data was corrupted on its way to the store ({code})"),
+                format!("the data was corrupted in transit to the object store ({code})"),
             )
         }
         "RequestTimeTooSkewed" => clock(),
         "AuthenticationFailed" if detail.contains("date header") => clock(),
         "ExpiredToken" | "ExpiredTokenException" | "TokenRefreshRequired" | "RequestExpired" => {
             permanent(
-                "its credentials have ended: put new ones into `secret_file`, which is read anew by itself",
+                "the credentials have expired: write new ones to `secret_file`, which is \
+                 reloaded automatically",
             )
         }
         "AuthenticationFailed" if detail.contains("time frame") => permanent(
-            "the SAS has ended, or has not begun: put a new one into `secret_file`, which is read anew by itself",
+            "the SAS token has expired or is not valid yet: write a new one to `secret_file`, \
+             which is reloaded automatically",
         ),
         "InvalidAccessKeyId" | "InvalidToken" => {
-            permanent("the store does not know this `account`")
+            permanent("the object store does not recognize this `account`")
         }
         "SignatureDoesNotMatch" | "AuthenticationFailed" => {
-            permanent("`secret` is not the one of `account`")
+            permanent("authentication failed: `secret` does not match `account`")
         }
         "AuthorizationFailure" => permanent(
-            "the store refuses these credentials, or this machine's address: check `account` and `secret`, and its rules",
+            "the object store rejected the credentials or this host's IP address: check \
+             `account`, `secret` and the store's firewall rules",
         ),
         "AccessDenied" | "AuthorizationPermissionMismatch" => denied(
             "permission denied: the credentials must be allowed to list, read and write objects. If a bucket \
              policy requires encryption, set `server_side_encryption`",
         ),
         "NoSuchBucket" | "ContainerNotFound" => {
-            permanent("there is no such bucket: make it, or correct `address`")
+            permanent("the bucket does not exist: create it, or correct `address`")
         }
         "PermanentRedirect"
         | "AuthorizationHeaderMalformed"
@@ -247,19 +256,20 @@ fn classify_response(text: &str) -> StoreError {
             let region = region.map(|region| format!(": set `region = \"{region}\"`"));
             permanent(&format!("the bucket is in another region{}", region.unwrap_or_default()))
         }
-        _ if status.starts_with("401") => permanent("the store does not accept the credentials"),
+        _ if status.starts_with("401") => permanent("the object store rejected the credentials"),
         // A 404 without a known error code does not prove that the object is missing.
         _ if status.starts_with("404") => StoreError::new(
             FailureKind::Transient,
             format!(
-                "it answers `{status}` and says nothing about the object: is `endpoint` that of the store?"
+                "HTTP status {status} without a known error code: check that `endpoint` points \
+                 to the object store"
             ),
         ),
         _ => {
             let more = [code, message].into_iter().filter(|part| !part.is_empty());
             let more: String = more.map(|part| format!(", {part}")).collect();
             let store_error =
-                StoreError::new(FailureKind::Transient, format!("it answers `{status}`{more}"));
+                StoreError::new(FailureKind::Transient, format!("HTTP status {status}{more}"));
             match status.get(..3) {
                 Some("400") if code == "RequestTimeout" => store_error,
                 Some("400" | "501") => store_error.with_refusal(StoreRefusal::BadRequest),
@@ -301,7 +311,7 @@ mod tests {
             (
                 "403 Forbidden",
                 "<Code>RequestTimeTooSkewed</Code><ServerTime>2026-12-24T04:00:00Z</ServerTime>",
-                "there it is 2026-12-24T04:00:00Z",
+                "store time: 2026-12-24T04:00:00Z",
             ),
             (
                 "501 Not Implemented",
@@ -309,7 +319,7 @@ mod tests {
                 "`server_side_encryption`",
             ),
             ("400 Bad Request", "<Code>ExpiredToken</Code>", "`secret_file`"),
-            ("403 Forbidden", "<Code>SignatureDoesNotMatch</Code>", "not the one of `account`"),
+            ("403 Forbidden", "<Code>SignatureDoesNotMatch</Code>", "does not match `account`"),
             (
                 "400 Bad Request",
                 "<Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region>",
@@ -329,6 +339,6 @@ mod tests {
         let busy =
             classify("503 Service Unavailable", "<Code>SlowDown</Code><Message>Slower</Message>");
         assert_eq!(busy.kind, FailureKind::Transient);
-        assert_eq!(busy.message, "it answers `503 Service Unavailable`, SlowDown, Slower");
+        assert_eq!(busy.message, "HTTP status 503 Service Unavailable, SlowDown, Slower");
     }
 }

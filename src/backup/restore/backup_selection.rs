@@ -39,7 +39,8 @@ pub struct BackupChoice<'a> {
 pub enum SelectionError {
     /// No base backup is on the target timeline's history with all the WAL that it needs.
     #[error(
-        "no base backup has all WAL that leads to timeline {epoch}: take one with `hactl backup now`"
+        "no base backup has all the WAL needed to reach timeline {epoch}: take one with `hactl \
+         backup now`"
     )]
     NoBackup {
         /// The epoch to be restored.
@@ -47,7 +48,7 @@ pub enum SelectionError {
     },
     /// The target is outside all recovery windows.
     #[error(
-        "{target} cannot be reached: everything {} can",
+        "{target} cannot be reached: the recovery window is {}",
         recovery_windows.iter().map(RecoveryWindow::to_string).collect::<Vec<_>>().join(", and ")
     )]
     Outside {
@@ -168,7 +169,7 @@ impl RecoveryTarget {
         match self {
             Self::Latest => "the end of the WAL".to_owned(),
             Self::Time(at) => recovery::time(*at),
-            Self::Lsn(lsn) => format!("position {lsn}"),
+            Self::Lsn(lsn) => format!("LSN {lsn}"),
             Self::Name(name) => format!("restore point {name:?}"),
             Self::Transaction(id) => format!("transaction {id}"),
         }

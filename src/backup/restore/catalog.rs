@@ -80,10 +80,12 @@ pub struct RestorePlan {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnreachableTarget {
     /// The timeline has no WAL.
-    #[error("there is no WAL that leads there: see `hactl backup timelines`")]
+    #[error(
+        "the repositories have no WAL for the requested timeline: run `hactl backup timelines`"
+    )]
     NoWal,
     /// The operator named a backup that does not exist, or cannot be read.
-    #[error("there is no readable backup {0}: see `hactl backup list`")]
+    #[error("backup {0} does not exist or is unreadable: run `hactl backup list`")]
     NoBackup(String),
     /// The target is on another timeline.
     #[error(
@@ -526,11 +528,13 @@ impl Catalog {
     fn add_notes(&self, plan: &mut RestorePlan, target: &RecoveryTarget) {
         let RestorePlan { backup, wal_range, incomplete, notes, .. } = plan;
         let skipped = self.backups.unreadable.iter();
-        notes.extend(skipped.map(|error| format!("{error}; that backup is not used")));
+        notes.extend(skipped.map(|error| format!("{error}; skipping that backup")));
         let (end, until) = (wal_range.to, calendar::format_timestamp(wal_range.until.0));
         let cause =
             self.damaged_wal.first().map_or_else(String::new, |reason| format!(" ({reason})"));
-        let lacks = format!("LACKS WHAT WAS COMMITTED AFTER {until}, or some time before that");
+        let lacks = format!(
+            "LOSES ALL TRANSACTIONS COMMITTED AFTER {until}, and possibly some earlier ones"
+        );
         let is_newest = self.target_timeline().as_ref() == self.timelines.keys().next_back();
         match (target, self.missing_tail().filter(|_| is_newest)) {
             (RecoveryTarget::Latest, _) if wal_range.ends_at_gap => {
@@ -547,7 +551,8 @@ impl Catalog {
                 ));
             }
             (RecoveryTarget::Transaction(_) | RecoveryTarget::Name(_), _) if wal_range.ends_at_gap => notes.push(format!(
-                "the WAL has a gap from {end} on{cause}: the restore fails unless its target is before that"
+                "the WAL has a gap from {end} on{cause}: the restore will fail unless its target \
+                 is before the gap"
             )),
             _ => {}
         }
@@ -572,7 +577,8 @@ impl Catalog {
             )
         {
             notes.push(format!(
-                "a restore point from before {} is not found from backup {}: for that add --backup {}",
+                "a restore point created before {} cannot be reached from backup {}: for such a \
+                 target, add --backup {}",
                 calendar::format_timestamp(backup.ended.0),
                 backup.id,
                 other.backup.id
@@ -607,7 +613,10 @@ impl Catalog {
             &self.suspect,
         ) {
             Ok((other, _)) => {
-                format!("Another backup leads there without it: add --backup {}", other.backup.id)
+                format!(
+                    "Another backup reaches the target without that object: add --backup {}",
+                    other.backup.id
+                )
             }
             Err(_) => {
                 let timeline = self.target_timeline().unwrap_or(plan.wal_range.timeline());
@@ -636,7 +645,11 @@ impl Catalog {
         );
         let catalog = match Self::read(repository, self.requested, &known_damage).await {
             Ok(catalog) => catalog,
-            Err(error) => return format!("{failure}. What can be restored is unknown: {error}"),
+            Err(error) => {
+                return format!(
+                    "{failure}. Could not determine the remaining recovery window: {error}"
+                );
+            }
         };
         match catalog.plan(target, None) {
             Ok(plan) if *target == RecoveryTarget::Latest => format!(
@@ -656,7 +669,7 @@ fn format_ranges(ranges: &[RestorableRange]) -> String {
 
 fn format_remaining_ranges(ranges: &[RestorableRange]) -> String {
     match ranges {
-        [] => "Nothing can be reached without it".to_owned(),
-        _ => format!("Everything {} can be reached", format_ranges(ranges)),
+        [] => "Nothing can be restored without it".to_owned(),
+        _ => format!("The remaining recovery window is {}", format_ranges(ranges)),
     }
 }

@@ -71,16 +71,19 @@ fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, Error> {
 fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
     let data = &job.data;
     if !data.is_absolute() {
-        return refused(data, "name it from the root on");
+        return refused(data, "the path must be absolute");
     }
     let foreign = manifest.list.entries.iter().find(|entry| !entry.path.is_below());
     if let Some(entry) = foreign {
-        return refused(entry.path.path(), "the backup has a file that is not below its directory");
+        return refused(entry.path.path(), "the backup contains a path outside the data directory");
     }
     let names = list_dir(data)?;
     let has = |name: &str| names.iter().any(|known| known.as_os_str() == name);
     if let Some(process) = server_in(data) {
-        return refused(data, format!("process {process} works there: stop PostgreSQL first"));
+        return refused(
+            data,
+            format!("the directory is in use by process {process}: stop PostgreSQL first"),
+        );
     }
     if !has(MARKER_FILE) && !names.is_empty() {
         let control = data.join(CONTROL_FILE);
@@ -88,12 +91,12 @@ fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
         let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&control);
         let read = opened.and_then(|file| file.read_exact_at(&mut system, 0));
         if !has("PG_VERSION") || read.is_err() {
-            return refused(data, "it is neither empty nor a data directory of PostgreSQL");
+            return refused(data, "the directory is neither empty nor a PostgreSQL data directory");
         }
         let system = u64::from_ne_bytes(system);
         if system != manifest.summary.system.0 {
             let reason = format!(
-                "it belongs to the cluster with system identifier {system}, and the backup to {}",
+                "the directory has system identifier {system}, but the backup has {}",
                 manifest.summary.system
             );
             return refused(data, reason);
@@ -102,20 +105,24 @@ fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
     let links = external_links(job, manifest);
     for (link, to) in &links {
         if !to.is_absolute() {
-            return refused(to, "name it from the root on");
+            return refused(to, "the path must be absolute");
         }
         // Nested directories would remove each other's files as unknown.
         let mut others = links.iter().filter(|(other, _)| *other != link).map(|(_, to)| to);
         if others.any(|other| other.starts_with(to)) || to.starts_with(data) || data.starts_with(to)
         {
-            return refused(to, "it has or is in another directory of this restore");
+            return refused(
+                to,
+                "the directory contains, or is inside, another directory of this restore",
+            );
         }
         let linked = fs::read_link(data.join(link)).is_ok_and(|old| old == *to);
         if !linked && !self::list_dir(to)?.is_empty() {
             let reason = match link.as_os_str() == WAL_DIR {
-                true => "it is not empty: name another directory for the log",
+                true => "the directory is not empty: choose another WAL directory",
                 false => {
-                    "it is not empty, and may be in use: name another directory by --tablespaces"
+                    "the directory is not empty and may be in use: choose another one with \
+                     --tablespaces"
                 }
             };
             return refused(to, reason);
@@ -148,9 +155,12 @@ fn check_not_shared(job: &RestoreJob, links: &BTreeMap<PathBuf, PathBuf>) -> Res
             if to.canonicalize().is_ok_and(|to| theirs.iter().any(|dir| dir.starts_with(&to))) {
                 let other = other.display();
                 let reason = match link.as_os_str() == WAL_DIR {
-                    true => format!("it leads to the log of {other}: remove this link"),
+                    true => {
+                        format!("the path links to the WAL directory of {other}: remove the link")
+                    }
                     false => format!(
-                        "it has a tablespace of {other}: name another directory by --tablespaces"
+                        "the directory contains a tablespace of {other}: choose another one with \
+                         --tablespaces"
                     ),
                 };
                 return refused(to, reason);
@@ -186,7 +196,10 @@ fn check_free_space(
         if free < needed {
             let megabytes = |bytes: u64| bytes.div_ceil(1 << 20);
             let (needed, free) = (megabytes(needed), megabytes(free));
-            return refused(data, format!("it takes {needed} MB, and {free} MB are free there"));
+            return refused(
+                data,
+                format!("not enough disk space: {needed} MB needed, {free} MB free"),
+            );
         }
     }
     Ok(())
@@ -245,7 +258,10 @@ fn lock_directory(job: &RestoreJob) -> Result<File, Error> {
                 }
             }
             Err(TryLockError::WouldBlock) if started.elapsed() > LOCK_TIMEOUT => {
-                return refused(&job.data, "another restore works there: wait for it, or end it");
+                return refused(
+                    &job.data,
+                    "another restore is using the directory: wait for it to finish, or cancel it",
+                );
             }
             Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),
             Err(TryLockError::Error(error)) => return Err(Error::at(&path)(error)),

@@ -303,7 +303,7 @@ impl RestoreWriter {
                 let from = plaintext
                     .get(from * BLOCK_BYTES..from * BLOCK_BYTES + length)
                     .ok_or_else(|| {
-                        let reason = "it has fewer blocks than its list says".to_owned();
+                        let reason = "a frame has fewer blocks than its block list says".to_owned();
                         crate::Error::Damaged { name: pack::name(id), reason }
                     })?;
                 content[to * BLOCK_BYTES..][..length].copy_from_slice(from);

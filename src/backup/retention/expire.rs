@@ -67,8 +67,9 @@ pub async fn evaluate(
     let found = BackupList::read(repositories, cipher).await?;
     if let Some(error) = found.unreadable.into_iter().next() {
         return Err(Error::Refused(format!(
-            "{error}. The data that it needs is unknown, so nothing expires: repair it with \
-             `hactl backup check`, or remove it with `hactl backup expire`"
+            "{error}. Retention is suspended, because the data that this backup needs is \
+             unknown. Hint: repair the backup with `hactl backup check`, or remove it with \
+             `hactl backup expire`"
         )));
     }
     let test_restore::Verification { test_restores, check, .. } =
@@ -83,7 +84,7 @@ pub async fn evaluate(
 
     let names: BTreeSet<_> = backups.iter().map(manifest_name).collect();
     if let Some(lost) = all.into_iter().find(|object| !names.contains(&object.name)) {
-        let reason = "the site that has it does not answer".to_owned();
+        let reason = "the repository that has this backup is unreachable".to_owned();
         return Err(Error::Damaged { name: lost.name, reason });
     }
     let mut lineage = TimelineAncestors::new();
@@ -153,7 +154,7 @@ pub async fn expire_backups(
     let plan = plan_expiry(unneeded, &marks, now);
     if plan.marks != marks {
         let name = format!("{MARKS_FOLDER}/{:016x}", now.0);
-        let text = serde_json::to_vec(&plan.marks).expect("it has names and numbers only");
+        let text = serde_json::to_vec(&plan.marks).expect("the marks have only names and numbers");
         repositories.create(&name, cipher.encrypt(&name, &text).into()).await?;
         repositories.remove(&earlier).await?;
     }

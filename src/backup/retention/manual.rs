@@ -12,7 +12,7 @@ use crate::{Cipher, Error, Repositories};
 pub enum HoldError {
     #[error(transparent)]
     Repository(#[from] Error),
-    #[error("there is no backup {0:?}: `hactl backup list` shows their names")]
+    #[error("backup {0:?} does not exist. Hint: run `hactl backup list`")]
     UnknownBackup(String),
     /// The backup cannot be kept because it lacks an object, so restoring it would fail.
     #[error("backup {backup} can no longer be restored: {missing} is missing")]
@@ -22,11 +22,12 @@ pub enum HoldError {
         missing: String,
     },
     /// An operator has pinned the backup.
-    #[error("backup {0} is kept by hand: run `hactl backup keep --release {0}` first")]
+    #[error("backup {0} is kept manually: run `hactl backup keep --release {0}` first")]
     Pinned(String),
     /// The backup cannot be expired because no other backup restores the current data.
     #[error(
-        "backup {0} is the last good one that leads to the current data: run `hactl backup now` first"
+        "backup {0} is the last good backup that can restore the current data: run `hactl backup \
+         now` first"
     )]
     LastBackup(String),
 }

@@ -66,7 +66,10 @@ impl WorkKind {
             sleep(MARKER_RENEW_INTERVAL).await;
             match self.write_marker(member, repositories).await {
                 Ok(name) => self.remove_markers(member, repositories, Some(&name)).await,
-                Err(error) => warn!(%error, "another member may begin the same work"),
+                Err(error) => {
+                    warn!(%error, "could not renew the in-progress marker; another member may start the same \
+                     job")
+                }
             }
         }
     }
@@ -96,7 +99,8 @@ impl WorkKind {
         };
         let markers: Vec<_> = markers.map(|object| object.name).filter(should_remove).collect();
         if let Err(error) = repositories.remove(&markers).await {
-            warn!(%error, "a mark stays: the next time may come some minutes late");
+            warn!(%error, "could not remove an in-progress marker; the next job may be delayed by a few \
+                 minutes");
         }
     }
 
@@ -163,8 +167,8 @@ pub async fn take_base_backup(
         id = summary.id,
         bytes = summary.data_bytes,
         new_bytes = summary.new_bytes,
-        anew = no_dedup,
-        "a base backup"
+        full = no_dedup,
+        "base backup completed"
     );
     Ok(summary)
 }

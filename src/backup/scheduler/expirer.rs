@@ -67,7 +67,7 @@ async fn run_expiry(
             retention::expire_backups(&repository.repositories, &repository.cipher, &rules, now())
                 .await;
         let problem =
-            result.as_ref().err().map(|error| format!("old backups do not expire: {error}"));
+            result.as_ref().err().map(|error| format!("could not expire old backups: {error}"));
         report.send_replace(problem);
         match result.as_ref().map(|expiry| expiry.removed) {
             Ok(0) => {}
@@ -75,11 +75,11 @@ async fn run_expiry(
                 info!(removed, "removed expired backup objects");
                 has_removed.store(true, Ordering::Relaxed);
             }
-            Err(error) => warn!(%error, "old backups do not expire"),
+            Err(error) => warn!(%error, "could not expire old backups"),
         }
         match repository.repositories.sweep().await {
             0 => {}
-            swept => info!(swept, "removed leftovers of interrupted writes, and empty folders"),
+            swept => info!(swept, "removed leftovers of interrupted writes, and empty directories"),
         }
         // A failure raises an alarm, which should not outlast its cause by hours.
         sleep(if result.is_ok() { EXPIRY_INTERVAL } else { FIRST_EXPIRY_DELAY }).await;

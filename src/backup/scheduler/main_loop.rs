@@ -47,7 +47,7 @@ impl BackupScheduler {
         let mut session = SqlSession::new(self.member.server.clone(), QUERY_TIMEOUT);
         let mut state = self.open(&mut session).await?;
         self.survey.request();
-        info!(cluster = self.member.cluster, member = self.member.name, "managing backups");
+        info!(cluster = self.member.cluster, member = self.member.name, "backup scheduler started");
         loop {
             self.tick(&mut state, &mut session).await?;
         }
@@ -62,8 +62,8 @@ impl BackupScheduler {
         self.archiver = None;
         let (system, segment_bytes) = (row.text("system")?.to_owned(), row.parse("segment")?);
         if row.text("level")? == "minimal" {
-            let reason =
-                "wal_level = minimal: the log has too little for a restore. Set it to replica";
+            let reason = "wal_level = minimal is not sufficient for backups and PITR. Hint: run `hactl \
+                 config set wal_level=replica`";
             return Err(Error::Refused(reason.to_owned()).into());
         }
         let watch =

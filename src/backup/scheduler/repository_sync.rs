@@ -75,7 +75,8 @@ impl RepositorySync {
         self.behind_since = Some(since).filter(|_| !behind.is_empty());
         let behind = behind.iter().filter(|_| since.elapsed() > LAG_GRACE).map(|health| {
             format!(
-                "{}: it lacks objects and cannot restore alone; they are being copied",
+                "{}: the repository is missing objects and cannot serve a restore on its own; \
+                 they are being copied from the other repositories",
                 health.address
             )
         });
@@ -111,7 +112,7 @@ async fn sync_repositories(
             earliest = Instant::now() + COMPARE_INTERVAL_MIN;
             due = now + if compared.is_ok() { COMPARE_INTERVAL } else { COMPARE_INTERVAL_MIN };
             if let Err(error) = compared {
-                warn!(%error, "the sites are compared later");
+                warn!(%error, "could not compare the repositories; retrying later");
             }
             continue;
         }

@@ -57,7 +57,7 @@ impl BackupScheduler {
         match tokio::task::spawn_blocking(write).await {
             Ok(Ok(())) => self.written_status = Some(self.status.clone()),
             Ok(Err(error)) => {
-                warn!(%error, file = %self.member.status_file.display(), "cannot be written")
+                warn!(%error, file = %self.member.status_file.display(), "could not write the backup status file")
             }
             Err(_) => {}
         }

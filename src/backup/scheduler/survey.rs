@@ -128,7 +128,7 @@ impl BackupScheduler {
     pub(super) async fn collect_finished_work(&mut self) -> bool {
         if let Some(ended) = self.test_restore.take_if(|test_restore| test_restore.is_finished()) {
             if let Ok(Err(reason)) = ended.await {
-                warn!(cluster = self.member.cluster, why = reason, "no restore was tried");
+                warn!(cluster = self.member.cluster, reason, "could not run the test restore");
                 self.test_restore_failure = Some((Instant::now(), reason));
                 self.survey.request();
             } else {
@@ -292,7 +292,7 @@ impl BackupScheduler {
             let taken = async move {
                 let taken =
                     take_base_backup(&member, &repository, &policy, false, &Arc::default()).await;
-                taken.err().map(|error| format!("no base backup: {error}"))
+                taken.err().map(|error| format!("the base backup failed: {error}"))
             };
             self.backup = Some(tokio::spawn(taken));
             self.has_new_tablespace = false;
@@ -320,7 +320,7 @@ impl BackupScheduler {
                 .test_restore_interval
                 .is_some_and(|interval| turns::is_overdue(due, input.now, interval))
         {
-            self.survey_problems.push(format!("no restore has been tried for long: {reason}"));
+            self.survey_problems.push(format!("the test restore is overdue: {reason}"));
         }
         let backoff = self
             .test_restore_failure

@@ -176,7 +176,7 @@ impl Verification {
         for report in self.repositories.iter().filter_map(|name| self.report_of(name)) {
             let age = Duration::from_millis(now.0.saturating_sub(report.checked.0));
             let hint = if report.unrepaired > 0 {
-                "run `hactl backup check` for the details"
+                "run `hactl backup check` for details"
             } else if report.error.is_none()
                 && report.repaired > report.late
                 && age < REPAIRED_ALARM_TTL
@@ -189,8 +189,11 @@ impl Verification {
         }
         let loss = self.check.as_ref().and_then(CheckReport::loss);
         problems.extend(loss.map(|loss| {
-            format!("{loss}: `hactl backup list` shows what can be restored. To clear this alarm, remove the \
-                 affected backups with `hactl backup expire`, then run `hactl backup check`")
+            format!(
+                "{loss}. Hint: `hactl backup list` shows what can be restored. To clear this \
+                 alarm, remove the affected backups with `hactl backup expire`, then run `hactl \
+                 backup check`"
+            )
         }));
         let skipped = self.test_restores.last().and_then(|record| record.skipped.as_ref());
         problems.extend(skipped.filter(|skipped| skipped.failed).map(|skipped| {

@@ -63,14 +63,14 @@ pub async fn backfill_wal(
                 match uploader.upload_range(at, to).await {
                     // An unreadable old file must not block the rest, and may be readable later.
                     Err(Error::Refused(reason)) => {
-                        warn!(%timeline, %at, why = reason, "a hole at the sites stays");
+                        warn!(%timeline, %at, reason, "could not fill a gap in the archived WAL");
                         is_complete = false;
                     }
                     chunk => sent += chunk?.map_or(0, |chunk| chunk.bytes()),
                 }
                 at = to;
             }
-            info!(%timeline, from = %gap.start, to = %gap.end, sent, "the sites got what is here of the log that they lacked");
+            info!(%timeline, from = %gap.start, to = %gap.end, sent, "uploaded the locally available WAL for a gap in the archive");
         }
     }
     Ok(is_complete)

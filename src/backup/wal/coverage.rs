@@ -168,7 +168,9 @@ impl<'a> WalIndex<'a> {
             Ok(Some((time, _))) => {
                 return Ok(Some(*self.times.entry(chunk.clone()).or_insert(time)));
             }
-            Ok(None) => Error::Damaged { name: name.clone(), reason: "it is missing".to_owned() },
+            Ok(None) => {
+                Error::Damaged { name: name.clone(), reason: "the object is missing".to_owned() }
+            }
             Err(error @ Error::Damaged { .. }) => error,
             Err(error) => return Err(error),
         };

@@ -59,8 +59,8 @@ impl WalDamage {
         let after =
             self.until.map_or_else(|| self.at.to_string(), |at| calendar::format_timestamp(at.0));
         format!(
-            "WARNING: the WAL has a gap from {} on ({}). This restore ends there, and LACKS WHAT WAS COMMITTED AFTER \
-             {after}, or some time before that",
+            "WARNING: the WAL has a gap from {} on ({}). This restore ends there, and LOSES ALL \
+             TRANSACTIONS COMMITTED AFTER {after}, and possibly some earlier ones",
             self.at, self.reason
         )
     }
@@ -234,8 +234,9 @@ impl WalFetcher {
             self.prefetches.entry(name).or_insert_with(fetch);
         }
         let Some(fetched) = self.prefetches.remove(name) else { return Ok(None) };
-        let mut fetched =
-            fetched.await.map_err(|error| Error::Refused(format!("a task failed: {error}")))?;
+        let mut fetched = fetched
+            .await
+            .map_err(|error| Error::Refused(format!("a background task failed: {error}")))?;
         // More of the segment may have been archived since it was prefetched.
         let segment_end = segment.start(self.reader.segment_bytes).0 + self.reader.segment_bytes;
         if was_prefetched
@@ -371,7 +372,7 @@ impl SegmentReader {
                     }
                     Ok(None) if relists < RELIST_MAX => relists += 1,
                     Ok(None) => {
-                        let reason = "it is listed but missing".to_owned();
+                        let reason = "the object is listed but missing".to_owned();
                         damaged
                             .push((chunk.clone(), Error::Damaged { name: chunk.name(), reason }));
                     }
@@ -390,8 +391,8 @@ impl SegmentReader {
                 None if !detect_gaps => break,
                 None => match self.resume_lsn(segment.timeline, &chunks, at, cut).await? {
                     Some(resume_lsn) => Error::Refused(format!(
-                        "the sites have no log from {at} to {resume_lsn} of timeline {}: restore to a time before it, \
-                         or from a backup behind it",
+                        "the repositories have no WAL from {at} to {resume_lsn} on timeline {}: \
+                         restore to a time before the gap, or from a backup taken after it",
                         segment.timeline
                     )),
                     None => break,
@@ -453,7 +454,7 @@ fn open_spooled(path: &Path) -> io::Result<File> {
     let metadata = file.metadata()?;
     match metadata.is_file() && metadata.nlink() == 1 {
         true => Ok(file),
-        false => Err(io::Error::other("it is a link or a special file")),
+        false => Err(io::Error::other("the file is a link or a special file")),
     }
 }
 
@@ -479,7 +480,7 @@ fn owned(links: Vec<(&WalChunk, Range<Lsn>)>) -> Vec<(WalChunk, Range<Lsn>)> {
 }
 
 fn spool_error(path: &Path, error: &io::Error) -> Error {
-    Error::Refused(format!("{} cannot be written: {error}", path.display()))
+    Error::Refused(format!("could not write {}: {error}", path.display()))
 }
 
 /// Downloads and decrypts a WAL chunk. Returns its upload time and its WAL, or `None` if the chunk
@@ -509,7 +510,7 @@ pub(crate) fn decrypt_chunk(
             content.drain(..TIME_BYTES);
             Ok((WallMillis(time), content))
         }
-        None => Err(Error::Damaged { name, reason: "it is too short".to_owned() }),
+        None => Err(Error::Damaged { name, reason: "the object is truncated".to_owned() }),
     }
 }
 

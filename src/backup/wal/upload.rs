@@ -116,7 +116,7 @@ impl WalUploader {
         timeline: Timeline,
     ) -> Self {
         let mut random = [0; 8];
-        getrandom::fill(&mut random).expect("the system has random numbers");
+        getrandom::fill(&mut random).expect("the system random number generator works");
         let writer = format!("{:016x}", u64::from_be_bytes(random));
         let (gaps, parts, until) = (Vec::new(), Vec::new(), Lsn(0));
         Self {
@@ -253,7 +253,7 @@ impl WalUploader {
         {
             // A leftover chunk only costs space.
             if let Err(error) = self.repositories.remove_replaced(names, by).await {
-                warn!(%error, "pieces of the log that are not needed any more stay");
+                warn!(%error, "could not remove superseded WAL chunks");
             }
             self.replaced.pop_front();
         }
@@ -274,7 +274,7 @@ impl WalUploader {
         let (timeline, from) = (self.timeline, self.archived_lsn);
         let next = next_boundary(from, self.source.segment_bytes);
         let to = self.oldest_local_lsn(next, flushed).await?;
-        warn!(%timeline, %from, %to, "the sites lack some of the log, and nobody here has it");
+        warn!(%timeline, %from, %to, "the archived WAL has a gap: the missing WAL is no longer in pg_wal");
         self.gaps.push(WalGap { timeline, from, to });
         self.archived_lsn = to;
         Ok(())
@@ -298,7 +298,7 @@ impl WalUploader {
             let last = self.segment_start(end);
             self.switch_timeline(timeline, archived, has_earlier_wal, first..last).await?;
             if self.archived_lsn < last {
-                info!(%timeline, from = %self.archived_lsn, to = %end, "the sites get what they lack from before this primary");
+                info!(%timeline, from = %self.archived_lsn, to = %end, "archiving missing WAL of an earlier timeline");
             }
             while self.archived_lsn < last {
                 self.upload_next(last).await?;
@@ -390,13 +390,15 @@ pub(super) async fn timeline_archive_end(
 }
 
 fn file_error(source: &WalSource, reason: &str) -> Error {
-    Error::Refused(format!("{} cannot be read: {reason}", source.wal.display()))
+    Error::Refused(format!("could not read {}: {reason}", source.wal.display()))
 }
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
-    spawn_blocking(work).await.map_err(|error| Error::Refused(format!("a task failed: {error}")))
+    spawn_blocking(work)
+        .await
+        .map_err(|error| Error::Refused(format!("a background task failed: {error}")))
 }
 
 /// Reads a chunk's content: the current time, and the WAL between two LSNs, which may span

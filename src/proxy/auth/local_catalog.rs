@@ -245,7 +245,7 @@ pub(crate) enum QueryError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Login(String),
-    #[error("no answer within {} s", QUERY_TIMEOUT.as_secs())]
+    #[error("timed out after {} s", QUERY_TIMEOUT.as_secs())]
     Timeout,
 }
 
@@ -289,7 +289,8 @@ impl CatalogConnection {
             Ok(rows) => {
                 if self.failed_at.take().is_some() {
                     info!(
-                        "the local member answers again; new sessions can move to the next primary"
+                        "the local member is responding again; new sessions can migrate to the \
+                         next primary"
                     );
                 }
                 Some(rows)
@@ -302,7 +303,8 @@ impl CatalogConnection {
             Err(error) => {
                 if self.failed_at.replace(Instant::now()).is_none() {
                     let socket = self.source.socket.display();
-                    warn!(%socket, %error, "cannot read password verifiers from the local member; new sessions end with their primary");
+                    warn!(%socket, %error, "could not read password verifiers from the local member; new sessions \
+                         will not survive a failover or switchover");
                 }
                 None
             }
@@ -393,7 +395,7 @@ fn password(path: &Path) -> Result<String, String> {
         }
     }
     match out.is_empty() {
-        true => Err(format!("{}: there is no password in it", path.display())),
+        true => Err(format!("{}: the file contains no password", path.display())),
         false => Ok(out),
     }
 }

@@ -49,12 +49,12 @@ pub(crate) enum LoginFailure {
 impl fmt::Display for LoginFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ClientClosed => f.write_str("the other side has gone"),
+            Self::ClientClosed => f.write_str("the connection was closed"),
             Self::TryNextServer(reason) => f.write_str(reason),
             Self::ServerError(error) => {
                 let text =
                     error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::MESSAGE));
-                f.write_str(text.unwrap_or("it refuses"))
+                f.write_str(text.unwrap_or("the server rejected the connection"))
             }
             Self::Refused(refusal) => refusal.fmt(f),
         }
@@ -491,7 +491,7 @@ async fn role_oid(server: &mut MessageStream) -> Result<u32, LoginFailure> {
         result
     };
     let failed = |reason: &str| {
-        LoginFailure::TryNextServer(format!("the role's OID cannot be read: {reason}"))
+        LoginFailure::TryNextServer(format!("could not read the role's OID: {reason}"))
     };
     let rows = timeout(ROLE_OID_TIMEOUT, ask).await.map_err(|_| failed("timed out"))?;
     let rows = rows.map_err(|error| failed(&error.to_string()))?;
@@ -509,17 +509,20 @@ pub(crate) enum LoginSecret {
 
 /// Maps a lost server connection to a failure that allows trying another server.
 pub(crate) fn server_lost(error: std::io::Error) -> LoginFailure {
-    LoginFailure::TryNextServer(format!("it went away: {error}"))
+    LoginFailure::TryNextServer(format!("connection lost: {error}"))
 }
 
 /// Returns the failure for a server whose identity cannot be verified.
 fn untrusted_server() -> LoginFailure {
-    let text = "its certificate is not by the authority of the control plane, and the login cannot be bound to it";
+    let text = "the server's certificate is not signed by the control plane's CA, and channel binding \
+         is not possible";
     LoginFailure::TryNextServer(text.to_owned())
 }
 
 fn unsupported_auth() -> LoginFailure {
-    LoginFailure::TryNextServer("its way to log in is not SCRAM-SHA-256".to_owned())
+    LoginFailure::TryNextServer(
+        "the server requested an authentication method other than SCRAM-SHA-256".to_owned(),
+    )
 }
 
 /// Logs in at a server that has received the startup message. Returns its AuthenticationOk.
@@ -630,16 +633,16 @@ where
         {
             Ok(())
         }
-        _ => {
-            Err(LoginFailure::TryNextServer("it does not know the password of the user".to_owned()))
-        }
+        _ => Err(LoginFailure::TryNextServer(
+            "the server did not prove that it knows the user's password".to_owned(),
+        )),
     }
 }
 
 /// Returns a closure that converts the I/O error of a lost server connection into a login failure.
 fn lost_during_login(has_proved: bool) -> impl Fn(std::io::Error) -> LoginFailure {
     move |error| {
-        let reason = format!("it went away during the login: {error}");
+        let reason = format!("connection lost during authentication: {error}");
         // A client that the server authenticated directly would have to start over.
         if has_proved {
             LoginFailure::TryNextServer(reason)

@@ -36,7 +36,7 @@ type Hash = [u8; 32];
 pub(crate) struct ScramError;
 
 fn hmac_sha256(key: &[u8], parts: &[&[u8]]) -> Hash {
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     parts.iter().for_each(|part| mac.update(part));
     mac.finalize().into_bytes().into()
 }

@@ -53,11 +53,11 @@ impl CaBundle {
     pub fn from_pem(text: &str) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
-            let certificate = certificate.map_err(|_| "holds no certificate that can be read")?;
+            let certificate = certificate.map_err(|_| "contains no valid certificate")?;
             roots.add(certificate).map_err(|error| format!("cannot be used: {error}"))?;
         }
         match roots.is_empty() {
-            true => Err("holds no certificate".to_owned()),
+            true => Err("contains no certificate".to_owned()),
             false => Ok(Self(Arc::new(roots))),
         }
     }
@@ -143,7 +143,7 @@ impl BackendConnector {
         match (request_tls(&mut server).await?, self.encryption) {
             (true, _) => {}
             (false, ServerEncryption::Prefer) => return Ok(server),
-            (false, _) => return Err(io::Error::other("it does not encrypt")),
+            (false, _) => return Err(io::Error::other("the server does not support TLS")),
         }
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -179,7 +179,11 @@ async fn send_startup(
     };
     let (negotiation, (tag, response)) = match timeout(FIRST_RESPONSE_TIMEOUT, first).await {
         Ok(first) => first.map_err(server_lost)?,
-        Err(_) => return Err(LoginFailure::TryNextServer("it does not answer".to_owned())),
+        Err(_) => {
+            return Err(LoginFailure::TryNextServer(
+                "timed out waiting for the server's response".to_owned(),
+            ));
+        }
     };
     let is_rejected = tag == backend::ERROR_RESPONSE
         && error_field(&response[HEADER_BYTES..], field::CODE) == Some("28000");
@@ -207,7 +211,7 @@ async fn request_tls(server: &mut MessageStream) -> io::Result<bool> {
     match server.stream.read_u8().await? {
         ssl_response::ACCEPTED => Ok(true),
         ssl_response::REFUSED => Ok(false),
-        _ => Err(io::Error::other("it does not say whether it encrypts")),
+        _ => Err(io::Error::other("invalid response to the SSL request")),
     }
 }
 
@@ -217,7 +221,9 @@ async fn with_connect_timeout<T>(
 ) -> Result<T, String> {
     match timeout(CONNECT_TIMEOUT, attempt).await {
         Ok(connected) => connected.map_err(|error| format!("{address}: {error}")),
-        Err(_) => Err(format!("{address}: no connection within {} s", CONNECT_TIMEOUT.as_secs())),
+        Err(_) => {
+            Err(format!("{address}: connection timed out after {} s", CONNECT_TIMEOUT.as_secs()))
+        }
     }
 }
 

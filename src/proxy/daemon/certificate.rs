@@ -61,7 +61,11 @@ pub(super) fn watch_ca(source: Option<CaSource>) -> watch::Receiver<Option<CaBun
         match CaBundle::from_pem(&text) {
             Ok(authority) => _ = sender.send_replace(Some(authority)),
             Err(reason) => {
-                warn!(why = reason, "the authority that vouches for servers stays as it was")
+                warn!(
+                    reason,
+                    "could not load the CA certificates that verify servers; keeping the \
+                     previous ones"
+                )
             }
         }
         last = text;
@@ -107,18 +111,21 @@ impl CertificateWatcher {
         });
         match read {
             Ok((texts, certificate)) => {
-                info!("clients that encrypt are shown this certificate from now on");
+                info!("loaded the TLS certificate for client connections");
                 self.sender.send_replace(Some(certificate));
                 (self.loaded, self.problem) = (Some(texts), None);
             }
             Err(problem) => {
                 let problem = problem.to_string();
                 if self.problem.as_ref() != Some(&problem) {
-                    let stays = match self.loaded {
-                        Some(_) => "the one before stays",
-                        None => "clients cannot encrypt",
+                    let effect = match self.loaded {
+                        Some(_) => "keeping the previous certificate",
+                        None => "clients cannot use TLS",
                     };
-                    warn!(problem, stays, "the certificate for clients");
+                    warn!(
+                        problem,
+                        effect, "could not load the TLS certificate for client connections"
+                    );
                 }
                 self.problem = Some(problem);
             }
@@ -127,7 +134,8 @@ impl CertificateWatcher {
 }
 
 fn certificate_problem(files: &TlsFiles, reason: String) -> ConfigProblem {
-    let hint = "renew it, and write certificate and key as PEM; they are read again by themselves";
+    let hint = "install a valid certificate and its private key in PEM format; both files are reloaded \
+         automatically";
     ConfigProblem::new("proxy.certificate_file", files.cert.display(), reason, hint)
 }
 
@@ -177,12 +185,8 @@ mod tests {
         assert_eq!(write(&first, 0o600), (false, true, None));
         for (text, mode, expected) in [
             (&*generate_pem(), 0o644, "chmod 0600"),
-            ("half", 0o600, "holds no certificate"),
-            (
-                &(generate_pem() + "x").replace("PRIVATE", "OTHER"),
-                0o600,
-                "a key that cannot be read",
-            ),
+            ("half", 0o600, "contains no certificate"),
+            (&(generate_pem() + "x").replace("PRIVATE", "OTHER"), 0o600, "unreadable private key"),
         ] {
             let (changed, has_certificate, problem) = write(text, mode);
             let problem = problem.unwrap_or_default();

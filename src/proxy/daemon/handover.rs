@@ -30,7 +30,7 @@ pub enum HandoverError {
     #[error("{}: {source}", path.display())]
     Path { path: PathBuf, source: std::io::Error },
     /// The previous proxy process did not release its lock on the PID file.
-    #[error("{}: process {pid} goes on taking clients on the ports of this proxy: end it", path.display())]
+    #[error("{}: process {pid} is still accepting connections on this proxy's ports: stop it", path.display())]
     Held {
         path: PathBuf,
         /// The previous proxy's process ID, as written in the PID file.
@@ -74,7 +74,7 @@ pub(super) async fn acquire_ports(path: &Path) -> Result<Flock<File>, HandoverEr
             && let Ok(number) = pid.parse::<i32>()
             && number > 1
         {
-            info!(pid, "taking over from the proxy before");
+            info!(pid, "taking over the ports from the previous proxy process");
             let _ = kill(Pid::from_raw(number), Signal::SIGTERM);
             signaled = Some(pid);
         }

@@ -39,17 +39,18 @@ pub(super) async fn reload_on_hangup(
     while hangup.recv().await.is_some() {
         if std::process::id() == 1 {
             warn!(
-                "no reload: as the first process of a container it would take its successor along"
+                "cannot reload while running as PID 1: exiting would also terminate the new \
+                 process; restart the container instead"
             );
             continue;
         }
-        info!(program = %program.display(), "reloading: another process takes the ports over");
+        info!(program = %program.display(), "reloading: starting a new process to take over the ports");
         let mut command = Command::new(&program);
         command
             .args(std::env::args_os().skip(1))
             .env(PREDECESSOR_ENV, std::process::id().to_string());
         let exit = async { successor.insert(command.spawn()?).wait().await };
         let reason = exit.await.map_or_else(|e| e.to_string(), |end| end.to_string());
-        warn!(why = reason, "the reload has failed: this proxy goes on as it was");
+        warn!(reason, "reload failed; continuing with the previous configuration");
     }
 }

@@ -65,7 +65,7 @@ pub(super) async fn run(
                 REPORT_INTERVAL
             }
             Err(error) => {
-                debug!(%error, "nobody hears what clients there are");
+                debug!(%error, "could not report client statistics to the control plane");
                 if matches!(error, Error::Refused(_)) { UNSUPPORTED_BACKOFF } else { RETRY_BACKOFF }
             }
         };

@@ -89,8 +89,8 @@ impl RouteBuilder {
             let Some(cluster) = routes.clusters.get_mut(name) else { continue };
             if let Some(primary) = cluster.primary.take() {
                 cluster.summary = format!(
-                    "the control plane does not answer, and {} has fencing = \"best-effort\": another \
-                     member may be primary by now",
+                    "the control plane is unreachable, and {} has fencing = \"best-effort\": \
+                     another member may have been promoted",
                     primary.name
                 );
             }

@@ -46,8 +46,8 @@ pub(super) async fn run(
         // A leader change is routine. Only a lasting absence deserves a warning.
         if !has_warned && watcher.last_message_at.elapsed() > LEADER_TIMEOUT * 2 {
             warn!(
-                why = reason,
-                "the control plane does not answer: clients are led by what was known last"
+                reason,
+                "the control plane is unreachable; routing clients by the last known state"
             );
             has_warned = true;
         }
@@ -85,16 +85,16 @@ impl RouteWatcher {
         loop {
             match timeout(LEADER_TIMEOUT, stream.message()).await {
                 Ok(Ok(Some(response))) => self.apply_status(&response.status.unwrap_or_default()),
-                Ok(Ok(None)) => return "the leader has ended".to_owned(),
+                Ok(Ok(None)) => return "the Raft leader closed the status stream".to_owned(),
                 Ok(Err(status)) => return status.message().to_owned(),
-                Err(_) => return "the leader is silent".to_owned(),
+                Err(_) => return "timed out waiting for the Raft leader".to_owned(),
             }
         }
     }
 
     fn apply_status(&mut self, status: &v1::Status) {
         if self.routes.borrow().clusters.is_empty() {
-            info!(node = status.node, "the control plane tells where the servers are");
+            info!(node = status.node, "received routes from the control plane");
         }
         self.last_message_at = Instant::now();
         let now_ms = self.started.elapsed().as_millis();

@@ -39,11 +39,11 @@ impl Certificate {
     /// A clause that describes the problem. It never contains the key.
     pub fn from_pem(chain: &str, key: &str) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
-        let chain = chain.map_err(|_| "holds no certificate that can be read")?;
-        let Some(leaf) = chain.first() else { return Err("holds no certificate".to_owned()) };
+        let chain = chain.map_err(|_| "contains no valid certificate")?;
+        let Some(leaf) = chain.first() else { return Err("contains no certificate".to_owned()) };
         let end_point = channel_binding(leaf);
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(
-            |_| "has a key that cannot be read: it is wanted as PEM, without a password",
+            |_| "has an unreadable private key: it must be in PEM format, without a passphrase",
         )?;
         let config = ServerConfig::builder_with_provider(quorate_pgwire::tls::crypto_provider())
             .with_safe_default_protocol_versions()
@@ -51,7 +51,7 @@ impl Certificate {
             .with_no_client_auth()
             .with_single_cert(chain, key);
         let mut config = config.map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => "does not belong to the key".to_owned(),
+            rustls::Error::InconsistentKeys(_) => "does not match the private key".to_owned(),
             error => format!("cannot be used: {error}"),
         })?;
         config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
@@ -105,9 +105,9 @@ mod tests {
                 && Certificate::from_pem(&both, &both).is_ok()
         );
         for (chain, key, expected) in [
-            (&*chain, &*other, "does not belong to the key"),
-            (&chain, &chain, "a key that cannot be read"),
-            ("", &key, "holds no certificate"),
+            (&*chain, &*other, "does not match the private key"),
+            (&chain, &chain, "unreadable private key"),
+            ("", &key, "contains no certificate"),
         ] {
             let error = Certificate::from_pem(chain, key).unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -83,7 +83,7 @@ pub(crate) async fn accept_client(
     let mut deadline = Instant::now() + port.login_timeout;
     let timeout_error = || {
         let message =
-            format!("no startup packet came within {} ms", port.login_timeout.as_millis());
+            format!("no startup packet received within {} ms", port.login_timeout.as_millis());
         ErrorResponse::protocol_violation(message)
     };
     let (mut requested, peer) = (EncryptionRequests::default(), connected.address);
@@ -133,7 +133,7 @@ pub(crate) async fn accept_client(
                     Ok(Ok(client)) => client,
                     // The TLS layer has already told the client.
                     Ok(Err(error)) => {
-                        debug!(client = %connected.address, %error, "a client does not encrypt with us");
+                        debug!(client = %connected.address, %error, "TLS handshake with the client failed");
                         return None;
                     }
                     Err(_) => return None,
@@ -156,8 +156,8 @@ async fn admit(
     let (config, is_encrypted) = (&port.frontend, client.stream.is_encrypted());
     connected.database = start.database();
     if start.replication != ReplicationMode::No && port.is_read_only() {
-        let hint = "Connect to the member itself, or to the port for writes.";
-        let message = "replication is not served on a port for reads";
+        let hint = "Connect directly to the member, or to the read-write port.";
+        let message = "replication connections are not supported on the read-only port";
         return Err(ErrorResponse::unsupported(message, hint).into());
     }
     if config.encryption_required && !is_encrypted {
@@ -236,7 +236,8 @@ async fn read_preamble(
                 }
                 ProxyHeader::Invalid => {
                     let text = format!(
-                        "no PROXY header came from {address}, which is in proxy_protocol_from"
+                        "no PROXY header received from {address}, which is in \
+                         proxy_protocol_from"
                     );
                     return Err(ErrorResponse::protocol_violation(text));
                 }
@@ -276,7 +277,7 @@ async fn read_startup_packets(
         let (requested, is_tls) = match packet {
             Err(_) if has_proxy_header => {
                 let text = format!(
-                    "a PROXY header came from {address}, which is not in proxy_protocol_from"
+                    "received a PROXY header from {address}, which is not in proxy_protocol_from"
                 );
                 return Err(ErrorResponse::protocol_violation(text));
             }
@@ -297,7 +298,7 @@ async fn read_startup_packets(
             Ok(StartupPacket::GssEncRequest) => (&mut requested.gss, false),
         };
         if std::mem::replace(requested, true) {
-            return Err(ErrorResponse::protocol_violation("encryption was asked for twice"));
+            return Err(ErrorResponse::protocol_violation("duplicate encryption request"));
         }
         let certificate = config.certificate.borrow().clone();
         let certificate = certificate.filter(|_| is_tls);

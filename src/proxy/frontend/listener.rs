@@ -44,11 +44,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Error from starting the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("cannot listen on {address} for cluster {cluster}: {source}")]
+    #[error("could not listen on {address} for cluster {cluster}: {source}")]
     Listen { address: SocketAddr, cluster: String, source: io::Error },
-    #[error("cannot encrypt: {0}")]
+    #[error("could not initialize TLS: {0}")]
     Encryption(tokio_rustls::rustls::Error),
-    #[error("cannot start a thread: {0}")]
+    #[error("could not start a thread: {0}")]
     Thread(io::Error),
 }
 
@@ -277,12 +277,15 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
     let PortListener { listener, port } = port;
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
-        Err(error) => return warn!(%error, "a thread takes no clients"),
+        Err(error) => {
+            return warn!(%error, "could not register the listening socket; this thread will not accept connections");
+        }
     };
     let mut stopped = std::pin::pin!(async {
         let _ = closed.wait_for(|closed| *closed).await;
         if let Err(error) = redirect_to_successor(&listener) {
-            warn!(%error, "a client that connects as the port is closed may have to try again");
+            warn!(%error, "could not redirect new connections to the next proxy process; clients that \
+                 connect now may have to retry");
         }
         sleep(CLOSE_GRACE).await;
     });
@@ -296,7 +299,7 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
         match accepted {
             Ok((stream, from)) => drop(tokio::spawn(serve(stream, from, port.clone()))),
             Err(error) => {
-                warn!(%error, cluster = port.cluster.settings.name, "a client was not taken");
+                warn!(%error, cluster = port.cluster.settings.name, "could not accept a connection");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }

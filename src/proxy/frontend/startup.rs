@@ -195,7 +195,8 @@ pub(crate) fn parse(packet: &[u8]) -> Result<StartupPacket, ErrorResponse> {
         }
         version => {
             let (major, minor) = (version >> 16, version & 0xffff);
-            let message = format!("unsupported frontend protocol {major}.{minor}: 3.x is served");
+            let message =
+                format!("unsupported frontend protocol {major}.{minor}: the proxy supports 3.x");
             Err(ErrorResponse::unsupported(message, ""))
         }
     }

@@ -53,7 +53,7 @@ pub(crate) async fn open(
                             return Ok(server.map(|server| TlsTunnel { server, backend: target }));
                         }
                         Err(reason) => {
-                            last_error = Some(format!("{} cannot be had: {reason}", target.name))
+                            last_error = Some(format!("{} is not available: {reason}", target.name))
                         }
                     }
                     if port.kind == PortKind::Ro {
@@ -87,9 +87,7 @@ impl TlsTunnel {
         else {
             return;
         };
-        open.control
-            .status
-            .unmovable_reason(self.backend.epoch.map(|_| "it encrypts with the server itself"));
+        open.control.status.unmovable_reason(self.backend.epoch.map(|_| "it uses TLS passthrough"));
         let (mut up, mut down) = (WriteBuffer::default(), WriteBuffer::default());
         let (client, server) = (&mut client.stream, &mut self.server.stream);
         let is_cut_off =

@@ -146,7 +146,7 @@ impl PooledClient {
             LoginFailure::ClientClosed => return Vec::new(),
             LoginFailure::ServerError(response) => response,
             LoginFailure::Refused(refusal) => {
-                debug!(cluster = port.cluster.settings.name, %refusal, "a pooled session ends");
+                debug!(cluster = port.cluster.settings.name, %refusal, "terminating a pooled session");
                 refusal.encode()
             }
             LoginFailure::TryNextServer(reason) => ErrorResponse::no_server(reason).encode(),
@@ -422,7 +422,7 @@ impl PooledClient {
         match self.connector.standby(port, &reader.server.address).await {
             Ok(server) => Some((server?, reader.load_guard)),
             Err(reason) => {
-                debug!(server = reader.server.name, why = %reason, "the primary answers for a standby");
+                debug!(server = reader.server.name, %reason, "standby is not available; routing the read to the primary");
                 if !matches!(reason, LoginFailure::TryNextServer(_)) {
                     self.note_standby_failure();
                 }

@@ -155,7 +155,8 @@ impl PoolConnector {
         let (option, limit) = self.pools.limit_reached(&pool);
         let (user, wait) = (&self.group.user, wait.as_millis());
         let text = format!(
-            "all {limit} servers that user \"{user}\" may have are in use; waited {wait} ms"
+            "connection pool exhausted for user \"{user}\": all server connections are in use \
+             (limit {limit}); waited {wait} ms"
         );
         ErrorResponse::too_many_connections(
             text,
@@ -218,10 +219,10 @@ impl PoolConnector {
                 }
                 Ok(server) => {
                     server.close();
-                    let text =
-                        "the role or the database of this session has been replaced".to_owned();
+                    let text = "the role or the database of this session was dropped and recreated"
+                        .to_owned();
                     ErrorResponse {
-                        hint: "Connect again.".to_owned(),
+                        hint: "Reconnect.".to_owned(),
                         ..ErrorResponse::primary_changed(text)
                     }
                     .into()

@@ -32,7 +32,7 @@ pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
         }
         assert!(
             stop != SendStop::NeedsReplies || !answers.is_empty(),
-            "it waits for replies that never come"
+            "the exchange waits for replies that never come"
         );
         for part in answers.chunks(chunk_size) {
             replies.extend_from_slice(part);
@@ -40,7 +40,7 @@ pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
             let consumed = exchange.receive(&replies, states, (&[], |_, _| ()), &mut received);
             replies.drain(..consumed.expect("replies that match the requests"));
         }
-        assert!(replies.is_empty(), "half a reply is left");
+        assert!(replies.is_empty(), "a partial reply remains");
         // A placeholder may have been deallocated, which only an inspection would show.
         if moves && exchange.is_settled() && !session.trace.is_dirty {
             (server, backend, exchange) = (connect(), BackendState::default(), Exchange::default());

@@ -177,7 +177,7 @@ impl Inspection<'_> {
             (has_notice(catalog::HAS_DBLINK), "it has a dblink connection"),
             (
                 backend.parameters.get("session_authorization") != self.server.initial_user,
-                "it has another SESSION AUTHORIZATION than it logged in with",
+                "it has changed its SESSION AUTHORIZATION",
             ),
         ];
         let reason = reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason));
@@ -385,7 +385,8 @@ impl Inspection<'_> {
             else {
                 let name = String::from_utf8_lossy(name);
                 return Ok(Some(format!(
-                    "its statement {name} cannot be told from what was sent with it: send PREPARE by itself"
+                    "its prepared statement {name} was created in a multi-statement query and \
+                     cannot be extracted: send PREPARE as a separate query"
                 )));
             };
             let source = Arc::new(StatementSource::new(&[query.as_bytes(), &[0; 3]].concat()));

@@ -194,7 +194,9 @@ pub(super) async fn run(
         rollback.execute(&mut backend.internal, InternalStatement::Rollback, "ROLLBACK", &[]);
         status = round_trip(wire, backend, rollback, for_client).await?.2;
     }
-    Err(Error::Connection(LoginFailure::TryNextServer("it does not roll back".to_owned())))
+    Err(Error::Connection(LoginFailure::TryNextServer(
+        "could not roll back the transaction".to_owned(),
+    )))
 }
 
 async fn round_trip(

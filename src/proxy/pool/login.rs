@@ -121,7 +121,7 @@ pub(crate) async fn log_in_pooled(
     let Ok(proved) =
         timeout(port.login_timeout, login::auth_with_verifier(wire, start, verifier)).await
     else {
-        let text = format!("the login took over {} ms", port.login_timeout.as_millis());
+        let text = format!("authentication timed out after {} ms", port.login_timeout.as_millis());
         return Err(ErrorResponse::protocol_violation(text).into());
     };
     let (sasl_final, keys) = proved?;

@@ -126,8 +126,8 @@ impl NewSession {
                 (Some(_), ServerRole::Primary) | (None, ServerRole::Standby) => {
                     return Self::from_login(authenticated, target.start).await;
                 }
-                (Some(_), _) => "it does not accept writes yet",
-                (None, _) => "it is no longer a standby",
+                (Some(_), _) => "the server does not accept writes yet",
+                (None, _) => "the server is no longer a standby",
             };
             Err(LoginFailure::TryNextServer(reason.to_owned()))
         };
@@ -155,7 +155,7 @@ impl NewSession {
 }
 
 pub(super) fn timed_out() -> LoginFailure {
-    LoginFailure::TryNextServer("it does not respond in time".to_owned())
+    LoginFailure::TryNextServer("timed out waiting for the server's response".to_owned())
 }
 
 /// Ends an idle session, and returns once the backend has closed its socket. By then it has rolled

@@ -201,11 +201,11 @@ impl ClusterHandle {
             let primary = cluster.primary.as_ref().filter(|_| !cluster.ended);
             info!(
                 cluster = self.settings.name,
-                epoch = cluster.epoch,
+                timeline = cluster.epoch,
                 primary = primary.map_or("none", |p| p.name.as_str()),
-                waits = gate.is_some(),
-                cut_off = cluster.primary_isolated,
-                "the way to the primary"
+                waiting = gate.is_some(),
+                isolated = cluster.primary_isolated,
+                "route to the primary changed"
             );
         }
         if must_wake {

@@ -189,11 +189,11 @@ async fn poll_server(
     let mut server = match timeout(RESPONSE_TIMEOUT, log_in).await {
         Ok(Ok(authenticated)) => authenticated.server,
         other => {
-            let reason = other.map_or("it is slow".to_owned(), |failed| match failed {
+            let reason = other.map_or("timed out".to_owned(), |failed| match failed {
                 Ok(_) => String::new(),
                 Err(failure) => failure.to_string(),
             });
-            debug!(server = address, why = reason, "its position is not known");
+            debug!(server = address, reason, "could not query the server's LSN");
             // The next client's login may work.
             tracker.demand.lock_unpoisoned().user = None;
             return sleep(RESPONSE_TIMEOUT).await;

@@ -78,8 +78,8 @@ impl ClusterRoutes {
     /// Explains why no server accepts writes.
     pub(crate) fn no_primary_reason(&self) -> String {
         match (self.epoch, self.summary.as_str()) {
-            (0, "") => "the control plane has not been heard of yet".to_owned(),
-            (epoch, "") => format!("epoch {epoch} has no primary that takes writes yet"),
+            (0, "") => "the proxy has not reached the control plane yet".to_owned(),
+            (epoch, "") => format!("timeline {epoch} has no primary that accepts writes yet"),
             (_, summary) => summary.to_owned(),
         }
     }

@@ -78,8 +78,11 @@ pub(crate) fn join(port: Arc<ProxyPort>) -> io::Result<impl Future<Output = ()>>
         let (socket, name) = abstract_socket(port.address, number).ok()?;
         socket.bind(&name).and_then(|()| socket.listen(128)).ok().map(|()| OwnedFd::from(socket))
     };
-    let full =
-        || io::Error::other(format!("{PROXIES_MAX} earlier proxies still have clients: end some"));
+    let full = || {
+        io::Error::other(format!(
+            "{PROXIES_MAX} earlier proxy processes still have clients: stop some of them"
+        ))
+    };
     let listener = (0..PROXIES_MAX).find_map(listen).ok_or_else(full)?;
     Ok(async move {
         for stream in existing {

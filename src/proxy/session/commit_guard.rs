@@ -318,7 +318,7 @@ impl CommitGuard {
     #[cold]
     fn held_too_long(&self) -> ErrorResponse {
         let cause = match self.connector.cluster.snapshot().cluster.primary_isolated {
-            true => "the primary is cut off from its cluster",
+            true => "the primary cannot reach the rest of its cluster",
             false => "the synchronous standbys have not acknowledged an interrupted commit",
         };
         ErrorResponse::commit_outcome_unknown(format!(

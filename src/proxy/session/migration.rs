@@ -124,7 +124,7 @@ pub(crate) async fn migrate_session(
         }
         Err(Some(refusal)) => {
             increment(&port.cluster.counters.ended);
-            debug!(cluster = port.cluster.settings.name, %refusal, "a session did not go on");
+            debug!(cluster = port.cluster.settings.name, %refusal, "could not migrate a session");
             session.relay.terminate(&refusal.encode()).await;
             None
         }
@@ -152,7 +152,8 @@ pub(crate) async fn accepts_logins(
 
 async fn end_with_unknown_outcome(session: DedicatedSession, port: &ProxyPort) {
     let name = &session.backend.name;
-    let text = format!("lost the session on {name}; the outcome of the last statement is unknown");
+    let text =
+        format!("lost the connection to {name}; the outcome of the last statement is unknown");
     end_session(session, port, ErrorResponse::commit_outcome_unknown(text).encode(), None).await;
 }
 
@@ -163,14 +164,14 @@ pub(crate) fn unmovable_reason<'a>(
 ) -> Option<&'a str> {
     let Some(migration) = &session.migration else {
         return Some(match port.kind {
-            PortKind::Rw => "the proxy cannot log in for it",
-            PortKind::Ro => "it came by the port for reads",
+            PortKind::Rw => "the proxy cannot log in on its behalf",
+            PortKind::Ro => "it is connected to the read-only port",
         });
     };
     let pinned = session.relay.tracker.as_ref().and_then(|trace| trace.pin_reason);
     match &migration.state {
         Some(state) => pinned.or(state.pin_reason.as_deref()),
-        None => pinned.or(Some("the query for its state has failed")),
+        None => pinned.or(Some("the query for its session state failed")),
     }
 }
 
@@ -180,7 +181,7 @@ fn migration_obstacle(session: &DedicatedSession, port: &ProxyPort) -> Option<St
     match unmovable_reason(session, port) {
         Some(reason) => Some(reason.to_owned()),
         None if !session.relay.is_state_dirty() => None,
-        None => Some("there was no time to ask what it has".to_owned()),
+        None => Some("its latest session state had not been captured yet".to_owned()),
     }
 }
 
@@ -197,13 +198,15 @@ async fn end_session(
             let cluster = &port.cluster.snapshot().cluster;
             let next = match &cluster.primary {
                 Some(next) if !cluster.ended && Some(cluster.epoch) > session.backend.epoch => {
-                    format!("{} is primary in epoch {}", next.name, cluster.epoch)
+                    format!("{} is primary on timeline {}", next.name, cluster.epoch)
                 }
-                _ => "the next primary is being chosen".to_owned(),
+                _ => "the next primary is being selected".to_owned(),
             };
             let name = &session.backend.name;
-            let text =
-                format!("{name} is not primary any more, {next}; the session ends: {obstacle}");
+            let text = format!(
+                "{name} is no longer the primary ({next}), and the session cannot be \
+                     migrated: {obstacle}"
+            );
             ErrorResponse::primary_changed(text).encode()
         }
         _ => server_error,
@@ -234,7 +237,7 @@ async fn reconnect_to_primary(
         let attempt =
             timeout(RESTORE_TIMEOUT, restore_session(port, &server.address, migration, loss));
         let authenticated = tokio::select! {
-            authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("it is slow".to_owned()))),
+            authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("timed out".to_owned()))),
             () = port.cluster.wait_for_epoch_end(epoch) => continue,
         };
         match authenticated {
@@ -247,13 +250,13 @@ async fn reconnect_to_primary(
                 return Ok(());
             }
             Err(LoginFailure::TryNextServer(reason)) => {
-                last_error = Some(format!("{} cannot be had: {reason}", server.name));
+                last_error = Some(format!("{} is not available: {reason}", server.name));
                 if Instant::now() + RETRY_BACKOFF >= deadline {
                     return Err(Some(no_server_error(port, last_error)));
                 }
             }
             Err(server_error @ LoginFailure::ServerError(_)) => {
-                let text = format!("{} does not take the session: {server_error}", server.name);
+                let text = format!("{} rejected the migrated session: {server_error}", server.name);
                 return Err(Some(ErrorResponse::primary_changed(text)));
             }
             Err(LoginFailure::Refused(refusal)) => return Err(Some(refusal)),
@@ -276,7 +279,9 @@ async fn restore_session(
     let mut authenticated =
         login::reauthenticate(server, &migration.startup, &migration.keys).await?;
     if authenticated.role != ServerRole::Primary {
-        return Err(LoginFailure::TryNextServer("it does not take writes yet".to_owned()));
+        return Err(LoginFailure::TryNextServer(
+            "the server does not accept writes yet".to_owned(),
+        ));
     }
     let mut for_client = std::mem::take(&mut authenticated.startup_messages);
     let (messages, answers) =
@@ -292,7 +297,7 @@ async fn restore_session(
             Ok((authenticated, for_client))
         }
         Ok(None) => {
-            let text = "the next primary does not give the session what it had";
+            let text = "could not restore the session's state on the new primary";
             Err(ErrorResponse::primary_changed(text.to_owned()).into())
         }
         Err(error) => Err(login::server_lost(error)),

@@ -83,7 +83,8 @@ impl SessionControl {
         }
         // Same text as for `pg_terminate_backend`, which applications may match on.
         let message = "terminating connection due to administrator command".to_owned();
-        let hint = "An administrator ended this connection with `hactl proxy kill`.".to_owned();
+        let hint =
+            "An administrator terminated this connection with `hactl proxy kill`.".to_owned();
         ErrorResponse { message, hint, ..ErrorResponse::shutting_down() }
     }
 
@@ -312,18 +313,19 @@ impl ConnectionSlot {
         let mut inner = sessions.lock();
         let max = sessions.clients_max;
         if inner.clients > max {
-            let message = format!("sorry, too many clients already: this proxy takes {max}");
+            let message = format!("sorry, too many clients already: the proxy's limit is {max}");
             return Err(ErrorResponse::too_many_connections(
                 message,
-                "Raise clients_max in [proxy], or use fewer.",
+                "Raise clients_max in [proxy], or open fewer connections.",
             ));
         }
         let (address, from_address) = (self.address, inner.addresses.get(&self.address).copied());
         if let Some(max) = sessions.address_clients_max.filter(|max| from_address > Some(*max)) {
-            let message = format!("too many connections from {address}: this proxy takes {max}");
+            let message =
+                format!("too many connections from {address}: the proxy's limit is {max}");
             return Err(ErrorResponse::too_many_connections(
                 message,
-                "Raise address_clients_max in [proxy], or use fewer.",
+                "Raise address_clients_max in [proxy], or open fewer connections.",
             ));
         }
         if let Some(previous) = self.user.take() {
@@ -335,10 +337,10 @@ impl ConnectionSlot {
             sessions.user_clients_max.filter(|max| *count >= *max && !user.is_empty())
         {
             let message =
-                format!("too many connections for role \"{user}\": this proxy takes {max}");
+                format!("too many connections for role \"{user}\": the proxy's limit is {max}");
             return Err(ErrorResponse::too_many_connections(
                 message,
-                "Raise user_clients_max in [proxy], or use fewer.",
+                "Raise user_clients_max in [proxy], or open fewer connections.",
             ));
         }
         *count += 1;
@@ -363,7 +365,7 @@ impl ConnectionSlot {
         let (pid, secret) = loop {
             if let Err(error) = getrandom::fill(&mut random).and(getrandom::fill(&mut id.0)) {
                 return Err(ErrorResponse::no_server(format!(
-                    "the system gives no random numbers: {error}"
+                    "could not generate a random cancel key: {error}"
                 )));
             }
             let (pid, secret) = random.split_at(4);

@@ -88,7 +88,7 @@ impl SessionSnapshot {
         let encoding = encoding.and_then(|row| row.get(1)?.as_deref());
         let is_ascii = rows.iter().flatten().flatten().all(|text| text.is_ascii());
         if !is_ascii && encoding != Some(b"UTF8") {
-            state.pin_reason = Some("it has texts that are not in UTF-8".to_owned());
+            state.pin_reason = Some("its session state contains text that is not UTF-8".to_owned());
             return state;
         }
         for row in rows {
@@ -105,7 +105,7 @@ impl SessionSnapshot {
                     state.settings.push((name, value));
                 }
                 ("role", Some(session)) if session != user => {
-                    let reason = "it has another SESSION AUTHORIZATION than it logged in with";
+                    let reason = "it has changed its SESSION AUTHORIZATION";
                     state.pin_reason = Some(reason.to_owned());
                 }
                 ("role", _) if name != "none" => state.role = Some(name),
@@ -113,7 +113,8 @@ impl SessionSnapshot {
                     Some(sql) => state.sql.push(sql.to_owned()),
                     None => {
                         state.pin_reason = Some(format!(
-                            "its statement {name} cannot be told from what was sent with it: send PREPARE by itself"
+                            "its prepared statement {name} was created in a multi-statement \
+                             query and cannot be extracted: send PREPARE as a separate query"
                         ));
                     }
                 },

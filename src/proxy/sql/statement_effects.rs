@@ -442,7 +442,7 @@ impl SessionTracker {
 
     fn check_names(&mut self) {
         if self.names.overflowed {
-            self.pin_reason = Some("it has too many settings of its own");
+            self.pin_reason = Some("it has too many custom settings");
         }
     }
 }

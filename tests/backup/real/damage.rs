@@ -418,9 +418,14 @@ impl Fixture {
         done: &mut BTreeSet<String>,
     ) -> bool {
         let refused = |message: String| {
-            let names_range =
-                ["can be reached", "cannot be reached: everything from", "--backup", "--timeline"];
-            let has_nothing = ["no base backup has all WAL", "no readable backup"];
+            let names_range = [
+                "remaining recovery window is from",
+                "Nothing can be restored",
+                "cannot be reached: the recovery window is from",
+                "--backup",
+                "--timeline",
+            ];
+            let has_nothing = ["no base backup has all the WAL", "does not exist or is unreadable"];
             assert!(
                 names_range.iter().chain(&has_nothing).any(|words| message.contains(words)),
                 "{message}"
@@ -461,7 +466,7 @@ impl Fixture {
         }
         match stop.get() {
             Some(damage) if goal.target == RecoveryTarget::Latest && end >= plan.backup.stop => {
-                assert!(damage.warning().contains("LACKS WHAT WAS COMMITTED"));
+                assert!(damage.warning().contains("LOSES ALL TRANSACTIONS COMMITTED"));
             }
             Some(damage) => {
                 refused(
@@ -470,7 +475,8 @@ impl Fixture {
             }
             None if goal.target == RecoveryTarget::Latest => {
                 assert!(
-                    plan.incomplete && plan.notes.concat().contains("LACKS WHAT WAS COMMITTED"),
+                    plan.incomplete
+                        && plan.notes.concat().contains("LOSES ALL TRANSACTIONS COMMITTED"),
                     "{plan:?}"
                 );
             }

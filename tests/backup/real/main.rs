@@ -220,12 +220,12 @@ async fn backup_under_load_restores_completely() {
     assert!(refused.contains(&format!("a tablespace of {}", into.display())), "{refused}");
     (onto.tablespaces, onto.tablespaces_below) = (BTreeMap::new(), Some(a.root.path().join("all")));
     let refused = store.restore(&onto).await.unwrap_err().to_string();
-    assert!(refused.contains(&format!("the log of {}", into.display())), "{refused}");
+    assert!(refused.contains(&format!("the WAL directory of {}", into.display())), "{refused}");
     // A running server is detected without being listed in `others`.
     std::fs::remove_file(copy.join("pg_wal")).unwrap();
     std::os::unix::fs::symlink(a.data.join("pg_wal"), copy.join("pg_wal")).unwrap();
     let refused = store.restore(&onto).await.unwrap_err().to_string();
-    assert!(refused.contains(&format!("the log of {}", a.data.display())), "{refused}");
+    assert!(refused.contains(&format!("the WAL directory of {}", a.data.display())), "{refused}");
     std::fs::remove_file(copy.join("pg_wal")).unwrap();
     store.restore(&onto).await.unwrap();
     let version = std::fs::metadata(into.join("PG_VERSION")).unwrap();
@@ -237,7 +237,7 @@ async fn backup_under_load_restores_completely() {
     let foreign = create_server_dir(a.root.path().join("foreign"));
     std::fs::write(foreign.join("of somebody"), "x").unwrap();
     let refused = store.restore(&restore_job(&a, &second, foreign)).await.unwrap_err().to_string();
-    assert!(refused.contains("neither empty nor a data directory"), "{refused}");
+    assert!(refused.contains("neither empty nor a PostgreSQL data directory"), "{refused}");
 }
 
 /// Waits until `bytes` bytes have been processed.

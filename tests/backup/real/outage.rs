@@ -168,7 +168,7 @@ async fn corrupt_page_raises_alarm() {
         .await
         .unwrap();
     let _scheduler = start_scheduler_with(&server, &repositories);
-    let expected = format!("of member a has wrong checksums in page 3 of {file}");
+    let expected = format!("of member a has checksum failures in page 3 of {file}");
     wait_for_status(&server, "it is told", |status| {
         status.problems.iter().any(|p| p.contains(&expected))
     })

@@ -194,13 +194,9 @@ async fn store_errors_include_hints() {
     assert!(refusal().await.contains("clock"), "{}", refusal().await);
     server.state().clock_offset_s = 0;
     server.state().secret = "another".to_owned();
-    assert!(
-        refusal().await.contains("`secret` is not the one of `account`"),
-        "{}",
-        refusal().await
-    );
+    assert!(refusal().await.contains("`secret` does not match `account`"), "{}", refusal().await);
     server.state().permanent_fault = Some(Fault::Status(404, "NoSuchBucket"));
-    assert!(refusal().await.contains("make it"), "{}", refusal().await);
+    assert!(refusal().await.contains("create it"), "{}", refusal().await);
     // Neither a missing bucket nor a generic 404 page proves that an object is missing.
     repositories.read("a").await.unwrap_err();
     server.state().permanent_fault = Some(Fault::Status(404, "Page"));
@@ -381,5 +377,5 @@ async fn repository_has_one_owner() {
     alias.endpoint = Some(format!("http://localhost:{}", server.address.port()));
     let twice = open(&[s3(&server, "s3://bucket"), alias], 1).with_prefix("new/8");
     let refusal = twice.claim(owner("one")).await.unwrap_err().to_string();
-    assert!(refusal.contains("the same place as s3://bucket"), "{refusal}");
+    assert!(refusal.contains("the same repository as s3://bucket"), "{refusal}");
 }

@@ -84,7 +84,7 @@ fn the_lock_of_a_killed_writer_expires() {
         // In the future, so that it stays fresh however slowly the test runs.
         lock.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
         let error = open(&[directory(dir)], 1).create("a", sample_content()).await.unwrap_err();
-        assert_contains(&error.to_string(), "another process is writing it");
+        assert_contains(&error.to_string(), "another process is writing the object");
         backdate(&dir.join("a#0"));
         Repositories::directory(dir).unwrap().create("a", sample_content()).await.unwrap();
     });

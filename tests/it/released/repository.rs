@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_backup::Repositories;
-use quorate_backup::scheduler::{BackupMember, OpenRepository, RepositoryWatch};
+use quorate_backup::member::BackupMember;
+use quorate_backup::repositories::{OpenRepository, RepositoryWatch};
 use quorate_backup::wal::{WalSource, WalUploader};
 use quorate_harness::{HactlOutput, postgres_program, restored, write_file};
 use quorate_postgres::auth::credentials::{Login, Password};

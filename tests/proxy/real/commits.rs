@@ -311,7 +311,7 @@ async fn isolated_primary_holds_replies_until_reconnected() {
     proxy.set_routes(cut_off.clone());
     for port in [short_timeout.rw, short_timeout.ro] {
         let (code, text) = login_error(port, USER).await;
-        assert!(code == "57P03" && text.contains("cut off"), "{code} {text}");
+        assert!(code == "57P03" && text.contains("cannot reach its controllers"), "{code} {text}");
     }
     faults::until_clients_wait(proxy).await;
     let (mut insert, mut read) = (run(&idle, INSERT), run(&open, COUNT));

@@ -323,7 +323,7 @@ async fn sessions_end_when_primary_is_deposed() {
     }
     // There is no primary yet: a client waits, and then gets the reason.
     let (code, text) = login_error(proxy.rw, USER).await;
-    assert!(code == "57P03" && text.contains("epoch 1"), "{code} {text}");
+    assert!(code == "57P03" && text.contains("timeline 1"), "{code} {text}");
 
     // A route to a server that reports itself as a standby is not used.
     proxy.set_routes(routes_with_primary(2, &new));

@@ -90,7 +90,7 @@ async fn unmovable_state_pins_its_connection() {
     // timeout.
     run_and_cancel(port, &third, "SELECT 1").await;
     let (code, text) = db_error(&third.batch_execute("SELECT 1").await.unwrap_err());
-    assert!(code == "53300" && text.contains("all 2 servers"), "{code} {text}");
+    assert!(code == "53300" && text.contains("in use (limit 2)"), "{code} {text}");
     // Once unpinned, the connection serves other clients.
     two.batch_execute("SELECT pg_advisory_unlock(7)").await.expect("no lock");
     let fourth = connect_app(port).await;

@@ -173,7 +173,7 @@ async fn server_connections_use_tls_when_available() {
     // The server must prove its identity, by its certificate or by channel binding.
     let verified = proxy(&|settings| settings.server_encryption = ServerEncryption::Verify);
     let (state, error) = login_error(verified.rw, "app").await;
-    assert!(state == "57P03" && error.contains("not by the authority"), "{error}");
+    assert!(state == "57P03" && error.contains("not signed by the control plane's CA"), "{error}");
     assert_eq!(psql(verified.rw.port(), "sslmode=require", SSL).as_deref(), Ok("true"));
     verified
         .authority
@@ -237,15 +237,12 @@ async fn plaintext_clients_can_be_refused() {
     });
     let ask = |options: &str| psql(proxy.rw.port(), options, "SELECT 1").unwrap_err();
     let error = ask("sslmode=disable");
-    assert!(error.contains("encrypted connections only") && error.contains("its log"), "{error}");
+    assert!(error.contains("only TLS connections") && error.contains("its log"), "{error}");
     proxy.certificate.send_replace(Some(cert.certificate.clone()));
     let error = ask("sslmode=disable");
-    assert!(
-        error.contains("encrypted connections only") && error.contains("sslmode=require"),
-        "{error}"
-    );
+    assert!(error.contains("only TLS connections") && error.contains("sslmode=require"), "{error}");
     let error = ask("sslmode=require");
-    assert!(error.contains("takes writes"), "{error}");
+    assert!(error.contains("accepts writes"), "{error}");
     // Most clients send cancel requests without TLS, which leaks nothing.
     let cancel = b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x07abcd";
     assert_eq!(send_raw(proxy.rw, cancel).await, b"");
@@ -289,7 +286,7 @@ async fn proxy_protocol_is_accepted_only_from_listed_networks() {
         assert!(refused.contains("127.0.0.1, which is not in proxy_protocol_from"), "{refused}");
     }
     let refused = text(&send_raw(listed.rw, &packet).await);
-    assert!(refused.contains("no PROXY header came from 127.0.0.1"), "{refused}");
+    assert!(refused.contains("no PROXY header received from 127.0.0.1"), "{refused}");
     assert_eq!(response_sqlstate(&send_raw(other.rw, &packet).await), "57P03");
     // TLS starts after the PROXY header.
     let cert = TestCertificate::new();

@@ -117,7 +117,7 @@ impl StandbyMonitor<'_> {
                 if !sample.in_recovery {
                     warn!(
                         member = follower.member.name,
-                        "the standby was promoted by hand: stopping it"
+                        "the standby was promoted outside Quorate; stopping it"
                     );
                 }
                 if sample.paused || !sample.in_recovery {

@@ -41,17 +41,19 @@ pub(crate) fn key_id(key: &Key) -> String {
 fn check_value(key: &Key) -> [u8; 4] {
     *derive_key(&key[..CHECK_AT], "quorate backup key format 2")
         .first_chunk()
-        .expect("it is longer")
+        .expect("the key is long enough")
 }
 
 /// The generation of a key; 0 for format 1.
 pub(crate) fn generation(key: &Key) -> u32 {
-    let generation = *key[GENERATION_AT..].first_chunk().expect("it is longer");
+    let generation = *key[GENERATION_AT..].first_chunk().expect("the key is long enough");
     if key[CHECK_AT..] == check_value(key) { u16::from_be_bytes(generation).into() } else { 0 }
 }
 
 fn cluster_tag(prefix: &str) -> [u8; 2] {
-    *derive_key(prefix.as_bytes(), "quorate backup cluster").first_chunk().expect("it is longer")
+    *derive_key(prefix.as_bytes(), "quorate backup cluster")
+        .first_chunk()
+        .expect("the key is long enough")
 }
 
 /// Whether this is a format 2 key that was created for the cluster with this prefix,
@@ -71,8 +73,9 @@ fn format_2(mut key: Key, prefix: &str, generation: u16) -> Key {
 /// Creates the first encryption key of a new backup repository.
 pub(super) fn first_key(prefix: &str) -> Result<Key, Error> {
     let mut key = [0; 32];
-    getrandom::fill(&mut key)
-        .map_err(|error| Error::Refused(format!("could not generate a key: {error}")))?;
+    getrandom::fill(&mut key).map_err(|error| {
+        Error::Refused(format!("could not generate an encryption key: {error}"))
+    })?;
     Ok(format_2(key, prefix, 1))
 }
 

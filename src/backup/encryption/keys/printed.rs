@@ -44,11 +44,11 @@ fn parse_key(text: &str) -> Result<[u8; 32], String> {
         let value = ALPHABET.iter().position(|known| char::from(*known) == upper);
         let row = symbols.len() / ROW_SYMBOLS + 1;
         symbols.push(
-            value.ok_or_else(|| format!("row {row} has `{symbol}`, which no key has"))? as u128
+            value.ok_or_else(|| format!("invalid character `{symbol}` in row {row}"))? as u128
         );
     }
     if symbols.len() != ROWS * ROW_SYMBOLS {
-        return Err(format!("it has {} letters and digits instead of 64", symbols.len()));
+        return Err(format!("expected 64 letters and digits, found {}", symbols.len()));
     }
     let (mut key, mut checksums) = ([0; 32], Vec::new());
     for (row, symbols) in symbols.chunks(ROW_SYMBOLS).enumerate() {
@@ -58,7 +58,7 @@ fn parse_key(text: &str) -> Result<[u8; 32], String> {
     }
     match (0..ROWS).find(|row| row_checksum(*row, &key) != checksums[*row]) {
         None => Ok(key),
-        Some(row) => Err(format!("row {} has a mistake", row + 1)),
+        Some(row) => Err(format!("checksum mismatch in row {}: check it for typos", row + 1)),
     }
 }
 
@@ -81,8 +81,8 @@ mod tests {
         let printed = keys.each_ref().map(format_key);
         assert_eq!(parse_keys(&printed.join("\n\n")).unwrap(), keys);
         assert_eq!(parse_keys(&printed[0]).unwrap(), keys[..1]);
-        assert!(parse_keys("").unwrap_err().contains("it has 0 letters"));
-        assert!(parse_keys(&(printed.concat() + "7")).unwrap_err().contains("129 letters"));
+        assert!(parse_keys("").unwrap_err().ends_with("found 0"));
+        assert!(parse_keys(&(printed.concat() + "7")).unwrap_err().ends_with("found 129"));
     }
 
     #[test]
@@ -100,15 +100,21 @@ mod tests {
             let mut wrong = symbols.clone();
             wrong[at] = if *symbol == '7' { '8' } else { '7' };
             let reason = parse_key(&wrong.iter().collect::<String>()).unwrap_err();
-            assert_eq!(reason, format!("row {} has a mistake", at / 20 + 1));
+            assert_eq!(
+                reason,
+                format!("checksum mismatch in row {}: check it for typos", at / 20 + 1)
+            );
         }
         let rows: Vec<_> = printed.lines().collect();
         assert!(parse_key(&[rows[1], rows[0], rows[2], rows[3]].join("\n")).is_err());
         let mut other = key;
         other[0] ^= 1;
         let mixed = format_key(&other).lines().next().unwrap().to_owned() + &rows[1..].concat();
-        assert_eq!(parse_key(&mixed).unwrap_err(), "row 4 has a mistake");
-        assert!(parse_key("abc").unwrap_err().contains("3 letters"));
+        assert_eq!(
+            parse_key(&mixed).unwrap_err(),
+            "checksum mismatch in row 4: check it for typos"
+        );
+        assert!(parse_key("abc").unwrap_err().ends_with("found 3"));
         assert!(parse_key("abu").unwrap_err().contains("`u`"));
     }
 }

@@ -58,7 +58,7 @@ pub(crate) fn secret_fingerprint(secret: &[u8]) -> String {
 /// The key-encryption key of a secret.
 fn key_encryption_key(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
     let key = derive_key(secret, "quorate backup wrapping");
-    let cipher = UnboundKey::new(&AES_256_GCM, &key).expect("a key of AES-256 has 32 bytes");
+    let cipher = UnboundKey::new(&AES_256_GCM, &key).expect("an AES-256 key has 32 bytes");
     (key, LessSafeKey::new(cipher))
 }
 
@@ -68,11 +68,13 @@ pub(super) fn wrap(secret: &[u8], name: &str, key: &[u8; 32]) -> Vec<u8> {
     let (outer, cipher) = key_encryption_key(secret);
     let nonce: [u8; NONCE_LEN] = {
         let both = [&outer[..], &key[..]].concat();
-        derive_key(&both, "nonce").first_chunk().copied().expect("it is longer")
+        derive_key(&both, "nonce").first_chunk().copied().expect("a key is longer than a nonce")
     };
     let mut wrapped = key.to_vec();
     let (aead_nonce, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(name.as_bytes()));
-    cipher.seal_in_place_append_tag(aead_nonce, aad, &mut wrapped).expect("it is not that long");
+    cipher
+        .seal_in_place_append_tag(aead_nonce, aad, &mut wrapped)
+        .expect("a key is within the AES-GCM size limit");
     [&nonce[..], &wrapped[..]].concat()
 }
 

@@ -66,8 +66,11 @@ impl PromotionConfig {
         let (stored, warnings) =
             configuration::read_newest(&local.repository).await.map_err(failed)?;
         let loaded = Self { current, stored, set, in_files: BTreeMap::new(), requested_by };
-        let left_out =
-            loaded.merged().left_out.into_iter().map(|line| format!("not taken over: {line}"));
+        let left_out = loaded
+            .merged()
+            .left_out
+            .into_iter()
+            .map(|line| format!("not copied from the primary cluster's configuration: {line}"));
         for line in warnings.into_iter().chain(left_out) {
             context.note(&line)?;
         }

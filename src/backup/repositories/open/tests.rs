@@ -282,7 +282,7 @@ async fn one_member_accepts_a_replaced_disk_for_all() {
     fs::rename(fixture.repository(0).join("main"), fixture.path("old")).unwrap();
     assert_wrong_repository(running.poll().await);
     fixture.accept(&a, 0).await.unwrap();
-    assert!(running.poll().await.unwrap_err().to_string().contains("archiving restarts"));
+    assert!(running.poll().await.unwrap_err().to_string().contains("restarting WAL archiving"));
     write(&fixture.open(&b).await, "wal/1").await.unwrap();
     write(&fixture.open(&down).await, "wal/2").await.unwrap();
     assert!(can_read(&fixture.reader(Some(&printed), None).await.unwrap(), "wal/2").await);

@@ -107,8 +107,9 @@ impl OwnershipClaim {
     fn reject(&self, repository: &Repository, problem: &str) -> StoreError {
         let cluster = self.base.split('/').next().unwrap_or_default();
         let reason = format!(
-            "{problem}, so nothing is written there. Hint: mount its file system, or check `address`. To use the location \
-             as it is now, run `hactl backup accept-repository {} --cluster {cluster}`",
+            "{problem}, so writes to it are suspended. Hint: mount its file system, or check \
+             `address`. To use the location as it is now, run `hactl backup accept-repository {} \
+             --cluster {cluster}`",
             repository.address()
         );
         let mut admissions = self.admissions();
@@ -176,8 +177,8 @@ impl OwnershipClaim {
             admissions.locations.entry(id.site.clone()).or_insert_with(|| this_location.clone());
         if *first != this_location {
             let reason = format!(
-                "this is the same place as {first}, by another address, or a copy of it: use a place of its own. If it \
-                 is a copy, remove its object `{}`",
+                "this is the same repository as {first} under another address, or a copy of it: \
+                 use a separate location. If it is a copy, remove its object `{}`",
                 self.full_name(ID_OBJECT)
             );
             return Err(StoreError::new(FailureKind::ForeignOwner, reason));
@@ -220,7 +221,10 @@ impl OwnershipClaim {
         }
         let id = self.check_id(repository, text.as_deref())?;
         let mut id = id.ok_or_else(|| {
-            StoreError::new(FailureKind::Transient, "it does not keep what is written")
+            StoreError::new(
+                FailureKind::Transient,
+                "the object `id` is missing right after it was written",
+            )
         })?;
         let change_number = self.change_number.load(Ordering::Relaxed);
         if id.owner != *owner && id.turn < change_number && !without(Mutant::StaleOwnerNotUpdated) {
@@ -420,7 +424,7 @@ impl Repositories {
             self.verify_ownership().await?;
         }
         if self.take_replacement() {
-            let reason = "a new backup repository was accepted: WAL archiving restarts";
+            let reason = "a new backup repository was accepted; restarting WAL archiving";
             return Err(Error::Refused(reason.to_owned()));
         }
         if self.repositories.len() - failures.len() >= self.write_quorum {

@@ -110,7 +110,7 @@ impl OwnershipClaim {
         {
             warn!(
                 repository = repository.address(),
-                why = store_error.message,
+                reason = store_error.message,
                 "could not remove the key wrappings of a former secret"
             );
         }

@@ -114,8 +114,8 @@ impl Repositories {
         let warning = |repository: &Repository| {
             let code = repository.deletion.lock_unpoisoned().refused.clone()?;
             Some(format!(
-                "{}: deleting objects is not permitted ({code}). Backups continue, but nothing expires there: \
-                 allow deletion, or set `append_only = true`",
+                "{}: deleting objects is not permitted ({code}). Backups continue, but retention \
+                 cannot expire anything there: allow deletion, or set `append_only = true`",
                 repository.address()
             ))
         };

@@ -86,7 +86,10 @@ fn rename_under_lock(temporary: &Path, path: &Path) -> io::Result<()> {
             if fs::metadata(&lock).is_ok_and(|lock| is_older(&lock, now, LOCK_TTL)) {
                 fs::remove_file(&lock)?;
             }
-            return Err(io::Error::new(ErrorKind::ResourceBusy, "another process is writing it"));
+            return Err(io::Error::new(
+                ErrorKind::ResourceBusy,
+                "another process is writing the object",
+            ));
         }
         Err(error) => return Err(error),
     }

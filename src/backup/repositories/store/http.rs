@@ -37,7 +37,10 @@ pub(crate) enum ResponseError {
     Redirect(u16),
     #[error("the proxy requires authentication: put USER:PASSWORD into `proxy_secret_file`")]
     ProxyAuthentication,
-    #[error("the store does not support range requests: it does not say which bytes it returns")]
+    #[error(
+        "the store does not support range requests: its response does not identify the returned \
+         byte range"
+    )]
     AmbiguousRange,
 }
 
@@ -211,7 +214,7 @@ async fn into_partial(
         offset += chunk.len() as u64;
     }
     let content_range = format!("bytes {}-{}/{length}", range.start, range.end - 1);
-    head.headers.insert(CONTENT_RANGE, content_range.parse().expect("it is ASCII"));
+    head.headers.insert(CONTENT_RANGE, content_range.parse().expect("the header is ASCII"));
     head.headers.insert(CONTENT_LENGTH, part.len().into());
     Ok(HttpResponse::from_parts(head, part.into()))
 }

@@ -161,9 +161,9 @@ impl Attachment<'_> {
             }
             Err(Error::Statement(error)) => {
                 let error = LoginFailure::ServerError(error);
-                debug!(%error, "a pooled session could not be inspected, and keeps its connection");
+                debug!(%error, "could not inspect a pooled session; pinning it to its server connection");
                 session.mobility =
-                    Mobility::Pinned(format!("the query for its state has failed: {error}"));
+                    Mobility::Pinned(format!("the query for its session state failed: {error}"));
                 session.digests.clear();
             }
             Err(error) => return Err(error),

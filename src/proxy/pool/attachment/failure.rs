@@ -135,7 +135,7 @@ impl Attachment<'_> {
                 "could not restore the session's state: {}",
                 LoginFailure::ServerError(error)
             ),
-            hint: "Run RESET ROLE or DISCARD ALL, or connect again.".to_owned(),
+            hint: "Run RESET ROLE or DISCARD ALL, or reconnect.".to_owned(),
         };
         match client.resume.is_none() && client.reject_batch(&refusal) {
             true => AttachmentEnd::Discard,
@@ -188,7 +188,8 @@ impl Attachment<'_> {
         }
         let unknown = || {
             ErrorResponse::commit_outcome_unknown(
-                "lost the session on the primary; the outcome of the last statement is unknown"
+                "lost the connection to the primary; the outcome of the last statement is \
+                 unknown"
                     .to_owned(),
             )
         };
@@ -217,7 +218,7 @@ impl Attachment<'_> {
             Mobility::Pinned(reason) => Some(reason.clone()),
             _ => self
                 .has_unknown_state()
-                .then(|| "there was no time to ask for its state".to_owned()),
+                .then(|| "its latest session state had not been captured yet".to_owned()),
         };
         if (!is_idle || obstacle.is_some()) && self.is_terminated(&error).await {
             return AttachmentEnd::Session(LoginFailure::ServerError(error));
@@ -229,7 +230,7 @@ impl Attachment<'_> {
         }
         if let Some(reason) = obstacle {
             return ErrorResponse::primary_changed(format!(
-                "the session has lost its server and cannot continue: {reason}"
+                "the session lost its server connection and cannot be migrated: {reason}"
             ))
             .into();
         }
@@ -247,7 +248,7 @@ impl Attachment<'_> {
             }
             _ if !is_primary => {
                 return ErrorResponse::primary_changed(
-                    "the session has lost its standby".to_owned(),
+                    "the session lost its connection to the standby".to_owned(),
                 )
                 .into();
             }

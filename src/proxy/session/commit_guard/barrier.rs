@@ -87,7 +87,12 @@ impl Barrier {
                 // Retries are frequent, so they are logged ever more rarely.
                 if (self.cluster.replies.state.borrow().failed_barriers + 1).is_power_of_two() {
                     let (cluster, error) = (&*self.cluster.name, error_field(body, field::MESSAGE));
-                    warn!(cluster, error, "barrier failed; replies stay held until one succeeds");
+                    warn!(
+                        cluster,
+                        error,
+                        "could not confirm that the synchronous standbys have flushed a commit; \
+                         replies are held until a retry succeeds"
+                    );
                 }
             }
             _ => {}
