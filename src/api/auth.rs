@@ -76,16 +76,16 @@ pub(super) fn require_role(role: Role, what: &'static str) -> Result<(), Error> 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     /// The caller sent no credentials.
-    #[error("this control plane answers only callers with a key, and root on a node")]
+    #[error("authentication required: use an API token, or run as root on a node")]
     Closed,
     /// The API token is malformed or unknown.
-    #[error("this key opens nothing: it was removed, or belongs to another control plane")]
+    #[error("invalid API token: it was removed, or belongs to another control plane")]
     InvalidToken,
     /// The API token has expired.
-    #[error("the time of the key {name} is over")]
+    #[error("API token {name} has expired")]
     TokenExpired { name: KeyName },
     /// The caller's role is insufficient.
-    #[error("{what} takes the role {wanted}, and this key has the role {has}")]
+    #[error("permission denied: {what} requires role {wanted}, but this API token has role {has}")]
     Role {
         /// The role that the refused caller has.
         has: Role,
@@ -95,13 +95,13 @@ pub enum AuthError {
         what: &'static str,
     },
     /// The node secret was requested over an unencrypted connection.
-    #[error("a node gets the secret only over an encrypted connection")]
+    #[error("the shared secret is sent only over an encrypted connection")]
     PlaintextJoin,
     /// An API token was sent, or would be returned, in clear text.
     #[error("API tokens are accepted and issued only over TLS, the local socket or loopback")]
     PlaintextToken,
     /// The call is addressed to a node outside this control plane.
-    #[error("{address:?} is not the address of a controller that this node knows")]
+    #[error("{address:?} is not the address of a known controller")]
     UnknownTarget { address: String },
 }
 
@@ -127,36 +127,38 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
     Some(match method {
         "GetStatus" | "WatchStatus" | "ListOperations" | "GetOperation" | "History"
         | "WatchHistory" | "Explain" | "Diagnose" | "ListNodes" | "ListClusters"
-        | "GetConnection" => (Viewer, "this"),
+        | "GetConnection" => (Viewer, "reading the status"),
         // Logs may contain users' statements and passwords.
-        "ReadLogs" => (Operator, "to read logs"),
+        "ReadLogs" => (Operator, "reading logs"),
         // This call reveals only the number of clients.
-        "ReportClients" => (Viewer, "to tell of clients"),
-        "ListClients" => (Operator, "to see who is connected"),
+        "ReportClients" => (Viewer, "reporting clients"),
+        "ListClients" => (Operator, "listing clients"),
         // A proxy on an application host has a viewer's token. It can answer only the commands that
         // it was sent.
-        "WatchProxyCommands" | "ReportProxyResult" => (Viewer, "to run a proxy"),
-        "RunProxyCommand" => (Operator, "to administer proxies"),
+        "WatchProxyCommands" | "ReportProxyResult" => (Viewer, "running a proxy"),
+        "RunProxyCommand" => (Operator, "administering proxies"),
         // Parameters may hold passwords.
-        "DescribeNode" => (Operator, "to read the configuration of a node"),
-        "GetSpec" | "SpecHistory" => (Operator, "to read the specification"),
+        "DescribeNode" => (Operator, "reading a node's configuration"),
+        "GetSpec" | "SpecHistory" => (Operator, "reading the cluster configuration"),
         "Switchover" => (Operator, "a switchover"),
         "Failover" => (Operator, "a failover"),
         "Restart" => (Operator, "a restart"),
         "Reload" => (Operator, "a reload"),
-        "Reinitialise" => (Operator, "to copy a member anew"),
-        "Restore" => (Admin, "to take a cluster back in time"),
-        "Pause" | "Resume" => (Operator, "a pause"),
-        "CancelOperation" => (Operator, "to call an operation off"),
+        "Reinitialise" => (Operator, "re-cloning a member"),
+        "Restore" => (Admin, "a point-in-time restore"),
+        "Pause" | "Resume" => (Operator, "pausing or resuming"),
+        "CancelOperation" => (Operator, "canceling an operation"),
         // `archive_command` and libraries run programs on the hosts.
-        "UpdateSpec" => (Admin, "to change the specification"),
+        "UpdateSpec" => (Admin, "changing the cluster configuration"),
         "GetSnapshot" => (Admin, "a snapshot"),
-        "AddNode" | "RemoveNode" => (Admin, "to change nodes"),
-        "RemoveMember" | "PermitMember" => (Admin, "to change members"),
-        "CreateCluster" | "RemoveCluster" | "AdoptCluster" => (Admin, "to change clusters"),
-        "GetAccess" | "AddKey" | "RemoveKey" | "SetAccess" => (Admin, "to change access"),
+        "AddNode" | "RemoveNode" => (Admin, "adding or removing nodes"),
+        "RemoveMember" | "PermitMember" => (Admin, "adding or removing members"),
+        "CreateCluster" | "RemoveCluster" | "AdoptCluster" => {
+            (Admin, "creating, adopting or removing clusters")
+        }
+        "GetAccess" | "AddKey" | "RemoveKey" | "SetAccess" => (Admin, "managing access"),
         // The request carries its own credential: see `invited`.
-        JOIN_METHOD => (Viewer, "to join"),
+        JOIN_METHOD => (Viewer, "joining"),
         _ => return None,
     })
 }
@@ -415,7 +417,7 @@ mod tests {
                 .map(|principal| (principal.caller.to_string(), principal.role))
         };
         let tls = PeerTransport::Encrypted { node: None };
-        let ann = ("ann (key) from 10.0.0.5".to_owned(), Role::Operator);
+        let ann = ("ann (API token) from 10.0.0.5".to_owned(), Role::Operator);
         assert_eq!(who(&[(AUTHORIZATION_HEADER, &bearer)], tls, NOW), Ok(ann));
         let over = AuthError::TokenExpired { name: KeyName::new("ann").unwrap() };
         assert_eq!(who(&[(AUTHORIZATION_HEADER, &bearer)], tls, WallMillis(5_000)), Err(over));

@@ -30,24 +30,24 @@ pub enum Error {
     /// A request field is invalid.
     #[error("{field}: {problem}")]
     Field { field: &'static str, value: String, problem: String },
-    #[error("there is no cluster named {name}; clusters are {}", list(known))]
+    #[error("cluster {name} does not exist; known clusters: {}", list(known))]
     NoCluster { name: ClusterName, known: Vec<ClusterName> },
     /// The operation does not exist or is no longer retained.
-    #[error("cluster {cluster} has no operation {id}, or it is too long ago")]
+    #[error("operation {id} of cluster {cluster} does not exist or is no longer retained")]
     NoOperation {
         cluster: ClusterName,
         /// ID of the operation that was not found, or 0 if the latest was requested.
         id: u64,
     },
-    #[error("this node is not the leader of the control plane; {}", leader_text(leader.as_ref()))]
+    #[error("this node is not the Raft leader; {}", leader_text(leader.as_ref()))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<ControllerInfo>,
     },
     /// The control plane is temporarily unavailable. Nothing was changed.
-    #[error("the control plane is not available: {why}")]
+    #[error("the control plane is unavailable: {why}")]
     Unavailable { why: String },
-    #[error("the outcome is unknown: the change was proposed and not confirmed in time")]
+    #[error("the outcome is unknown: timed out waiting for the change to be committed")]
     UnknownOutcome,
     /// The control plane's state machine rejected the command.
     #[error(transparent)]
@@ -70,17 +70,17 @@ pub enum Error {
     Spec(Vec<ConfigProblem>),
     /// Parameters cannot be validated until a member reports its settings catalog.
     #[error(
-        "no member of cluster {cluster} has told this leader yet which parameters its PostgreSQL \
-         knows, so the change cannot be checked"
+        "could not validate the change: no member of cluster {cluster} has reported its \
+         PostgreSQL parameters to the Raft leader yet"
     )]
     NoCatalog { cluster: ClusterName },
-    #[error("the control plane took the command, and it had no effect")]
+    #[error("the command was committed but had no effect")]
     NoEffect,
-    #[error("there are {max} watches already")]
+    #[error("too many watches on this node (limit {max})")]
     TooManyWatches { max: usize },
     #[error("this node is shutting down")]
     ShuttingDown,
-    #[error("this is control plane {this}, and the call is meant for {meant:?}")]
+    #[error("the request is for control plane {meant:?}, but this is control plane {this}")]
     OtherControlPlane {
         /// Name of the control plane that the caller intended to reach.
         meant: String,
@@ -212,14 +212,14 @@ fn truncate_value(value: &str) -> String {
 
 fn leader_text(leader: Option<&ControllerInfo>) -> String {
     match leader {
-        Some(l) => format!("{} at {} is", l.name, l.address),
-        None => "no leader is known".to_owned(),
+        Some(l) => format!("the Raft leader is {} at {}", l.name, l.address),
+        None => "no Raft leader is known".to_owned(),
     }
 }
 
 fn list(names: &[ClusterName]) -> String {
     match names {
-        [] => "none yet".to_owned(),
+        [] => "none".to_owned(),
         _ => names.iter().map(ClusterName::as_str).collect::<Vec<_>>().join(", "),
     }
 }

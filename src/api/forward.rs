@@ -85,10 +85,7 @@ where
         Error::from(NodeError::NoResponse { name: node.to_owned(), why }).into()
     };
     if metadata.contains_key(FORWARDED_HEADER) {
-        return Err(unreachable_error(format!(
-            "{address} is an address of node {}",
-            source.view().node
-        )));
+        return Err(unreachable_error(format!("{address} belongs to node {}", source.view().node)));
     }
     let channel =
         source.connection(address).map_err(|error| unreachable_error(error.to_string()))?;
@@ -96,7 +93,7 @@ where
     auth::attach_caller(&mut request);
     request.metadata_mut().insert(FORWARDED_HEADER, AsciiMetadataValue::from_static("yes"));
     match with_timeout(FORWARD_TIMEOUT, call(ControlPlaneClient::new(channel), request)).await {
-        None => Err(unreachable_error("no answer in time".to_owned())),
+        None => Err(unreachable_error("timed out".to_owned())),
         Some(Ok(response)) => Ok(response.into_inner()),
         Some(Err(status)) if status.code() == Code::Unimplemented => {
             Err(Error::from(NodeError::Outdated { name: node.to_owned() }).into())

@@ -49,7 +49,7 @@ impl health_server::Health for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         if !is_known_service(&request.get_ref().service) {
-            return Err(Status::not_found("there is no such service here"));
+            return Err(Status::not_found("unknown service"));
         }
         Ok(Response::new(health_response(self.serving_status())))
     }

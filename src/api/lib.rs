@@ -56,7 +56,7 @@ pub const LEADER_HEADER: &str = "quorate-leader";
 
 /// The compiled-in reflection descriptors are invalid, which indicates a broken build.
 #[derive(Debug, thiserror::Error)]
-#[error("the descriptors of the gRPC reflection service cannot be read: {0}")]
+#[error("could not read the descriptors of the gRPC reflection service: {0}")]
 pub struct ReflectionError(String);
 
 /// Returns the API's services: control, health (`grpc.health.v1`) and reflection

@@ -21,7 +21,7 @@ const LOG_LINES_MAX: u32 = 20_000;
 const LOG_LINES_DEFAULT: u32 = 100;
 
 pub(super) fn field_error(field: &'static str, error: ParseError) -> Error {
-    let problem = format!("{} is wanted: {}", error.what, error.rule);
+    let problem = format!("invalid {}: expected {}", error.what, error.rule);
     Error::Field { field, value: error.value, problem }
 }
 
@@ -61,8 +61,8 @@ pub(super) fn future_time(at_unix_ms: u64, now: WallMillis) -> Result<Option<Wal
     };
     match at_unix_ms {
         0 => Ok(None),
-        at if at <= now.0 => bad("it is in the past by the leader's clock"),
-        at if at - now.0 > SCHEDULE_AHEAD_MS_MAX => bad("it is more than a year ahead"),
+        at if at <= now.0 => bad("is in the past according to the Raft leader's clock"),
+        at if at - now.0 > SCHEDULE_AHEAD_MS_MAX => bad("is more than a year in the future"),
         at => Ok(Some(WallMillis(at))),
     }
 }
@@ -81,7 +81,7 @@ pub(super) fn deadline(deadline_ms: u64) -> Result<u64, Error> {
     if deadline_ms <= DEADLINE_MS_MAX {
         return Ok(deadline_ms);
     }
-    let problem = format!("at most {DEADLINE_MS_MAX} is allowed, a week");
+    let problem = format!("must be at most {DEADLINE_MS_MAX} (one week)");
     Err(Error::Field { field: "deadline_ms", value: deadline_ms.to_string(), problem })
 }
 
@@ -110,10 +110,10 @@ pub(super) fn token(
 fn printable(field: &'static str, text: &str) -> Result<String, Error> {
     let bad = |problem: String| Err(Error::Field { field, value: text.to_owned(), problem });
     if text.len() > TEXT_BYTES_MAX {
-        return bad(format!("at most {TEXT_BYTES_MAX} bytes are allowed"));
+        return bad(format!("must be at most {TEXT_BYTES_MAX} bytes long"));
     }
     if text.chars().any(char::is_control) {
-        return bad("printable characters are wanted".to_owned());
+        return bad("must not contain control characters".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -130,7 +130,7 @@ pub(super) fn bounded(
         v => Err(Error::Field {
             field,
             value: v.to_string(),
-            problem: format!("{} to {} is allowed", allowed.start(), allowed.end()),
+            problem: format!("must be between {} and {}", allowed.start(), allowed.end()),
         }),
     }
 }

@@ -31,7 +31,9 @@ pub trait NodeSource: Send + Sync + 'static {
     async fn read_barrier(&self) -> Result<(), ProposeError>;
     /// Serializes the locally applied state as a snapshot file.
     fn snapshot(&self) -> Result<Vec<u8>, ProposeError> {
-        Err(ProposeError::Unavailable { why: "this node holds no agreed state".to_owned() })
+        Err(ProposeError::Unavailable {
+            why: "this node has no copy of the replicated state".to_owned(),
+        })
     }
     /// Returns the wall-clock time, for history events.
     fn wall(&self) -> WallMillis;
@@ -50,7 +52,7 @@ pub trait NodeSource: Send + Sync + 'static {
     /// Proposes a change to API tokens or access settings through Raft, and waits until it is
     /// applied.
     async fn propose_access(&self, _command: AccessCommand) -> Result<CommandReply, ProposeError> {
-        Err(ProposeError::Unavailable { why: "this node cannot change access".to_owned() })
+        Err(ProposeError::Unavailable { why: "this node cannot change access settings".to_owned() })
     }
     /// Returns the nodes with which this one recently communicated without encryption.
     fn plaintext_nodes(&self) -> Vec<String> {
@@ -75,7 +77,7 @@ pub trait NodeSource: Send + Sync + 'static {
         _address: &str,
         _call: http::Request<Body>,
     ) -> http::Response<Body> {
-        Status::unavailable("this node passes no calls on").into_http()
+        Status::unavailable("this node does not forward requests").into_http()
     }
     /// Returns a channel to another node, authenticated as this node.
     ///
@@ -93,11 +95,11 @@ pub trait NodeSource: Send + Sync + 'static {
     /// # Errors
     /// Returns the reason if they cannot be read.
     fn read_logs(&self, _of: LogFilter) -> Result<Box<dyn LogReader>, String> {
-        Err("this node shows no logs".to_owned())
+        Err("this node does not serve logs".to_owned())
     }
     /// Proposes a node membership command and waits until it is applied.
     async fn propose_nodes(&self, _command: NodesCommand) -> Result<CommandReply, ProposeError> {
-        Err(ProposeError::Unavailable { why: "this node cannot change nodes".to_owned() })
+        Err(ProposeError::Unavailable { why: "this node cannot add or remove nodes".to_owned() })
     }
 }
 
@@ -181,7 +183,7 @@ pub struct JoinSettings {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader. Nothing was proposed.
-    #[error("this node is not the leader of the control plane")]
+    #[error("this node is not the Raft leader")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<ControllerInfo>,
@@ -190,6 +192,6 @@ pub enum ProposeError {
     #[error("the outcome is unknown")]
     Unknown,
     /// The control plane is temporarily unavailable. Nothing was proposed.
-    #[error("the control plane is not available: {why}")]
+    #[error("the control plane is unavailable: {why}")]
     Unavailable { why: String },
 }

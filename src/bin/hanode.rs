@@ -10,7 +10,7 @@ use quorate_config::{Config, JoinOptions, LogFormat, ProxyHostConfig};
 use quorate_host::priority;
 use quorate_node::{stop, telemetry};
 
-/// High availability for PostgreSQL: the daemon of one node.
+/// The Quorate node daemon: high availability, connection routing and backups for PostgreSQL.
 #[derive(Debug, Parser)]
 #[command(name = "hanode", version)]
 struct Arguments {
@@ -20,55 +20,59 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// Runs the node in the foreground. SIGTERM stops the daemon and leaves PostgreSQL running for
-    /// the next daemon to take over; SIGINT stops PostgreSQL too.
+    /// Run the node in the foreground.
+    ///
+    /// SIGTERM stops the daemon and leaves PostgreSQL running for the next daemon to take over.
+    /// SIGINT stops PostgreSQL too.
     Run {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Joins a control plane with a join file from `hactl node add`: writes the configuration and
-    /// the secret, and runs the node.
+    /// Join a control plane with a join file from `hactl node add`.
+    ///
+    /// Writes the configuration file and the shared secret, then runs the node.
     Join {
-        /// The join file. It is a secret: remove it once the node runs.
+        /// The join file. It contains credentials: delete it once the node is running.
         #[arg(long, short)]
         file: PathBuf,
         /// Path of the configuration file to write.
         #[arg(long, short, default_value = "/etc/quorate/hanode.toml")]
         config: PathBuf,
-        /// Path of the secret file to write, with mode 0600; by default `secret` next to the
-        /// configuration.
+        /// Path of the secret file to write, with mode 0600. Default: `secret` next to the
+        /// configuration file.
         #[arg(long)]
         secret_file: Option<PathBuf>,
         /// The node's data directory.
         #[arg(long, default_value = "/var/lib/quorate")]
         data_dir: PathBuf,
-        /// Listen address, IP:PORT; by default the address that the node was added with.
+        /// Listen address, as IP:PORT. Default: the address given to `hactl node add`.
         #[arg(long)]
         listen: Option<std::net::SocketAddr>,
-        /// A file with additional sections, such as `cluster` and `member`.
+        /// A TOML file with additional configuration sections, such as `cluster` and `member`.
         #[arg(long)]
         with: Option<PathBuf>,
-        /// Only writes the files, without starting the node.
+        /// Only write the files; do not start the node.
         #[arg(long)]
         no_start: bool,
     },
-    /// Routes client connections to the right PostgreSQL server: on a node, which starts it
-    /// automatically, or standalone on an application host. SIGTERM lets connected clients
-    /// continue; SIGINT does not. A standalone proxy reloads its configuration and its executable
-    /// on SIGHUP.
+    /// Run the proxy: connection routing, pooling and read/write splitting.
+    ///
+    /// A node starts its own proxy automatically; use this command for a standalone proxy on an
+    /// application host. SIGTERM waits for clients to disconnect; SIGINT disconnects them. SIGHUP
+    /// makes a standalone proxy reload its configuration and its executable.
     Proxy {
-        /// The configuration file, with a section [proxy].
+        /// The configuration file, with a `[proxy]` section.
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Runs backups and WAL archiving for this node's members. The daemon starts it automatically.
+    /// Run backups and WAL archiving for this node's members (started automatically by the daemon).
     Backup {
-        /// The configuration file, with a section [backup].
+        /// The configuration file, with a `[backup]` section.
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Clones the data of a cluster from its backups. The daemon starts it automatically.
+    /// Clone a standby from a backup (started automatically by the daemon).
     #[command(hide = true)]
     Copy {
         #[arg(long)]
@@ -88,22 +92,22 @@ enum NodeCommand {
         #[arg(long = "tablespace", value_parser = quorate_backup::operations::copy::parse_tablespace_mapping)]
         tablespaces: Vec<(u32, PathBuf)>,
     },
-    /// Checks a configuration file, and whether this machine meets its requirements.
+    /// Validate a configuration file and check that this host meets its requirements.
     Check {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
     },
-    /// Cleanly stops this node's PostgreSQL members and its daemon.
+    /// Shut down this node's PostgreSQL servers and its daemon cleanly.
     Stop {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
-        /// Timeout, in seconds.
+        /// How long to wait for the shutdown, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Writes manual pages and completions for all shells into a directory.
+    /// Write man pages and shell completions to a directory.
     #[command(hide = true)]
     Manual(ManualArgs),
 }
@@ -131,8 +135,9 @@ fn main() -> ExitCode {
                 Ok(written) if no_start => {
                     let file = written.display();
                     println!(
-                        "{file}: written. Start the node with `systemctl enable --now quorate quorate-members`, or \
-                         without the package with `hanode run --config {file}`"
+                        "Wrote {file}. Start the node with `systemctl enable --now quorate \
+                         quorate-members`, or without the package with `hanode run --config \
+                         {file}`"
                     );
                     ExitCode::SUCCESS
                 }
@@ -246,7 +251,7 @@ fn join(
     };
     let sections = match with {
         Some(with) => std::fs::read_to_string(&with)
-            .map_err(|e| anyhow::anyhow!("{}: {e}", with.display()))?,
+            .map_err(|e| anyhow::anyhow!("could not read {}: {e}", with.display()))?,
         None => String::new(),
     };
     let data_dir = std::path::absolute(data_dir)?;
@@ -262,7 +267,7 @@ fn check(file: PathBuf) -> ExitCode {
             for warning in host.proxy.machine_warnings() {
                 println!("warning: {warning}");
             }
-            println!("{}: the configuration of a proxy is valid", file.display());
+            println!("{}: the proxy configuration is valid", file.display());
             return ExitCode::SUCCESS;
         }
         Err(error) => return report(Err(error.into())),
@@ -275,7 +280,7 @@ fn check(file: PathBuf) -> ExitCode {
         let mut problems = quorate_config::check_machine(&config);
         problems.extend(quorate_config::check_data_dirs(&config));
         if problems.is_empty() {
-            println!("{}: the configuration is valid and fits this machine", config.file.display());
+            println!("{}: the configuration is valid and matches this host", config.file.display());
             return Ok(());
         }
         let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();

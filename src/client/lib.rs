@@ -34,7 +34,7 @@ const LEADER_HEADER: &str = "quorate-leader";
 
 /// Message for an endpoint that accepts a connection but does not respond, possibly because it is
 /// busy.
-pub const NO_ANSWER: &str = "it did not answer in time";
+pub const NO_ANSWER: &str = "timed out waiting for a response";
 
 /// A gRPC connection to one node, as passed to call closures.
 pub type Connection = ControlPlaneClient<Channel>;
@@ -65,16 +65,16 @@ pub struct Silence {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An endpoint is not `host:port`.
-    #[error("{endpoint:?} is not an endpoint: host:port is wanted")]
+    #[error("invalid endpoint {endpoint:?}: expected host:port")]
     BadEndpoint {
         /// The text that is not a valid `host:port` endpoint.
         endpoint: String,
     },
     /// None of the endpoints responded.
-    #[error("none of these endpoints answered: {}", format_unreachable(.0))]
+    #[error("could not reach any endpoint: {}", format_unreachable(.0))]
     Unreachable(Vec<Silence>),
     /// Endpoints responded, but no leader was found before the deadline.
-    #[error("no leader answered in time; {} said: {}", .0.endpoint, .0.message)]
+    #[error("timed out waiting for a Raft leader; last response from {}: {}", .0.endpoint, .0.message)]
     NoLeader(Refusal),
     /// The request was refused. Nothing was changed.
     #[error("{}", .0.message)]
@@ -691,7 +691,7 @@ impl Client {
                 let connecting = quorate_net::connect(address, caller, &options);
                 match timeout_at(until, connecting).await {
                     Ok(connected) => connected.map_err(|error| silence(error.to_string()))?,
-                    Err(_) => return Err(silence("no connection in time".to_owned())),
+                    Err(_) => return Err(silence("connection timed out".to_owned())),
                 }
             }
         };

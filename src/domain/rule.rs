@@ -61,184 +61,201 @@ macro_rules! rules {
 
 rules! {
     // Requests and routing
-    "request.valid" => Invalid "correct the request";
+    "request.valid" => Invalid "correct the value named in the message and try again";
     "request.id-unused" => Refused "";
-    "schedule.valid" => Invalid "see `hactl operation list`";
-    "leader.here" => Unavailable "ask the leader, which hactl finds for you";
+    "schedule.valid" => Invalid "choose another time; `hactl operation list` shows what is already scheduled";
+    "leader.here" => Unavailable "send the request to the Raft leader; hactl does this automatically";
     "leader.available" =>
-        Unavailable "more than half of the controllers must run and reach each other";
-    "node.serving" => Unavailable "ask another node";
-    "outcome.known" => Unknown "see `hactl history` before trying again";
-    "watch.bound" => Exhausted "end some watches, or ask another node";
-    "control-plane.same" => Denied "check the endpoints: they belong to another control plane";
-    "cluster.exists" | "member.exists" => Missing "see `hactl status` for the names";
-    "operation.exists" => Missing "see `hactl history`";
+        Unavailable "check that a majority of the controllers are running (`systemctl status quorate`) \
+             and can reach each other";
+    "node.serving" => Unavailable "connect to another node with --endpoint";
+    "outcome.known" => Unknown "run `hactl history` to see whether the change took effect before you try again";
+    "watch.bound" => Exhausted "close some watches (such as `hactl top` or `hactl events --follow`), or connect to \
+         another node with --endpoint";
+    "control-plane.same" => Denied "check --endpoint and the endpoints in hactl.toml: they belong to another control plane";
+    "cluster.exists" => Missing "run `hactl cluster list` to list the clusters";
+    "member.exists" => Missing "run `hactl status` to list the members";
+    "operation.exists" => Missing "run `hactl operation list` for current operations, or `hactl history` for past ones";
     "command.effect" | "epoch.current" | "epoch.open" | "epoch.closed-before-grant" |
     "epoch.stage" | "lease.guard" | "lease.leadership" | "sync.current" =>
-        Stale "the cluster has moved on: look at `hactl status` and try again";
+        Stale "the cluster state changed in the meantime; check `hactl status` and try again";
     "epoch.stop-proven" | "lineage.valid" | "sync.valid" | "operation.checks" | "settled" =>
         Refused "";
     // Access control
-    "access.closed" => Unproven "run hactl on a node as root, or ask an administrator for a key: \
-        `hactl access add`";
-    "access.key" | "access.key-ended" => Unproven "ask an administrator for another key";
-    "access.role" => Denied "ask somebody whose role allows it";
-    "access.target" => Invalid "check the endpoints";
-    "access.encrypted" => Refused "run the `hanode join` of this version";
+    "access.closed" => Unproven "run hactl as root on a node, or ask an administrator to create an API token with `hactl \
+         access add NAME --role ROLE`";
+    "access.key" | "access.key-ended" => Unproven "ask an administrator for a new API token: `hactl access add NAME --role ROLE`";
+    "access.role" => Denied "use an API token with the required role, or run hactl as root on a node";
+    "access.target" => Invalid "check --endpoint and the endpoints in hactl.toml against `hactl node list`";
+    "access.encrypted" => Refused "install this version of Quorate on the new node, then run `hanode join` again";
     "access.token-encrypted" => Refused "connect with TLS, or run hactl as root on a node; replace a \
         token that was sent in clear text";
-    "access.all-nodes-new" => Refused "install this version on all nodes first";
-    "access.nodes-encrypt" => Refused "upgrade them, or find out what breaks TLS on the way; they \
-        are forgotten ten minutes after their last plain connection";
-    "key.name-free" => Exists "remove it first, or choose another name";
-    "key.exists" => Missing "see `hactl access`";
-    "key.bound" => Exhausted "remove some";
+    "access.all-nodes-new" => Refused "upgrade all nodes to this version first";
+    "access.nodes-encrypt" => Refused "upgrade these nodes, or check what interferes with TLS between the nodes; try again ten \
+         minutes after their last unencrypted connection";
+    "key.name-free" => Exists "choose another name, or remove the existing token with `hactl access remove NAME`";
+    "key.exists" => Missing "run `hactl access` to list the API tokens";
+    "key.bound" => Exhausted "remove unused API tokens with `hactl access remove NAME`";
     "key.digest" => Invalid "";
     // Bootstrap and adoption
-    "bootstrap.all-members" => Refused "start hanode on that member's node, and see that it \
-        reaches the controllers; if the member is not to exist, take it out of bootstrap_members";
-    "bootstrap" => Refused "mend the cause on that node; hanode tries again";
-    "data.no-bootstrap-beside" => Refused "if you need the data, adopt it, or start the control \
-        plane that knows it; if not, move the directory away";
+    "bootstrap.all-members" => Refused "run `systemctl status quorate` on that member's node and check that it can reach the \
+         controllers; if the member should not exist, remove it from bootstrap_members";
+    "bootstrap" => Refused "fix the error on that node; hanode retries automatically";
+    "data.no-bootstrap-beside" => Refused "to keep the data, adopt it (`hactl cluster adopt`) or start the control plane that \
+         manages it; otherwise move the data directory away";
     "data.system-identifier" | "adopt" | "adopt.waits" => Refused "";
-    "adopt.all-members" | "adopt.data" => Refused "see `hactl explain` for what each member holds";
-    "adopt.ready" => Refused "do what it says, then try again: `hactl cluster adopt --dry-run`";
-    "adopt.one-cluster" | "adopt.valid" => Refused "see `hactl explain`";
-    "adopt.standby" => Refused "name the primary, or promote it by hand first: `pg_ctl promote`";
+    "adopt.all-members" | "adopt.data" => Refused "run `hactl explain` to see what each member's data directory contains";
+    "adopt.ready" => Refused "fix the reported problems, then check again with `hactl cluster adopt --dry-run`";
+    "adopt.one-cluster" | "adopt.valid" => Refused "run `hactl explain` to see what each member's data directory contains";
+    "adopt.standby" => Refused "name the primary with --primary, or promote this standby first with `pg_ctl promote`";
     "adopt.one-primary" | "adopt.newest" | "adopt.primary" =>
-        Refused "see `hactl explain`, and name the primary: `hactl cluster adopt --primary NAME`";
+        Refused "compare the members with `hactl explain`, then name the primary: `hactl cluster \
+             adopt --primary NAME`";
     // Clusters
-    "cluster.new" => Exists "see `hactl cluster list`";
-    "cluster.removed" => Refused "create it again: `hactl cluster create NAME -f SPEC.toml`";
-    "cluster.members-run" => Refused "remove them first, or give --force: they are stopped then";
-    "cluster.members-silent" => Refused "start hanode on their nodes, wait a moment for their \
-        reports, or give --force if they are gone";
-    "cluster.not-stopped" => Refused "wait until `hactl status` shows that it has stopped, or give \
-        --force: it stops then, or when its lease ends";
-    "cluster.paused" => Refused "`hactl resume` first";
-    "cluster.is-paused" => Refused "see `hactl status`";
+    "cluster.new" => Exists "choose another name; `hactl cluster list` shows the names in use";
+    "cluster.removed" => Refused "create it again with `hactl cluster create NAME -f FILE`";
+    "cluster.members-run" => Refused "remove the members first with `hactl member remove NAME`, or use --force to stop them";
+    "cluster.members-silent" => Refused "run `systemctl start quorate` on their nodes and wait for them to report, or use \
+         --force if the nodes are permanently lost";
+    "cluster.not-stopped" => Refused "wait until `hactl status` shows that the primary has stopped, or use --force: the \
+         primary then stops, at the latest when its lease expires";
+    "cluster.paused" => Refused "run `hactl resume` first";
+    "cluster.is-paused" => Refused "`hactl status` shows whether the cluster is paused";
     "cluster.phase" => Refused "";
     // Members
-    "member.remove-standby" => Refused "use `hactl switchover`, then remove it";
-    "member.remove-while-active" => Stale "wait until there is a primary: see `hactl explain`";
-    "member.last" => Refused "use `hactl cluster remove`";
-    "member.leaving" => Refused "see `hactl member list`";
-    "member.counts" => Refused "wait a moment, see `hactl explain`";
+    "member.remove-standby" => Refused "run `hactl switchover` first, then remove the member";
+    "member.remove-while-active" => Stale "wait until the cluster has a primary; `hactl explain` shows what it is waiting for";
+    "member.last" => Refused "remove the whole cluster with `hactl cluster remove NAME`";
+    "member.leaving" => Refused "run `hactl member list` to follow the removal";
+    "member.counts" => Refused "try again in a moment; `hactl explain` shows what the cluster is waiting for";
     "member.write-quorum" | "member.others-stream" =>
-        Refused "add a member or wait for one first, or lower write_quorum_min";
-    "member.removed" => Refused "permit it again: `hactl member add NAME`";
-    "failsafe.last-peer" => Refused "begin an epoch in which others are peers, or which has no \
-        failsafe: `hactl switchover` or `hactl restart` of the primary, where no other member is \
-        to stay after `hactl config set failsafe=false`; then remove it";
+        Refused "add a standby or wait until another one is streaming, or lower the minimum with \
+             `hactl config set write_quorum_min=N`";
+    "member.removed" => Refused "allow it to rejoin with `hactl member add NAME`";
+    "failsafe.last-peer" => Refused "add another member, or run `hactl config set failsafe=false` if none will remain; apply \
+         that with `hactl switchover` or by restarting the primary, then remove the member";
     "failsafe.peer-sealed" | "member.follows" | "member.new" | "member.node" |
     "member.nothing-to-permit" | "member.unique" | "member.primary-may-lead" |
     "member.settled-before-tags" | "member.last-may-lead" => Refused "";
     "member.reports" =>
-        Refused "see that hanode runs on that member's node and that it reaches the controllers";
-    "member.version" => Refused "install the version of the other nodes on that member's node, and \
-        restart hanode there";
+        Refused "run `systemctl status quorate` on that member's node and check that it can reach \
+             the controllers";
+    "member.version" => Refused "upgrade Quorate on that member's node to the version of the other nodes, then run \
+         `systemctl restart quorate` there";
     "member.problem" =>
-        Refused "wait, hanode tries again; if it stays, see hanode's log on that node";
+        Refused "hanode retries automatically; if the error persists, check `hactl logs MEMBER`";
     // Operations
-    "operation.one-at-a-time" => Refused "wait until it has ended: `hactl history --follow`";
+    "operation.one-at-a-time" => Refused "wait for the running operation to finish; `hactl operation list` shows it";
     "operation.one-a-member" =>
-        Refused "wait until it has ended, or call it off: `hactl operation cancel`";
-    "operation.standby-only" => Refused "switch over first, `hactl switchover`; a primary is \
-        restarted where it is by `hactl restart MEMBER --in-place`";
-    "operation.version" => Refused "install the newest version on all nodes first";
+        Refused "wait for the operation to finish, or cancel it with `hactl operation cancel`";
+    "operation.standby-only" => Refused "run `hactl switchover` first; to restart a primary without a switchover, run `hactl \
+         restart MEMBER --in-place`";
+    "operation.version" => Refused "upgrade all nodes to the latest version first";
     "operation.revocable" =>
-        Refused "it ends at its deadline at the latest: see `hactl operation show`";
-    "operation.failed" => Refused "mend what is named, and start the operation again";
+        Refused "wait for it to finish or time out; `hactl operation show` shows its deadline";
+    "operation.failed" => Refused "fix the reported error and start the operation again";
     "operation.scheduled" | "operation.under-way" => Refused "";
-    "restart.pending" => Refused "`hactl restart --rolling` without --pending restarts all";
-    "restart.running" => Refused "hanode starts it as soon as it can: see `hactl explain`";
-    "reinitialise.write-quorum" => Refused "bring another standby back first, see `hactl status`";
-    "failover.primary-gone" => Refused "use `hactl switchover`; if that cannot stop the primary, \
-        `hanode stop` on its node does, and a standby takes over without a loss";
+    "restart.pending" => Refused "to restart all members anyway, run `hactl restart --rolling` without --pending";
+    "restart.running" => Refused "hanode starts it automatically; `hactl explain` shows what prevents that";
+    "reinitialise.write-quorum" => Refused "wait until another standby is streaming; `hactl status` shows their state";
+    "failover.primary-gone" => Refused "use `hactl switchover`; if that cannot stop the primary, run `hanode stop` on its node, \
+         and a standby is promoted without data loss";
     // Switchovers
     "switchover" =>
-        Refused "nothing: if it does not stop in time, the operation fails and it stays primary";
+        Refused "no action is needed; if the primary does not stop in time, the switchover fails and \
+             it remains primary";
     "switchover.primary" =>
-        Refused "`hactl explain` says what is missing; `hactl failover` starts a failover by hand";
+        Refused "run `hactl explain` to see why there is no primary, or start a manual failover with \
+             `hactl failover`";
     "switchover.read-quorum" => Refused "";
-    "switchover.target" => Refused "see `hactl status` for the state of each standby";
-    "switchover.target-is-standby" => Refused "name a standby, or none for the best one";
+    "switchover.target" => Refused "run `hactl status` to see the state of each standby";
+    "switchover.target-is-standby" => Refused "name a standby, or omit the name to select the best candidate";
     "member.nofailover" | "switchover.target-tag" =>
-        Refused "name another standby, or remove its nofailover tag";
+        Refused "choose another standby, or remove the nofailover tag from this one";
     "switchover.target-reports" =>
-        Refused "see that hanode runs on its node and reaches the leader";
+        Refused "run `systemctl status quorate` on its node and check that it can reach the Raft \
+             leader";
     "switchover.target-lag" | "switchover.target-proven" | "switchover.target-streams" =>
-        Refused "wait until it has caught up, see `hactl status`, or name another standby";
-    "switchover.target-slots" => Refused "wait half a minute until it is copied, drop a slot that \
-        nobody reads, or go ahead without it: --accept-slot-loss";
-    "switchover.target-room" => Refused "make room on its disks, or name another standby";
+        Refused "wait until `hactl status` shows that it is streaming and has caught up, or choose \
+             another standby";
+    "switchover.target-slots" => Refused "wait 30 s for the replication slot to be synchronized, drop the slot if it is unused, \
+         or discard it with --accept-slot-loss";
+    "switchover.target-room" => Refused "free disk space on its node, or choose another standby";
     "switchover.target-ready" =>
         Refused "fix the error (`hactl doctor` has a hint), or name another standby";
 "switchover.target-sessions" => Refused "fix the cause of its alarm, or name another standby";
     "switchover.target-version" =>
-        Refused "install the newer version there, or name another standby";
+        Refused "upgrade its node to the newer version, or choose another standby";
     "switchover.target-sealed" =>
-        Refused "nothing: if it does not answer in time, the best of the others takes over";
+        Refused "no action is needed; if the target does not respond in time, the best remaining \
+             standby is promoted";
     // Failovers and synchronous replication
-    "takeover.read-quorum" | "recovery.all-sealed" => Refused "wait for the missing members, or \
-        start them: they may have acknowledged commits that nobody else has";
-    "takeover.candidate" => Refused "start members that may be primary, or take their tags \
-        nofailover and delay_ms away";
-    "takeover.max-lag" => Refused "start the old primary or a member that has more; \
-        `hactl failover --accept-data-loss` promotes without what is missing";
+    "takeover.read-quorum" | "recovery.all-sealed" => Refused "start the missing members or wait for them: they may have acknowledged commits that no \
+         other member has";
+    "takeover.candidate" => Refused "start a member that can be promoted, or remove the nofailover and delay_ms tags from a \
+         running standby";
+    "takeover.max-lag" => Refused "start the old primary or a standby that has more WAL; to promote without the missing \
+         WAL, run `hactl failover --accept-data-loss`";
     "takeover.best-candidate" | "takeover.evidence" =>
-        Refused "wait; if it stays, keep the logs of hanode and report it";
+        Refused "wait a few seconds; if this persists, save the output of `hactl report` and report \
+             a bug";
     "takeover.catch-up" => Refused "";
 "takeover.lease-lost" =>
-        Refused "see whether the node of that member, its hanode and its network are well";
+        Refused "check that the primary's host is up and reachable, and run `systemctl status \
+             quorate` there";
     "takeover.unreachable" =>
         Refused "check firewalls and routes to the PostgreSQL port of the primary";
-    "takeover.crash-bound" => Refused "see in PostgreSQL's log what kills it; if that member \
-        cannot return, `hactl failover` promotes another";
+    "takeover.crash-bound" => Refused "find the cause of the crashes with `hactl logs --only postgres`; if that member cannot \
+         be restarted, run `hactl failover` to promote another";
     "promotion" | "takeover.expiry" | "takeover.grant" | "takeover.likely-quorum" |
     "takeover.proven-stop" | "takeover.room" | "takeover.silenced" | "sync.floor" | "sync.joint-change" => Refused "";
-    "sync.write-quorum" => Refused "see below why the standbys do not stream, and bring them back; \
-        with a lower write_quorum_min commits go on without them";
+    "sync.write-quorum" => Refused "fix the standbys that are not streaming (`hactl doctor` shows why), or let commits \
+         continue without them: `hactl config set write_quorum_min=N`";
     // Cluster configuration
     "spec.valid" => Invalid "";
-    "spec.catalogue" => Unavailable "start a member, and try again in a moment; or take it \
-        unchecked with --no-validate";
+    "spec.catalogue" => Unavailable "start a member and try again in a moment, or skip the check with --no-validate";
     "spec.current" =>
-        Stale "look at what changed with `hactl config history`, and make the change again";
-    "spec.revision" => Missing "see `hactl config history` for those that are kept";
-    "spec.fixed" => Refused "leave it as it is";
+        Stale "review the concurrent change with `hactl config history`, then make your change \
+             again";
+    "spec.revision" => Missing "run `hactl config history` to list the available revisions";
+    "spec.fixed" => Refused "keep the current value, which `hactl config show` prints";
     "spec.refused" => Refused "";
     // Nodes of the control plane
-    "node.exists" => Missing "see `hactl node list` for the names";
-    "node.answers" => Unavailable "start hanode there, or find out what keeps the nodes apart";
-    "node.version" => Refused "install the version of the other nodes there";
-    "node.one-change" => Refused "wait until it has ended, see `hactl node list`; \
-        `hactl node remove` gives up a node that does not come";
+    "node.exists" => Missing "run `hactl node list` to list the nodes";
+    "node.answers" => Unavailable "run `systemctl status quorate` on that node, and check the network and firewalls \
+         between the nodes";
+    "node.version" => Refused "upgrade that node to the version of the other nodes";
+    "node.one-change" => Refused "wait until `hactl node list` shows that the change is complete; if a new node will \
+         never join, run `hactl node remove NAME`";
     "node.no-members" =>
-        Refused "move the members away first; for a node that is dead for good: `--force`";
-    "node.force-dead-only" => Refused "remove its members first, or stop it for good";
+        Refused "remove its members first with `hactl member remove NAME`, or use --force if the \
+             node is permanently lost";
+    "node.force-dead-only" => Refused "remove its members and omit --force, or shut the node down permanently first";
     "node.majority" =>
-        Refused "start the controllers that do not answer, or remove those that are dead";
-    "node.leaving" => Refused "see `hactl node list`";
+        Refused "start the unreachable controllers, or remove those that are permanently lost with \
+             `hactl node remove NAME`";
+    "node.leaving" => Refused "run `hactl node list` to see the state of each node";
     "node.removal-not-begun" =>
-        Refused "wait until it is done, and add the host anew: `hactl node add`";
-    "node.all-answer" => Refused "start them, or remove those that are dead: `hactl node remove`";
-    "node.one-secret" => Refused "write the new secret on the nodes that `hactl access` names";
-    "node.invited" => Unproven "make another join file: `hactl node add`";
-    "node.invitation-unused" => Unproven "if it was not you: change the secret; then make another \
-        join file with `hactl node add`";
-    "node.not-last" => Refused "a control plane keeps at least one controller";
+        Refused "wait for the removal to finish, then add the host again with `hactl node add`";
+    "node.all-answer" => Refused "start the unreachable controllers, or remove those that are permanently lost with \
+         `hactl node remove NAME`";
+    "node.one-secret" => Refused "write the new secret to secret_file on the nodes that `hactl access` lists";
+    "node.invited" => Unproven "create a new join file with `hactl node add`";
+    "node.invitation-unused" => Unproven "if someone else used the join file, rotate the shared secret (see docs/security.md); \
+         then create a new join file with `hactl node add`";
+    "node.not-last" => Refused "a control plane needs at least one controller; add another first with `hactl node add`";
     "node.address-free" | "node.bound" | "node.id-unused" | "node.name-free" => Refused "";
     // Recovery of a control plane
-    "recovery.all-controllers" => Refused "if the machine is alive: stop its hanode, run \
-        `hactl retire --data-dir DIR --for NODE` there, where NODE is this node, and give the \
-        receipt with --receipt; if it is off for ever: --lost NAME";
-    "recovery.removed" => Refused "run `hactl recover` on one of those";
-    "recovery.longest-log" => Refused "run `hactl retire --for NODE` here and `hactl recover` \
-        there. A store that is retired for another is recovered from by statement only: compare \
-        the ends of the logs first, with `hactl retire --dry-run`";
+    "recovery.all-controllers" => Refused "if that host is running, stop hanode there, run `hactl retire --data-dir DIR --for \
+         NODE` (NODE is this node), and pass the receipt with --receipt; if it is permanently \
+         lost, pass --lost NAME";
+    "recovery.removed" => Refused "run `hactl recover` on one of those controllers";
+    "recovery.longest-log" => Refused "run `hactl retire --for NODE` here and `hactl recover` there. Compare the Raft logs \
+         with `hactl retire --dry-run` first: after retiring a store, you can recover from it \
+         only by declaring the other controller lost";
     "recovery.id" =>
-        Refused "give one with --id that no node ever had, and the same in the file of its hanode";
+        Refused "pass an ID that no node has ever used with --id, and set the same ID in this node's \
+             hanode.toml";
     "recovery.above" | "recovery.all-members" | "recovery.members-complete" | "recovery.receipt" |
     "recovery.newest-generation" | "recovery.raise-epoch" | "recovery.statement" |
     "recovery.state-too-old" | "recovery.voter" => Refused "";

@@ -65,7 +65,7 @@ pub async fn resolve_socket_addrs(address: &str) -> io::Result<Vec<SocketAddr>> 
     let parts =
         address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     let Some((host, port)) = parts else {
-        let message = format!("{address:?} is not an address of the form host:port");
+        let message = format!("invalid address {address:?}: expected host:port");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     };
     let found = resolve_host(host).await?;
@@ -78,10 +78,12 @@ pub fn enable_persistence(dir: &Path) {
     match atomic_file::read(&file) {
         Ok(Some(text)) => match serde_json::from_str::<BTreeMap<String, Vec<IpAddr>>>(&text) {
             Ok(cached) => DNS_CACHE.lock().entries = cached,
-            Err(error) => warn!(%error, file = %file.display(), "known addresses are lost"),
+            Err(error) => {
+                warn!(%error, file = %file.display(), "could not parse the DNS cache; ignoring it")
+            }
         },
         Ok(None) => {}
-        Err(error) => warn!(%error, file = %file.display(), "known addresses are not read"),
+        Err(error) => warn!(%error, file = %file.display(), "could not read the DNS cache"),
     }
     DNS_CACHE.lock().file = Some(file);
 }
@@ -126,7 +128,7 @@ impl DnsCache {
             Some(_) => tokio::time::timeout(STALE_FALLBACK_TIMEOUT, answer).await.ok().flatten(),
             None => answer.await,
         };
-        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "the resolver does not answer");
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out");
         match (answer, cached) {
             (Some(Ok(found)), _) => Ok(found),
             (Some(Err(error)), _) if is_no_such_name(&error) => Err(clone_error(&error)),
@@ -176,7 +178,7 @@ impl DnsCache {
         if same || (state.entries.len() >= MAX_CACHED_NAMES && !state.entries.contains_key(host)) {
             return;
         }
-        info!(host, addresses = ?found, "the addresses of a host");
+        info!(host, addresses = ?found, "resolved host name");
         state.entries.insert(host.to_owned(), found.clone());
         if state.file.is_some() && !std::mem::replace(&mut state.writing, true) {
             let cache = self.clone();
@@ -194,7 +196,7 @@ impl DnsCache {
             if let Some(file) = file
                 && let Err(error) = save(&file, &cached)
             {
-                warn!(%error, file = %file.display(), "known addresses are not kept");
+                warn!(%error, file = %file.display(), "could not save the DNS cache");
             }
             let mut state = self.lock();
             if state.entries == cached {

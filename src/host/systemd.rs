@@ -101,7 +101,7 @@ impl ServiceManager {
                 socket.set_nonblocking(true)?;
                 Ok((socket, parse_address(&name)?))
             };
-            open().inspect_err(|error| warn!(?name, %error, "NOTIFY_SOCKET cannot be used")).ok()
+            open().inspect_err(|error| warn!(?name, %error, "could not use NOTIFY_SOCKET")).ok()
         });
         Self { socket, watchdog }
     }
@@ -111,7 +111,7 @@ impl ServiceManager {
     fn send(&self, text: &str) {
         let Some((socket, address)) = &self.socket else { return };
         if let Err(error) = socket.send_to_addr(text.as_bytes(), address) {
-            debug!(%error, "the service manager was not told");
+            debug!(%error, "could not notify systemd");
         }
     }
 
@@ -135,7 +135,7 @@ impl ServiceManager {
         let sent =
             address.and_then(|to| sendmsg(socket.as_raw_fd(), &text, &rights, flags, Some(&to)));
         if let Err(error) = sent {
-            debug!(%error, name, "the service manager does not keep a descriptor");
+            debug!(%error, name, "could not store a file descriptor with systemd");
         }
     }
 

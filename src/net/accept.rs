@@ -93,7 +93,7 @@ async fn ok_or_backoff<T>(accepted: io::Result<T>) -> Option<T> {
     match accepted {
         Ok(accepted) => Some(accepted),
         Err(error) => {
-            debug!(%error, "a connection could not be taken");
+            debug!(%error, "could not accept a connection");
             tokio::time::sleep(ACCEPT_BACKOFF).await;
             None
         }
@@ -118,8 +118,8 @@ async fn accept_loop(
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
                 // The receiver is gone once the server shuts down.
                 Ok(Ok(connection)) => drop(sender.send(connection).await),
-                Ok(Err(error)) => debug!(%address, %error, "a greeting has failed"),
-                Err(_) => debug!(%address, "a greeting has taken too long"),
+                Ok(Err(error)) => debug!(%address, %error, "handshake failed"),
+                Err(_) => debug!(%address, "handshake timed out"),
             }
             drop(permit);
         });

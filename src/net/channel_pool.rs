@@ -90,7 +90,8 @@ impl<L: Ord + Copy> ChannelPool<L> {
         // The gRPC header informs the peer. The local timeout covers a peer that does not respond
         // at all.
         let result = tokio::time::timeout(deadline, send(call.channel.clone(), request)).await;
-        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        let result =
+            result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")));
         let result = result.map_err(|status| match UntrustedPeer::find_in(&status) {
             Some(untrusted) => Status::permission_denied(untrusted.to_string()),
             None => status,

@@ -75,7 +75,7 @@ impl Service<Uri> for NodeConnector {
             let address = uri.authority().map_or("", |address| address.as_str());
             connect(address, client_kind, &options).await.map(TokioIo::new)
         });
-        Box::pin(async move { task.join_next().await.ok_or("nobody connects")?? })
+        Box::pin(async move { task.join_next().await.ok_or("the connection task is missing")?? })
     }
 }
 
@@ -116,11 +116,14 @@ async fn connect(
     let identity = match client_kind {
         ClientKind::Node(identity) if !identity.tls_policy().is_required() => identity,
         ClientKind::Node(_) => {
-            let reason = "it does not encrypt, and this control plane requires it";
+            let reason = "the peer does not support TLS, which this control plane requires";
             return Err(UntrustedPeer(reason).into());
         }
         ClientKind::Holder(_) => {
-            return Err(UntrustedPeer("it does not encrypt: no key is shown to it").into());
+            return Err(UntrustedPeer(
+                "the peer does not support TLS, so the API token was not sent",
+            )
+            .into());
         }
     };
     let stream = connect_tcp(address, options).await?;

@@ -31,32 +31,33 @@ impl CustomCertificate {
     /// Returns the problem as a sentence fragment. It never includes the key.
     pub fn from_pem(chain: &str, key: &str, host: &str, now: Duration) -> Result<Self, String> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
-        let chain = chain.map_err(|_| "holds no certificate that can be read")?;
-        let Some(leaf) = chain.first().cloned() else { return Err("holds no certificate".into()) };
+        let chain = chain.map_err(|_| "contains no readable certificate")?;
+        let Some(leaf) = chain.first().cloned() else {
+            return Err("contains no certificate".into());
+        };
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
-        let key = key.map_err(
-            |_| "has a key that cannot be read: it is wanted as PEM, without a password",
-        )?;
+        let key = key.map_err(|_| "has an unreadable private key: expected unencrypted PEM")?;
         let decoded = x509_cert::Certificate::from_der(&leaf);
-        let decoded =
-            decoded.map_err(|e| format!("holds a certificate that cannot be read: {e}"))?;
+        let decoded = decoded.map_err(|e| format!("contains an invalid certificate: {e}"))?;
         let validity = &decoded.tbs_certificate.validity;
         let (valid_from, expires_at) =
             (validity.not_before.to_unix_duration(), validity.not_after.to_unix_duration());
         if now >= expires_at {
-            return Err("has ended".to_owned());
+            return Err("has expired".to_owned());
         }
         if now < valid_from {
-            return Err("does not hold yet".to_owned());
+            return Err("is not valid yet".to_owned());
         }
         let parsed = ParsedCertificate::try_from(&leaf);
         let named = ServerName::try_from(host).ok().zip(parsed.ok());
         if named.is_none_or(|(host, leaf)| verify_server_name(&leaf, &host).is_err()) {
-            return Err(format!("does not name {host}, which is where clients reach this node"));
+            return Err(format!(
+                "is not valid for {host}, the host name that clients use for this node"
+            ));
         }
         let provider = Arc::new(provider());
         let certified = CertifiedKey::from_der(chain, key, &provider);
-        let certified = certified.map_err(|_| "does not belong to the key")?;
+        let certified = certified.map_err(|_| "does not match the private key")?;
         let server =
             ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]);
         let server = server.map_err(|e| e.to_string())?.with_no_client_auth();
@@ -96,12 +97,12 @@ mod tests {
         }
         let other = KeyPair::generate().unwrap().serialize_pem();
         for (chain, key, host, now, expected) in [
-            (&*chain, &*key, "db2.example.org", 2027, "does not name db2.example.org"),
-            (&chain, &key, "10.0.0.1", 2031, "has ended"),
-            (&chain, &key, "10.0.0.1", 2024, "does not hold yet"),
-            (&chain, &other, "10.0.0.1", 2027, "does not belong to the key"),
-            (&chain, "x", "10.0.0.1", 2027, "a key that cannot be read"),
-            ("x", &key, "10.0.0.1", 2027, "holds no certificate"),
+            (&*chain, &*key, "db2.example.org", 2027, "is not valid for db2.example.org"),
+            (&chain, &key, "10.0.0.1", 2031, "has expired"),
+            (&chain, &key, "10.0.0.1", 2024, "is not valid yet"),
+            (&chain, &other, "10.0.0.1", 2027, "does not match the private key"),
+            (&chain, "x", "10.0.0.1", 2027, "an unreadable private key"),
+            ("x", &key, "10.0.0.1", 2027, "contains no certificate"),
         ] {
             let error = read(chain, key, host, year(now)).unwrap_err();
             assert!(error.contains(expected), "{error}");

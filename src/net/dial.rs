@@ -125,7 +125,7 @@ pub fn root_cause(error: &(dyn StdError + 'static)) -> String {
     }
     match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         Some(std::io::ErrorKind::ConnectionRefused) => "connection refused".to_owned(),
-        Some(std::io::ErrorKind::TimedOut) => "no connection in time".to_owned(),
+        Some(std::io::ErrorKind::TimedOut) => "connection timed out".to_owned(),
         _ => match error.downcast_ref::<Status>() {
             Some(status) if error.source().is_none() => status.message().to_owned(),
             _ => cause.to_string(),

@@ -25,11 +25,11 @@ const CONTROL_PLANE_HEADER: &str = "quorate-control-plane";
 /// Metadata key for the secret node token.
 const TOKEN_HEADER: &str = "quorate-token";
 /// Error message for a node that uses plaintext when TLS is required.
-const PLAINTEXT_REJECTED: &str = "calls between the nodes of this control plane have to be encrypted: the \
-                             caller runs an older version, or something on the way breaks TLS";
+const PLAINTEXT_REJECTED: &str = "this control plane requires encryption between nodes: the caller runs an older version, or \
+     something in the network interferes with TLS";
 /// Error message for a node whose connection was authenticated with a retired secret.
 const RETIRED_SECRET_REJECTED: &str =
-    "the secret that this connection was made with is out of force";
+    "this connection was authenticated with a shared secret that is no longer valid";
 /// Path prefix of the services that only nodes may call.
 const INTERNAL_SERVICE_PREFIX: &str = "/quorate.internal.";
 
@@ -88,7 +88,7 @@ impl NodeIdentity {
             Ok(value) if !text.is_empty() => Ok(value),
             _ => Err(Error::Identity { what }),
         };
-        let control_plane = value("name of the control plane", control_plane)?;
+        let control_plane = value("control plane name", control_plane)?;
         let token = |token: &str| {
             let mut token = value("token", token)?;
             token.set_sensitive(true);
@@ -273,7 +273,7 @@ impl Holder {
     /// Fails if the token or the certificate is invalid.
     pub fn new(key: &str, authority: &str) -> Result<Self, Error> {
         let bearer = format!("Bearer {key}").parse::<MetadataValue<Ascii>>();
-        let mut bearer = bearer.map_err(|_| Error::Identity { what: "key" })?;
+        let mut bearer = bearer.map_err(|_| Error::Identity { what: "API token" })?;
         bearer.set_sensitive(true);
         Ok(Self { key: Some(bearer), client: node_certificates::client_config_for_ca(authority)? })
     }

@@ -41,9 +41,9 @@ pub const API_SOCKET: &str = "api.sock";
 /// An error in connecting to a node or in listening for connections.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("cannot listen on {address}: {source}{}", in_use_hint(.source))]
+    #[error("could not listen on {address}: {source}{}", in_use_hint(.source))]
     Bind { address: String, source: std::io::Error },
-    #[error("{address:?} is not an address of the form host:port")]
+    #[error("invalid address {address:?}: expected host:port")]
     Address { address: String },
     /// The connection could not be established.
     #[error("{reason}")]
@@ -53,16 +53,16 @@ pub enum Error {
     },
     /// The control plane name or the token is not a valid gRPC header value. The message never
     /// includes the token.
-    #[error("the {what} may contain only visible ASCII characters, and at least one")]
+    #[error("the {what} must be one or more visible ASCII characters")]
     Identity {
         /// Which value is invalid: the control plane name or the token.
         what: &'static str,
     },
     /// The CA certificate is invalid.
-    #[error("the certificate of the control plane's authority cannot be read: {source}")]
+    #[error("could not read the control plane's CA certificate: {source}")]
     Authority { source: Box<dyn std::error::Error + Send + Sync> },
     /// The node's certificates could not be generated.
-    #[error("the certificates of this node cannot be made: {source}")]
+    #[error("could not generate this node's certificates: {source}")]
     Keys { source: Box<dyn std::error::Error + Send + Sync> },
 }
 
@@ -87,7 +87,7 @@ impl UntrustedPeer {
 
 fn in_use_hint(e: &std::io::Error) -> &'static str {
     if e.kind() == std::io::ErrorKind::AddrInUse {
-        " (is another hanode, or another program, running on this port?)"
+        " (is another hanode or another program using this port?)"
     } else {
         ""
     }

@@ -175,13 +175,13 @@ impl NodeCertificates {
     /// Fails if a name is reserved or not valid in a certificate.
     pub fn issue_server_certificate(&self, names: &[String]) -> Result<(String, String), Error> {
         let make = || -> Result<(String, String), BoxError> {
-            let authority = self.0.authorities.first().ok_or("there is no secret")?;
+            let authority = self.0.authorities.first().ok_or("no shared secret is configured")?;
             let is_reserved = |name: &&String| {
                 let name = name.trim_end_matches('.').to_ascii_lowercase();
                 name.ends_with(".quorate.internal")
             };
             if let Some(name) = names.iter().find(is_reserved) {
-                return Err(format!("{name} is reserved for the certificates of nodes").into());
+                return Err(format!("{name} is reserved for node certificates").into());
             }
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
             let common = names.first().map(String::as_str).unwrap_or_default();
@@ -241,7 +241,7 @@ fn build_certificates(
             .extend(authority.roots.subjects().into_iter().map(|name| (name, certified.clone())));
     }
     if resolver.is_empty() {
-        return Err("there is no secret".into());
+        return Err("no shared secret is configured".into());
     }
     let resolver = Arc::new(CertResolver(resolver));
 
@@ -357,7 +357,7 @@ pub(super) fn client_config_for_ca(authority: &str) -> Result<Arc<ClientConfig>,
             roots.add(certificate?)?;
         }
         if roots.is_empty() {
-            return Err("it holds no certificate".into());
+            return Err("no certificate found".into());
         }
         let mut client = client_config_builder(Arc::new(roots), Arc::new(provider()), true)?
             .with_no_client_auth();
@@ -495,7 +495,7 @@ pub(super) fn untrusted_peer_reason(error: &rustls::Error) -> Option<&'static st
     Some(match reason {
         CertificateError::UnknownIssuer => "this is another control plane",
         CertificateError::BadSignature => "the secret of the control plane does not match",
-        _ => "its certificate is none of this control plane",
+        _ => "the peer's certificate does not belong to this control plane",
     })
 }
 

@@ -40,6 +40,6 @@ impl<S: Clone> ServiceSlot<S> {
     /// Returns `Unavailable` if the slot is empty.
     pub fn get(&self) -> Result<S, Status> {
         let service = self.0.lock_unpoisoned().clone();
-        service.ok_or_else(|| Status::unavailable("this controller takes no part now"))
+        service.ok_or_else(|| Status::unavailable("this controller is unavailable"))
     }
 }

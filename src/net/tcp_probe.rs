@@ -15,7 +15,7 @@ use quorate_host::resolver;
 /// `deadline`. Any other error says nothing about the host.
 pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     // A DNS timeout says nothing about the host.
-    let unknown = |_| io::Error::other("its name was not resolved in time");
+    let unknown = |_| io::Error::other("timed out resolving the host name");
     let addresses = tokio::time::timeout(deadline, resolver::resolve_socket_addrs(address))
         .await
         .map_err(unknown)??;

@@ -60,7 +60,7 @@ const MIB: u64 = 1 << 20;
 /// Error message for RPC callers while the controller is not participating in the Raft group
 /// although nothing has failed.
 pub(super) const WAITING_MESSAGE: &str =
-    "this controller takes no part now: it waits for the others, or for its disk";
+    "this controller is unavailable: it is waiting for the other controllers or for its disk";
 
 /// Configuration and dependencies of the node's controller.
 pub(super) struct ControllerRunner {
@@ -110,19 +110,19 @@ impl ControllerRunner {
             if (error.is_permanent() && !controller_only) || (error.is_removal() && !has_no_members)
             {
                 // The agent keeps running and follows the control plane's current leader.
-                error!(%error, "this node's controller never takes part again");
-                self.report_down(&error, "it never takes part again");
+                error!(%error, "this node's controller is permanently disabled");
+                self.report_down(&error, "it is permanently disabled");
                 self.shutdown_requested().await;
                 return Ok(());
             }
             if !store_closed || !error.is_transient() || (controller_only && error.is_corruption())
             {
-                let hint = "restart hanode there once no member leads on it";
+                let hint = "run `systemctl restart quorate` there once the node hosts no primary";
                 self.report_down(&error, hint);
                 return Err(error);
             }
-            error!(%error, "this node's controller takes no part: its store will be opened anew");
-            self.report_down(&error, "it is tried again");
+            error!(%error, "this node's controller is down; reopening its Raft store");
+            self.report_down(&error, "retrying automatically");
             let disk = disk.clone();
             // The store may have failed because the disk is full.
             let release_reserve = spawn_blocking(move || match disk.check_space_and_release() {
@@ -130,7 +130,7 @@ impl ControllerRunner {
                 _ => false,
             });
             if let Ok(Ok(true)) = tokio::time::timeout(DISK_CHECK_TIMEOUT, release_reserve).await {
-                warn!("the reserve of the Raft store is spent, so that it has room");
+                warn!("released the Raft store's reserved disk space");
             }
             if self.clock.now().since(started_at) >= BACKOFF_RESET_UPTIME {
                 retries = 0;
@@ -151,9 +151,9 @@ impl ControllerRunner {
     }
 
     fn report_down(&self, error: &Error, hint: &str) {
-        self.service_slots.set_controller(Err(format!("this controller takes no part: {error}")));
+        self.service_slots.set_controller(Err(format!("this controller is down: {error}")));
         let name = &self.config.node.name;
-        let text = format!("the controller of node {name} takes no part: {error}; {hint}");
+        let text = format!("the controller on node {name} is down: {error}; {hint}");
         let alarm = Alarm::new(AlarmCode::ControllerDown, text);
         self.alarms.set(&[AlarmCode::ControllerDown], vec![alarm]);
     }
@@ -219,7 +219,7 @@ impl ControllerRunner {
                 RunOutcome::Shutdown
             }
             Some(error) => {
-                self.report_down(&error, "its store is being closed");
+                self.report_down(&error, "closing its Raft store");
                 RunOutcome::Failed { error, store_closed: close_store(engine).await }
             }
         }
@@ -304,7 +304,7 @@ impl ControllerRunner {
                 let result = match tokio::time::timeout(DISK_CHECK_TIMEOUT, &mut check).await {
                     Ok(result) => result,
                     Err(_) => {
-                        warn!(dir = %disk.dir().display(), "the disk of the Raft store hangs");
+                        warn!(dir = %disk.dir().display(), "the Raft store's disk is not responding");
                         check.await
                     }
                 };
@@ -316,8 +316,12 @@ impl ControllerRunner {
                 if code != last_code {
                     // Log it too, because a node without members has no other way to report alarms.
                     match &alarm {
-                        Some(alarm) => warn!(alarm = alarm.code.name(), text = %alarm.text, "room"),
-                        None => info!(dir = %disk.dir().display(), "the Raft store has room again"),
+                        Some(alarm) => {
+                            warn!(alarm = alarm.code.name(), text = %alarm.text, "low disk space")
+                        }
+                        None => {
+                            info!(dir = %disk.dir().display(), "the Raft store has enough disk space again")
+                        }
                     }
                     last_code = code;
                 }
@@ -341,17 +345,18 @@ fn space_alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
     let (code, hint) = match store.level() {
         SpaceLevel::Enough => return None,
         SpaceLevel::Low if shared => return None,
-        SpaceLevel::Low => (AlarmCode::SpaceLow, "make room before the controller stops"),
-        SpaceLevel::Critical if store.reserved => {
-            (AlarmCode::SpaceCritical, "the controller stops once it is full: make room")
-        }
+        SpaceLevel::Low => (AlarmCode::SpaceLow, "free disk space before the controller stops"),
+        SpaceLevel::Critical if store.reserved => (
+            AlarmCode::SpaceCritical,
+            "free disk space now: the controller stops when the disk is full",
+        ),
         SpaceLevel::Critical => (
             AlarmCode::SpaceCritical,
-            "the controller lives on its reserve, which is spent: make room",
+            "free disk space now: the controller has already released its reserved space",
         ),
     };
     let text = format!(
-        "the file system of the Raft store {} has {free} MiB left of {total} MiB: {hint}",
+        "the file system of the Raft store {} has {free} MiB of {total} MiB free; {hint}",
         dir.display()
     );
     Some(Alarm::with_subject(code, dir.display().to_string(), text))
@@ -368,7 +373,7 @@ async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
             .map_err(|source| Error::Path { path: path.clone(), source })?;
         // Create the reserve before the store, so that it exists from the start.
         if let Err(error) = StoreDisk::new(&path).check_space() {
-            warn!(%error, "no reserve is kept for the Raft store");
+            warn!(%error, "could not reserve disk space for the Raft store");
         }
         Ok(Arc::new(KvRocks::open(&path)?))
     });
@@ -384,15 +389,18 @@ async fn close_store(engine: Arc<KvRocks>) -> bool {
         }
     };
     if tokio::time::timeout(STORE_RELEASE_TIMEOUT, released).await.is_err() {
-        error!(holders = Arc::strong_count(&engine) - 1, "the failed Raft store is not let go of");
+        error!(
+            holders = Arc::strong_count(&engine) - 1,
+            "could not close the failed Raft store: it is still in use"
+        );
         return false;
     }
     // Dropping the store waits for its writer, which waits for the disk. There is no timeout: the
     // store cannot be reopened until the disk is back, and nothing else waits for this.
     let mut closing = spawn_blocking(move || drop(engine));
     while tokio::time::timeout(STORE_RELEASE_TIMEOUT, &mut closing).await.is_err() {
-        warn!("the failed Raft store waits for its disk");
+        warn!("waiting for the disk to close the failed Raft store");
     }
-    info!("the failed Raft store is closed");
+    info!("closed the failed Raft store");
     true
 }

@@ -8,7 +8,7 @@ use quorate_store::rescue;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration does not fit this machine.
-    #[error("{file}: this machine does not fit the configuration:{}", format_problems(problems))]
+    #[error("{file}: the configuration does not match this host:{}", format_problems(problems))]
     Machine { file: String, problems: Vec<quorate_config::ConfigProblem> },
     /// The shared secret cannot be used.
     #[error("{file}: {problem}")]
@@ -38,15 +38,15 @@ pub enum Error {
     #[error(transparent)]
     Api(#[from] quorate_api::ReflectionError),
     #[error(
-        "node {name} (id {id}) was removed from the control plane, and never comes back under this \
-         id: add the host anew with `hactl node add`, which gives it another one"
+        "node {name} (id {id}) was removed from the control plane and cannot rejoin with this \
+         ID; add the host again with `hactl node add`, which assigns a new ID"
     )]
     Removed { name: String, id: u64 },
     /// The Raft core stopped.
-    #[error("{0}; the daemon ends, and is to be restarted")]
+    #[error("{0}; hanode is exiting and must be restarted")]
     Core(quorate_raft::FatalReason),
     /// A task of the agent exited.
-    #[error("the agent ended; the daemon is to be restarted")]
+    #[error("the agent exited; hanode must be restarted")]
     Agent,
 }
 

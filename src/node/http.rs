@@ -91,7 +91,9 @@ pub(super) fn start(
     let serve = move || {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
-            Err(error) => return error!(%error, "there are no health checks and no metrics"),
+            Err(error) => {
+                return error!(%error, "could not start the HTTP server; health checks and metrics are unavailable");
+            }
         };
         for endpoint in endpoints {
             let serving = serve(endpoint, sources.clone(), identity.clone(), alarms.clone());
@@ -100,7 +102,7 @@ pub(super) fn start(
         runtime.block_on(std::future::pending::<()>());
     };
     if let Err(error) = std::thread::Builder::new().name("http".to_owned()).spawn(serve) {
-        error!(%error, "there are no health checks and no metrics");
+        error!(%error, "could not start the HTTP server; health checks and metrics are unavailable");
     }
 }
 
@@ -128,7 +130,7 @@ fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
             several => {
                 let describe = |m: &quorate_config::MemberConfig| match m.http_listen {
                     Some(listen) => format!("{}/{} at {listen}", m.cluster, m.name),
-                    None => format!("{}/{}, whose [[member]] lacks http_listen", m.cluster, m.name),
+                    None => format!("{}/{} (no http_listen in its [[member]])", m.cluster, m.name),
                 };
                 (None, several.iter().map(describe).collect())
             }
@@ -176,7 +178,7 @@ async fn serve(
         }
     };
     alarms.set_about(AlarmCode::PortTaken, &address, None);
-    info!(address, "health checks and metrics are answered");
+    info!(address, "serving health checks and metrics");
     let (port, failovers) = (endpoint.port, FailoverCounter::default());
     let web_ui = port.is_node_port.then(|| WebUi::new(Arc::new(web_ui_backend), port.clone()));
     let handler = move |request: &quorate_http::HttpRequest| {
@@ -206,9 +208,10 @@ async fn bind_with_retry(endpoint: &ListenerConfig, alarms: &NodeAlarms) -> List
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut warned, true) {
-                    warn!(%error, "no health checks and no metrics yet: the port is tried again");
+                    warn!(%error, "could not open the port for health checks and metrics; retrying");
                 }
-                let text = format!("{error}; health checks and metrics are not answered there");
+                let text =
+                    format!("{error}; health checks and metrics are unavailable on this port");
                 let alarm = Alarm::with_subject(AlarmCode::PortTaken, address.clone(), text);
                 // Raise no alarm for a default port that the operator did not configure.
                 alarms.set_about(

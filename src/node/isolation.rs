@@ -283,7 +283,8 @@ async fn serve(socket: PathBuf, primaries: watch::Receiver<Primaries>) {
         Ok(listener) => listener,
         Err(error) => {
             let socket = socket.display();
-            return warn!(%socket, %error, "cannot listen; the proxy will not know when its primary is cut off");
+            return warn!(%socket, %error, "could not listen on the socket; the proxy will not be told when its primary is \
+                 cut off");
         }
     };
     loop {

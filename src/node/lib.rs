@@ -69,7 +69,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     // to other agents, and the next daemon relies on no promise being given after its own start.
     std::mem::forget(rescue::lock(&config.node.data_dir)?);
     let _journal_file = JournalFile::open(config.node.run_dir.join("recent.log"), &journal)
-        .inspect_err(|error| warn!(%error, "hactl logs will not show this run after a restart"));
+        .inspect_err(|error| warn!(%error, "could not open the recent log file; `hactl logs` will not show this run after a \
+             restart"));
     let clock = Arc::new(BootClock);
     let (shutdown, shutting_down) = watch::channel(false);
     let (stop, stopping) = quorate_host::watch::channel(false);

@@ -21,8 +21,8 @@ struct Hint<'a>(&'a Option<LeaderInfo>);
 impl fmt::Display for Hint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Some(leader) => write!(f, "the leader is {}", leader.peer),
-            None => f.write_str("no leader is known"),
+            Some(leader) => write!(f, "the Raft leader is {}", leader.peer),
+            None => f.write_str("no Raft leader is known"),
         }
     }
 }
@@ -38,11 +38,11 @@ pub enum FatalReason {
     Panicked,
     #[error("the Raft store failed: {0}")]
     Store(String),
-    #[error("the Raft core does not answer any more")]
+    #[error("the Raft core is not responding")]
     Unresponsive,
     #[error(
-        "this controller is of generation {own} of the control plane, and generation {by} exists: \
-         it never votes or leads again"
+        "this controller belongs to control plane generation {own}, which generation {by} has \
+         superseded: it can no longer vote or become the Raft leader"
     )]
     Superseded {
         /// The control plane generation that this controller belongs to.
@@ -61,8 +61,8 @@ pub enum StartError {
     NotAMember(u64),
     /// The store belongs to a node that was removed.
     #[error(
-        "node {0} was removed from the control plane, and never comes back under this id: move its \
-         Raft store away, and add the host anew with `hactl node add`, which gives it another id"
+        "node {0} was removed from the control plane and cannot rejoin with this ID; move its \
+         Raft store away and add the host again with `hactl node add`, which assigns a new ID"
     )]
     Removed(u64),
     #[error(transparent)]
@@ -82,14 +82,14 @@ pub enum StartError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader. The command was not and will not be applied.
-    #[error("this controller does not lead the control plane: {}", Hint(.leader))]
+    #[error("this controller is not the Raft leader: {}", Hint(.leader))]
     NotLeader { leader: Option<LeaderInfo> },
     /// Timeout or leader change: the command may have been applied, may be applied later, or may
     /// never be.
-    #[error("it is unknown whether the command takes effect")]
+    #[error("the outcome of the command is unknown")]
     Unknown,
     /// The command exceeds the size limit. It was not applied.
-    #[error("the command has {bytes} bytes, more than the {bytes_max} that are allowed")]
+    #[error("the command is too large: {bytes} bytes, limit {bytes_max}")]
     TooLong { bytes: usize, bytes_max: usize },
     /// The Raft core has stopped. It is unknown whether the command takes effect.
     #[error(transparent)]
@@ -106,14 +106,14 @@ impl ProposeError {
 /// Error from a read barrier. Nothing was changed, so a retry is always safe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
-    #[error("this controller does not lead the control plane: {}", Hint(.leader))]
+    #[error("this controller is not the Raft leader: {}", Hint(.leader))]
     NotLeader { leader: Option<LeaderInfo> },
-    #[error("a majority of controllers did not confirm the leadership in time")]
+    #[error("timed out waiting for a majority of controllers to confirm the Raft leader")]
     NoQuorum,
-    #[error("the read barrier was not passed within its deadline")]
+    #[error("the Raft read barrier timed out")]
     Timeout,
     /// An append to the local Raft log has been pending for longer than an election timeout.
-    #[error("this controller's disk is too slow to lead")]
+    #[error("this controller's disk is too slow for a Raft leader")]
     DiskStalled,
     #[error(transparent)]
     Fatal(FatalReason),
@@ -122,19 +122,19 @@ pub enum BarrierError {
 /// Error from a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    #[error("this controller does not lead the control plane: {}", Hint(.leader))]
+    #[error("this controller is not the Raft leader: {}", Hint(.leader))]
     NotLeader { leader: Option<LeaderInfo> },
     /// The target of the leadership transfer is not a voter, or is this node.
-    #[error("node {0} cannot take the leadership over")]
+    #[error("cannot transfer Raft leadership to node {0}")]
     BadTarget(u64),
     /// The target of the leadership transfer stayed unreachable or lagging until the timeout.
     /// Nothing was changed.
-    #[error("node {0} does not answer, or is not up to date")]
+    #[error("node {0} is unreachable or lagging")]
     Behind(u64),
     /// The target did not become leader in time. An election is in progress.
-    #[error("the leadership did not move in time")]
+    #[error("the Raft leadership transfer timed out")]
     Timeout,
-    #[error("another controller became leader: {}", .0.peer)]
+    #[error("another controller became the Raft leader: {}", .0.peer)]
     OtherLeader(LeaderInfo),
     #[error(transparent)]
     Fatal(FatalReason),

@@ -36,9 +36,9 @@ pub enum FormationError {
     /// This node's Raft store is empty, but a peer knows it as a voter with another store.
     #[error(
         "this controller's Raft store is empty, but {peer} knows node {node_id} with another \
-         store ({known}): its disk was wiped or replaced. It must not vote again under its old \
-         identity. Bring the old data directory back, or remove node {node_id} from the control \
-         plane and add this host under a node id that was never used"
+         store ({known}): its disk was wiped or replaced, so it must not vote under its old \
+         identity. Restore the old data directory, or remove node {node_id} with `hactl node \
+         remove` and add this host again with `hactl node add`, which assigns a new ID"
     )]
     Wiped {
         node_id: u64,
@@ -48,8 +48,8 @@ pub enum FormationError {
         known: StoreId,
     },
     #[error(
-        "node {node_id} was removed from the control plane, as {peer} says. It never comes back \
-         under this id: add the host anew with `hactl node add`, which gives it another one"
+        "node {node_id} was removed from the control plane (reported by {peer}) and cannot \
+         rejoin with this ID; add the host again with `hactl node add`, which assigns a new ID"
     )]
     Removed {
         node_id: u64,
@@ -58,8 +58,8 @@ pub enum FormationError {
     },
     /// The initial members are not the same everywhere.
     #[error(
-        "{peer} is configured with other controllers than this node: the list of controllers (ids, \
-         names and addresses) must be the same on all of them before they form a group"
+        "{peer} has a different list of controllers than this node: the [[controller]] entries \
+         (IDs, names and addresses) must be identical on all controllers before the first start"
     )]
     MembersDiffer {
         /// The peer that is configured with a different list of initial controllers.
@@ -171,8 +171,8 @@ pub(super) async fn await_decision<RT: AsyncRuntime, T: Transport>(
             FormationDecision::Create if !options.may_found => {
                 if round.is_multiple_of(REPORT_EVERY_ROUNDS) {
                     tracing::warn!(
-                        "this controller was to join a group, and nobody that it knows takes part \
-                         in one: it founds none, and waits"
+                        "waiting to join the Raft group: no known controller belongs to one, and \
+                         this controller will not create a new one"
                     );
                 }
             }

@@ -66,7 +66,8 @@ impl GenerationTracker {
         if is_new {
             tracing::error!(
                 own = %self.own(), heard = %generation,
-                "a higher generation of the control plane exists: this controller ends for good"
+                "a newer generation of the control plane exists; stopping this controller \
+                 permanently"
             );
         }
     }
@@ -102,10 +103,10 @@ pub(super) async fn stop_when_superseded<RT: AsyncRuntime>(
     let by = tracker.superseded().unwrap_or_default();
     if let Err(error) = identity.end_service::<RT>(EndOfService::Superseded { by }).await {
         // The node stops anyway, and learns of the generation again after a restart.
-        tracing::error!(%error, "that a higher generation exists could not be written down");
+        tracing::error!(%error, "could not record that a newer generation exists");
     }
     drop(identity);
     if let Err(error) = core.shutdown().await {
-        tracing::warn!(%error, "the Raft core did not end in order");
+        tracing::warn!(%error, "the Raft core did not shut down cleanly");
     }
 }

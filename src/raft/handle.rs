@@ -331,7 +331,7 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     /// must then exit.
     pub async fn shutdown(&self) {
         if RT::timeout(SHUTDOWN_TIMEOUT, self.0.core.shutdown()).await.is_err() {
-            tracing::warn!("the Raft core does not stop; it is left behind");
+            tracing::warn!("timed out stopping the Raft core; abandoning it");
         }
     }
 

@@ -20,20 +20,20 @@ use crate::types::{CommittedLeaderId, LogId, Peer, TypeConfig};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// This node is not the leader. Nothing was changed.
-    #[error("this controller does not lead the control plane")]
+    #[error("this controller is not the Raft leader")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<LeaderInfo>,
     },
     /// Another Raft membership change is in progress, or the leader was only just elected. Retry.
-    #[error("another change of the controllers is under way")]
+    #[error("another Raft membership change is in progress")]
     InProgress,
     /// Timed out: the change may have taken effect, may do so later, or never. A new controller may
     /// have been added as a learner, which is harmless. Retry.
-    #[error("it is unknown whether the change of the controllers takes effect")]
+    #[error("the outcome of the Raft membership change is unknown")]
     Unknown,
     /// The Raft membership change is invalid, for the given reason. Nothing was changed.
-    #[error("the controllers cannot be changed like this: {0}")]
+    #[error("invalid Raft membership change: {0}")]
     Refused(String),
     /// The Raft core has terminated.
     #[error(transparent)]

@@ -123,7 +123,7 @@ pub(super) async fn monitor_removal<RT: AsyncRuntime>(
         };
         if let Err(error) = written {
             // The peers are queried again at the next start.
-            tracing::warn!(%error, "that this node was removed is not kept in its store");
+            tracing::warn!(%error, "could not record this node's removal in its Raft store");
         }
         publish.send_replace(true);
         return;

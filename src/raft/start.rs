@@ -120,7 +120,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             // Persist the generation before it takes effect.
             identity.set_generation::<RT>(generation).await?;
             standing.set_own(generation);
-            tracing::info!(node_id, found, "this controller's store is empty, taking part now");
+            tracing::info!(node_id, found, "starting the controller with an empty Raft store");
         } else {
             let mut peers = options.learned.clone();
             peers.extend(members.clone());

@@ -64,8 +64,8 @@ pub fn check_dir(dir: &Path) -> Result<(), Error> {
                 truncate(path, torn).map_err(|e| failed(path, e))?;
                 tracing::warn!(
                     file = %path.display(), at = torn, dropped_bytes = bytes.len() - torn,
-                    "the last write of the Raft store was torn, as a power cut leaves it: it was \
-                     never acknowledged, and is dropped"
+                    "discarded a torn write at the end of the Raft store, as left by a power \
+                     failure; it was never acknowledged"
                 );
             }
             None => {}
@@ -147,7 +147,7 @@ fn classify_invalid(
     let ends = (nonzero_len..=nonzero_len + ZEROS_MIN).chain([rest.len()]);
     let mut lengths = ends.filter_map(|end| end.checked_sub(HEADER_BYTES));
     if lengths.any(|length| valid_record(rest, length).is_some()) {
-        return Err(format!("the record at byte {at} has a wrong length"));
+        return Err(format!("the record at byte {at} has an incorrect length"));
     }
     if let Some(next) = next_record_start(file, at) {
         return Err(format!("the record at byte {at} is invalid, but one at byte {next} is valid"));

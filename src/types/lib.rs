@@ -7,6 +7,7 @@ pub mod disk_space;
 pub mod hex;
 pub mod lock;
 pub mod pg_status;
+pub mod plural;
 pub mod shell;
 
 use std::fmt;
@@ -17,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Error for a string that is not a valid name, LSN or identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{value:?} is not a valid {what}: {rule}")]
+#[error("{value:?} is not a valid {what}: expected {rule}")]
 pub struct ParseError {
     /// The expected kind of value, such as "member name".
     pub what: &'static str,
@@ -30,7 +31,7 @@ pub struct ParseError {
 /// PostgreSQL truncates identifiers at 63 bytes.
 pub const NAME_BYTES_MAX: usize = 40;
 
-const NAME_RULE: &str = "1 to 40 characters of a-z, 0-9, '_' and '-', and a letter first";
+const NAME_RULE: &str = "1 to 40 characters from a-z, 0-9, '_' and '-', starting with a letter";
 
 fn check_name(what: &'static str, value: &str) -> Result<(), ParseError> {
     let ok = !value.is_empty()
@@ -119,7 +120,7 @@ name_type!(
 name_type!(
     /// Name of an API token, which identifies a caller of the API.
     KeyName,
-    "name of a key"
+    "API token name"
 );
 
 impl MemberName {
@@ -230,7 +231,7 @@ impl FromStr for Lsn {
         let error = || ParseError {
             what: "LSN",
             value: s.to_owned(),
-            rule: "two hexadecimal numbers of at most 8 digits with '/' between",
+            rule: "two hexadecimal numbers of at most 8 digits, separated by '/'",
         };
         let (hi, lo) = s.split_once('/').ok_or_else(error)?;
         let part = |p: &str| {
@@ -293,7 +294,7 @@ impl GuardId {
         if value.len() == 32 && value.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
             Ok(Self(value))
         } else {
-            Err(ParseError { what: "guard id", value, rule: "32 lower-case hexadecimal digits" })
+            Err(ParseError { what: "guard ID", value, rule: "32 lowercase hexadecimal digits" })
         }
     }
 

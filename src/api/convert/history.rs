@@ -37,12 +37,12 @@ pub(super) fn close_reason(reason: CloseReason) -> v1::CloseReason {
 /// Describes why a primary's epoch was closed, as a clause for use in a sentence.
 pub(super) fn close_text(reason: CloseReason) -> &'static str {
     match reason {
-        CloseReason::Initial => "the first epoch is never led",
-        CloseReason::Crashed => "PostgreSQL ended",
-        CloseReason::GivenUp => "the holder gave it up",
-        CloseReason::LeaseLost => "the lease was not renewed",
+        CloseReason::Initial => "initial timeline, which has no primary",
+        CloseReason::Crashed => "PostgreSQL exited",
+        CloseReason::GivenUp => "it was shut down or demoted itself",
+        CloseReason::LeaseLost => "its lease was not renewed",
         CloseReason::Switchover => "switchover",
-        CloseReason::Failover => "failover by the operator",
+        CloseReason::Failover => "manual failover",
         CloseReason::Unreachable => "its standbys could not connect to it",
         CloseReason::Recovered => "the control plane was recovered",
     }
@@ -66,11 +66,11 @@ fn stake(stake: &DataLossRisk) -> v1::AtStake {
 fn stake_text(stake: &DataLossRisk) -> String {
     let mut configs: Vec<String> = stake.uncovered.iter().map(|u| u.config.to_string()).collect();
     if configs.is_empty() {
-        configs.push("what members that are missing may hold".to_owned());
+        configs.push("WAL that only missing members may have".to_owned());
     }
-    let end = stake.primary_end.map(|end| format!(", the primary was last at {end}"));
+    let end = stake.primary_end.map(|end| format!("; the primary's last known LSN is {end}"));
     format!(
-        "accepted by {}: not proven for {}{}",
+        "accepted by {}: could not verify {}{}",
         stake.by,
         configs.join(", "),
         end.unwrap_or_default()
@@ -258,46 +258,52 @@ fn text(kind: &EventKind) -> String {
             format!("member {member} registered: node {node}, PostgreSQL at {address}")
         }
         EventKind::AdoptionStarted { member, system_id, epoch, named, by } => {
-            let named = if *named { " by name" } else { "" };
+            let named = if *named { " explicitly" } else { "" };
             format!(
-                "the data of {member} is to be adopted, system identifier {system_id}, timeline \
-                 {epoch}, asked for{named} by {by}"
+                "adopting the data directory of {member}, system identifier {system_id}, \
+                 timeline {epoch}, requested{named} by {by}"
             )
         }
         EventKind::Adopted { member, system_id, epoch } => {
-            format!("adopted the data of {member}, system identifier {system_id}, timeline {epoch}")
+            format!(
+                "adopted the data directory of {member}, system identifier {system_id}, timeline \
+                 {epoch}"
+            )
         }
-        EventKind::ClusterDefined { by } => format!("cluster created, asked for by {by}"),
+        EventKind::ClusterDefined { by } => format!("cluster created by {by}"),
         EventKind::MemberRemovalStarted { member, by } => {
-            format!("{member} is to be removed, asked for by {by}")
+            format!("removing member {member}, requested by {by}")
         }
         EventKind::MemberRemovalAbandoned { member, why } => {
-            format!("{member} stays a member: {why}")
+            format!("removal of member {member} aborted: {why}")
         }
         EventKind::MemberRemoved { member, by } => {
-            format!("{member} was removed, asked for by {by}: its data is kept")
+            format!("member {member} removed by {by}; its data directory is kept")
         }
         EventKind::MemberPermitted { member, by } => {
-            format!("{member} may register again, asked for by {by}")
+            format!("member {member} allowed to rejoin by {by}")
         }
         EventKind::MemberChanged { member } => {
-            format!("member {member} registered again, with changes")
+            format!("member {member} registered again with changed settings")
         }
         EventKind::BootstrapStarted { member } => {
-            format!("{member} is to make the first data directory")
+            format!("initializing the data directory on {member}")
         }
         EventKind::BootstrapFinished { member, system_id } => {
-            format!("{member} made the data directory, system identifier {system_id}")
+            format!("initialized the data directory on {member}, system identifier {system_id}")
         }
         EventKind::BootstrapAbandoned { member, why } => {
-            format!("{member} could not make the data directory: {why}")
+            format!("could not initialize the data directory on {member}: {why}")
         }
         EventKind::EpochClosed { closed, member, reason, stopped } => {
-            let proof = if *stopped { "stop proven" } else { "stop not proven yet" };
-            format!("epoch {closed} of {member} closed: {}; {proof}", close_text(*reason))
+            let proof = if *stopped { "shutdown confirmed" } else { "shutdown not yet confirmed" };
+            format!(
+                "{member} is no longer primary (timeline {closed}): {}; {proof}",
+                close_text(*reason)
+            )
         }
         EventKind::StopProven { closed, member } => {
-            format!("{member} proved that it stopped, epoch {closed}")
+            format!("old primary {member} confirmed its shutdown (timeline {closed})")
         }
         EventKind::Granted { member, wal_epoch, lsn, data_loss_accepted, at_stake, sync } => {
             let loss = match (data_loss_accepted, at_stake) {
@@ -306,32 +312,33 @@ fn text(kind: &EventKind) -> String {
                 (true, Some(stake)) => format!("; POSSIBLE DATA LOSS, {}", stake_text(stake)),
             };
             format!(
-                "granted to {member}, whose log ends at {lsn} of epoch {wal_epoch}; {sync}{loss}"
+                "{member} selected for promotion at LSN {lsn} of timeline {wal_epoch}; \
+                 {sync}{loss}"
             )
         }
-        EventKind::Promoted { member, start } => format!("{member} promoted at {start}"),
-        EventKind::Activated { member } => format!("{member} is open for writes"),
-        EventKind::SyncChanging { to } => format!("synchronous standbys change to {to}"),
-        EventKind::SyncChanged { to } => format!("synchronous standbys are {to}"),
+        EventKind::Promoted { member, start } => format!("{member} promoted at LSN {start}"),
+        EventKind::Activated { member } => format!("{member} is accepting writes"),
+        EventKind::SyncChanging { to } => format!("changing synchronous standbys to {to}"),
+        EventKind::SyncChanged { to } => format!("synchronous standbys are now {to}"),
         EventKind::AlarmRaised { member, alarm } => {
             format!("{member}: alarm {}: {}", alarm.code.name(), alarm.text)
         }
         EventKind::AlarmCleared { member, code, subject } if subject.is_empty() => {
-            format!("{member}: alarm {} is over", code.name())
+            format!("{member}: alarm {} cleared", code.name())
         }
         EventKind::AlarmCleared { member, code, subject } => {
-            format!("{member}: alarm {} is over: {subject}", code.name())
+            format!("{member}: alarm {} cleared: {subject}", code.name())
         }
         EventKind::Noticed { member, text, .. } => format!("{member}: {text}"),
         EventKind::SpecChanged { revision, by, changes, more } => {
             let what = changes_text(changes, *more);
-            format!("specification changed to revision {revision} by {by}: {what}")
+            format!("cluster configuration changed to revision {revision} by {by}: {what}")
         }
         EventKind::SpecRolledBack { revision, refused, to, member, why, changes, more, .. } => {
             let what = changes_text(changes, *more);
             format!(
-                "specification rolled back to revision {to}, as revision {revision}: PostgreSQL of \
-                 {member} refuses revision {refused}: {why}; {what}"
+                "cluster configuration rolled back to revision {to} (as revision {revision}): \
+                 PostgreSQL on {member} rejected revision {refused}: {why}; {what}"
             )
         }
         EventKind::OperationStarted { operation: id, kind, by } => {
@@ -347,23 +354,23 @@ fn text(kind: &EventKind) -> String {
             };
             let (of, to) = (given("of", &details.member), given("to", &details.target));
             let loss = if details.accept_data_loss { ", data loss accepted" } else { "" };
-            format!("operation {id}: {name}{later}{of}{to}{loss}, asked for by {by}")
+            format!("operation {id}: {name}{later}{of}{to}{loss}, requested by {by}")
         }
         EventKind::OperationStep { operation: id, member, target: None } => {
-            format!("operation {id}: {member} is restarted")
+            format!("operation {id}: restarting {member}")
         }
         EventKind::OperationStep { operation: id, member, target: Some(target) } => {
-            format!("operation {id}: {member} is restarted, and {target} is primary after it")
+            format!("operation {id}: restarting {member}; {target} will be primary afterward")
         }
         EventKind::Paused { by, until: None } => format!("paused by {by}"),
-        EventKind::Paused { by, until: Some(_) } => format!("paused by {by} for a time"),
+        EventKind::Paused { by, until: Some(_) } => format!("paused by {by} for a limited time"),
         EventKind::Resumed { by } => format!("resumed by {by}"),
         EventKind::OperationFinished { operation: id, outcome } => match outcome {
             OperationOutcome::Done { primary } => {
-                format!("operation {id} done: {primary} is primary")
+                format!("operation {id} completed: {primary} is primary")
             }
-            OperationOutcome::Completed => format!("operation {id} done"),
-            OperationOutcome::Cancelled { by } => format!("operation {id} called off by {by}"),
+            OperationOutcome::Completed => format!("operation {id} completed"),
+            OperationOutcome::Cancelled { by } => format!("operation {id} canceled by {by}"),
             OperationOutcome::Failed { why } => {
                 format!("operation {id} failed: {}", operation::failure_text(why))
             }

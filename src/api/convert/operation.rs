@@ -147,7 +147,7 @@ pub(super) fn outcome(outcome: &OperationOutcome) -> (v1::OperationState, String
         }
         OperationOutcome::Completed => (v1::OperationState::Done, String::new(), String::new()),
         OperationOutcome::Cancelled { by } => {
-            (v1::OperationState::Cancelled, String::new(), format!("called off by {by}"))
+            (v1::OperationState::Cancelled, String::new(), format!("canceled by {by}"))
         }
         OperationOutcome::Failed { why } => {
             (v1::OperationState::Failed, String::new(), failure_text(why))

@@ -59,35 +59,37 @@ pub(super) fn text(kind: &EventKind) -> String {
             members_complete,
         } => {
             let from = match source {
-                RecoverySource::Survivor => format!("from the store of {node}"),
-                RecoverySource::Snapshot => format!("from a snapshot, on {node}"),
+                RecoverySource::Survivor => format!("from the Raft store of {node}"),
+                RecoverySource::Snapshot => format!("from a snapshot on {node}"),
             };
             let each = |what: &str, names: &[String]| match names {
                 [] => String::new(),
                 names => format!("; {what}: {}", names.join(", ")),
             };
             let complete = match members_complete {
-                true => "; stated: it names all members",
+                true => "; its member list was declared complete",
                 false => "",
             };
             let proven = match proven {
-                true => "its state is proven to be the newest",
-                false => "its state may not be the newest",
+                true => "its state is verified to be the latest",
+                false => "its state may not be the latest",
             };
             format!(
                 "control plane recovered by {by} as generation {generation} {from}; \
                  {proven}{complete}{}{}",
                 each("retired", retired),
-                each("stated to be lost for ever", lost)
+                each("declared permanently lost", lost)
             )
         }
         EventKind::EpochRaised { from, known, unheard } => {
             let names: Vec<&str> = unheard.iter().map(MemberName::as_str).collect();
             let unheard = match names.as_slice() {
                 [] => String::new(),
-                names => format!("; not heard of: {}", names.join(", ")),
+                names => format!("; unreachable: {}", names.join(", ")),
             };
-            format!("epoch raised from {from}, members know of epoch {known}{unheard}")
+            format!(
+                "timeline raised from {from} because members have seen timeline {known}{unheard}"
+            )
         }
         _ => String::new(),
     }

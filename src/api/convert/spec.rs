@@ -69,14 +69,14 @@ pub fn spec_from(
         Ok(v1::SyncMode::Async) => SynchronousMode::Async,
         Ok(v1::SyncMode::Unspecified) | Err(_) => {
             let value = requested.synchronous.to_string();
-            return Err(("spec.synchronous", value, "quorum, priority or async is wanted"));
+            return Err(("spec.synchronous", value, "must be quorum, priority or async"));
         }
     };
     let mut parameters = BTreeMap::new();
     for parameter in requested.parameters {
         let name = parameter.name.clone();
         if parameters.insert(parameter.name, parameter.value).is_some() {
-            return Err(("spec.parameters", name, "is given twice: keep it once"));
+            return Err(("spec.parameters", name, "is specified more than once"));
         }
     }
     let some = |text: String| (!text.is_empty()).then_some(text);

@@ -241,14 +241,14 @@ pub fn committed_status_text(state: &ClusterState) -> String {
         ClusterPhase::AwaitingMembers => {
             let names: Vec<&str> =
                 state.spec.bootstrap_members.iter().map(|m| m.as_str()).collect();
-            format!("there is no data yet: members {} have to report first", names.join(", "))
+            format!("not initialized: waiting for {} to report", names.join(", "))
         }
         ClusterPhase::Bootstrapping { member } => {
-            format!("{member} makes the first data directory")
+            format!("initializing the data directory on {member}")
         }
-        ClusterPhase::Adopting { member, .. } => format!("the data of {member} is taken over"),
+        ClusterPhase::Adopting { member, .. } => format!("adopting the data directory of {member}"),
         ClusterPhase::Running => match &state.tenure {
-            None => "data exists, and no epoch was granted yet".to_owned(),
+            None => "initialized, waiting for the first promotion".to_owned(),
             Some(t) => tenure_summary(t),
         },
     }
@@ -257,22 +257,23 @@ pub fn committed_status_text(state: &ClusterState) -> String {
 fn tenure_summary(t: &Tenure) -> String {
     let (member, epoch) = (&t.member, t.epoch);
     if let Some(closed) = &t.closed {
-        let proof = if t.stopped { "its stop is proven" } else { "its stop is not proven" };
+        let proof =
+            if t.stopped { "its shutdown is confirmed" } else { "its shutdown is not confirmed" };
         let reason = close_text(closed.reason);
         return format!(
-            "no primary: epoch {epoch} of {member} is closed ({reason}), {proof}, \
-             and the next epoch is not granted yet"
+            "no primary: {member} was primary on timeline {epoch} ({reason}), {proof}, and no \
+             candidate has been selected yet"
         );
     }
     match t.stage {
         TenureStage::Granted => {
-            format!("{member} was granted epoch {epoch} and is not promoted yet")
+            format!("{member} is being promoted to timeline {epoch}")
         }
         TenureStage::Promoted => {
-            format!("{member} is promoted in epoch {epoch}, and not open for writes yet")
+            format!("{member} was promoted to timeline {epoch} and is not accepting writes yet")
         }
         TenureStage::Active { .. } => {
-            format!("{member} is primary in epoch {epoch}, open for writes")
+            format!("{member} is primary on timeline {epoch}, accepting writes")
         }
     }
 }

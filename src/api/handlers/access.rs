@@ -18,12 +18,12 @@ use crate::{auth, convert};
 pub enum AccessError {
     /// A node runs an older version without API token support, which would accept every caller or
     /// apply only part of the committed state.
-    #[error("a node runs an older version, which does not know this")]
+    #[error("a node runs an older version that does not support this feature")]
     OutdatedNodes,
     /// Requiring encryption would lock out nodes that have recently communicated in clear text.
     #[error(
-        "these nodes were spoken with in clear text during the last ten minutes, and would be left \
-         behind: {}",
+        "these nodes used unencrypted connections in the last ten minutes and would be locked \
+         out: {}",
         .nodes.join(", ")
     )]
     PlaintextNodes {
@@ -68,7 +68,7 @@ impl Operations {
             v1::AccessRole::Operator => Role::Operator,
             v1::AccessRole::Admin => Role::Admin,
             v1::AccessRole::Unspecified => {
-                let problem = "viewer, operator or admin is wanted".to_owned();
+                let problem = "must be viewer, operator or admin".to_owned();
                 return Err(Error::Field { field: "role", value: String::new(), problem });
             }
         };
@@ -134,7 +134,9 @@ pub(crate) fn random_secret() -> Result<[u8; 32], Error> {
     let mut bytes = [0; 32];
     match getrandom::fill(&mut bytes) {
         Ok(()) => Ok(bytes),
-        Err(error) => Err(Error::Unavailable { why: format!("no random number: {error}") }),
+        Err(error) => {
+            Err(Error::Unavailable { why: format!("could not generate random bytes: {error}") })
+        }
     }
 }
 

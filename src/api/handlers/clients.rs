@@ -178,7 +178,7 @@ impl Operations {
         let view = self.source.view();
         require_leader(&view)?;
         if request.proxy.as_ref().is_none_or(|proxy| proxy.name.is_empty()) {
-            let problem = "the name of the proxy is wanted".to_owned();
+            let problem = "is required".to_owned();
             return Err(Error::Field { field: "proxy.name", value: String::new(), problem });
         }
         self.source.proxies().record_report(view.now, request);

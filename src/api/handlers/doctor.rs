@@ -64,7 +64,8 @@ fn missing_reports_note(
     }
     let names: Vec<&str> = awaited.iter().map(|m| m.as_str()).collect();
     format!(
-        "{leader} was elected {} ms ago, and has not heard from {} yet: look again in a moment",
+        "Raft leader {leader} was elected {} ms ago and has no report from {} yet; try again in \
+         a moment",
         elected.as_millis(),
         names.join(", ")
     )

@@ -43,7 +43,7 @@ impl Operations {
             return Err(Error::Field {
                 field: "pending_only",
                 value: "true".to_owned(),
-                problem: "it chooses among all members: name none".to_owned(),
+                problem: "cannot be combined with a member name".to_owned(),
             });
         }
         let (pending_only, in_place) = (request.pending_only, request.in_place);

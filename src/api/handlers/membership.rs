@@ -223,7 +223,7 @@ impl Operations {
         let mut parameters = adoption.parameters.clone();
         parameters.retain(|name, value| {
             let own = spec.parameters.get(name).filter(|own| *own != value);
-            let other = |own| format!("{name} = {value}: the cluster's specification has {own}");
+            let other = |own| format!("{name} = {value}: the cluster configuration has {own}");
             left_out.extend(own.map(other));
             own.is_none()
         });

@@ -37,33 +37,33 @@ const VERSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
     /// No controller has this name.
-    #[error("the control plane has no controller named {name}; controllers are {}", .known.join(", "))]
+    #[error("controller {name} does not exist; known controllers: {}", .known.join(", "))]
     UnknownController { name: String, known: Vec<String> },
     /// No node has this name, including agent-only nodes.
-    #[error("there is no node named {name}; nodes are {}", .known.join(", "))]
+    #[error("node {name} does not exist; known nodes: {}", .known.join(", "))]
     UnknownNode { name: String, known: Vec<String> },
     /// The node to which an API call was forwarded did not respond.
-    #[error("node {name} does not answer: {why}")]
+    #[error("node {name} is unreachable: {why}")]
     NoResponse { name: String, why: String },
     /// The node does not implement the forwarded call.
-    #[error("node {name} runs an older version of hanode, which does not know this call")]
+    #[error("node {name} runs an older version of hanode that does not support this request")]
     Outdated { name: String },
     /// The caller asked to cancel a node's removal, but the node is not being removed.
     #[error("node {name} is not being removed")]
     NotLeaving { name: String },
-    #[error("node {name} still has members of clusters: {}", .members.join(", "))]
+    #[error("node {name} still hosts cluster members: {}", .members.join(", "))]
     HasMembers {
         name: String,
         /// The members that still run on the node to be removed, each as `cluster/member`.
         members: Vec<String>,
     },
     /// A forced removal was requested for a live node.
-    #[error("node {name} answers: only a dead node is removed by force")]
+    #[error("node {name} is still reachable: only a dead node can be removed by force")]
     Alive { name: String },
     /// After the node's removal, the reachable Raft voters would no longer be a majority.
     #[error(
-        "without node {name} the control plane has {voters} voters, and {reachable} of them \
-         answer: that is no majority, so nothing could be decided any more"
+        "removing node {name} would leave the control plane without a majority: {reachable} of \
+         {voters} voters reachable"
     )]
     Majority {
         name: String,
@@ -73,11 +73,11 @@ pub enum NodeError {
         reachable: usize,
     },
     /// A rotation of the node secret is in progress.
-    #[error("the secret of the nodes is being changed: a new node gets it once that is done")]
+    #[error("cannot add a node while the shared secret is being rotated")]
     SecretRotating,
     /// A member of the Raft group is unreachable.
     #[error(
-        "{} does not answer: a new node has to greet every controller before it takes part",
+        "could not reach {}: a new node must contact every controller before it joins",
         .silent.join(", ")
     )]
     Unreachable { silent: Vec<String> },
@@ -152,7 +152,7 @@ fn parse_address(text: &str) -> Result<String, Error> {
         _ => Err(Error::Field {
             field: "address",
             value: text.to_owned(),
-            problem: "host:port is wanted, as the other nodes reach the new one".to_owned(),
+            problem: "must be the host:port at which the other nodes reach the new node".to_owned(),
         }),
     }
 }
@@ -164,7 +164,7 @@ fn parse_expiry(expires_in_ms: u64) -> Result<u64, Error> {
         ms => Err(Error::Field {
             field: "expires_in_ms",
             value: ms.to_string(),
-            problem: format!("{EXPIRES_MIN_MS} to {EXPIRES_MAX_MS} is allowed"),
+            problem: format!("must be between {EXPIRES_MIN_MS} and {EXPIRES_MAX_MS}"),
         }),
     }
 }
@@ -215,7 +215,7 @@ impl Operations {
     fn change_text(&self, nodes: &Nodes) -> String {
         let text = nodes.change.as_ref().map(change_text).unwrap_or_default();
         match self.source.view().group.as_ref().and_then(|group| wait_reason(group, nodes)) {
-            Some(reason) => format!("{text}; it waits: {reason}"),
+            Some(reason) => format!("{text}; waiting: {reason}"),
             None => text,
         }
     }
@@ -355,7 +355,7 @@ impl Operations {
         let node = parse_node_name(&request.name)?;
         let plain = request.claim.bytes().all(|b| b.is_ascii_alphanumeric());
         if !plain || !(1..=CLAIM_BYTES_MAX).contains(&request.claim.len()) {
-            let problem = format!("1 to {CLAIM_BYTES_MAX} letters and digits are wanted");
+            let problem = format!("must be 1 to {CLAIM_BYTES_MAX} letters and digits");
             return Err(Error::Field { field: "claim", value: request.claim, problem });
         }
         let state = self.confirmed_state().await?;

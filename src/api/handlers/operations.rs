@@ -45,7 +45,9 @@ impl Operations {
     pub(crate) async fn confirmed_state(&self) -> Result<Arc<ControlState>, Error> {
         require_leader(&self.source.view())?;
         let late = || Error::Unavailable {
-            why: "the other controllers do not confirm that this node still leads".to_owned(),
+            why: "timed out waiting for the other controllers to confirm that this node is still \
+                 the Raft leader"
+                .to_owned(),
         };
         match with_timeout(READ_BARRIER_TIMEOUT, self.source.read_barrier()).await {
             // A read barrier changes nothing, so its outcome cannot be unknown.
@@ -130,7 +132,7 @@ impl Operations {
                 return Err(Error::Field {
                     field: "accept_slot_loss",
                     value: "true".to_owned(),
-                    problem: "is for a switchover that begins now".to_owned(),
+                    problem: "cannot be used with a scheduled switchover".to_owned(),
                 });
             }
             if let Some(unknown) =
@@ -218,7 +220,7 @@ impl Operations {
         let wait = request.wait.then_some(request::wait(request.timeout_ms)?);
         let accept_data_loss = request.accept_data_loss;
         if accept_data_loss {
-            auth::require_role(Role::Admin, "to accept the loss of data")?;
+            auth::require_role(Role::Admin, "accepting data loss")?;
         }
         let fingerprint = v1::FailoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
         let token = request::token(&request.request_id, "failover", &fingerprint)?;

@@ -65,7 +65,7 @@ impl Operations {
             // The spec has never been changed.
             revisions.push(v1::SpecRevision {
                 revision: cluster.spec_revision,
-                requested_by: "the configuration of a node".to_owned(),
+                requested_by: "a node's configuration file".to_owned(),
                 spec: Some(convert::spec(&cluster.spec)),
                 ..Default::default()
             });
@@ -82,7 +82,7 @@ impl Operations {
         let requested = request.spec.ok_or_else(|| Error::Field {
             field: "spec",
             value: String::new(),
-            problem: "is missing: send all of the new specification".to_owned(),
+            problem: "is required: send the complete cluster configuration".to_owned(),
         })?;
         let state = self.confirmed_state().await?;
         let cluster = find_cluster(&state, &name)?;
@@ -185,9 +185,11 @@ fn members_without_tls(observed: &Observations) -> Option<ConfigProblem> {
     let plain = observed.members.iter().filter(|(_, observed)| !observed.report.settings.encrypts);
     let plain: Vec<String> = plain.map(|(member, _)| member.to_string()).collect();
     (!plain.is_empty()).then(|| {
-        let problem =
-            format!("cannot be held: the server of {} does not encrypt", plain.join(", "));
-        let hint = "install PostgreSQL with TLS there, and leave ssl on";
+        let problem = format!(
+            "cannot be enforced: PostgreSQL on {} does not accept TLS connections",
+            plain.join(", ")
+        );
+        let hint = "install a PostgreSQL build with TLS support there, and keep ssl = on";
         ConfigProblem::new("encryption_required", true, problem, hint)
     })
 }
@@ -197,9 +199,12 @@ fn members_without_tls(observed: &Observations) -> Option<ConfigProblem> {
 fn missing_library(missing: &preload_libraries::MissingLibrary) -> ConfigProblem {
     let members: Vec<_> = missing.members.iter().map(ToString::to_string).collect();
     let key = format!("parameters.{}", missing.setting);
-    let problem =
-        format!("names library {:?}, which {} does not have", missing.library, members.join(", "));
-    let hint = "install the package that has it on the node of every member, which is seen within \
-                some seconds, or take it out of the list";
+    let problem = format!(
+        "names library {:?}, which is not installed on {}",
+        missing.library,
+        members.join(", ")
+    );
+    let hint = "install the package that provides it on every member's node and try again after a few \
+         seconds, or remove it from the list";
     ConfigProblem::new(key, &missing.value, problem, hint)
 }

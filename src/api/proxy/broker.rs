@@ -102,7 +102,7 @@ impl CommandBroker {
     ) -> Result<Vec<Delivery>, Error> {
         let mut tickets = vec![Ticket::default(); PROXIES_MAX];
         getrandom::fill(tickets.as_flattened_mut()).map_err(|error| Error::Unavailable {
-            why: format!("the system gives no random numbers: {error}"),
+            why: format!("could not generate random bytes: {error}"),
         })?;
         let mut state = self.lock();
         let BrokerState { subscribers, pending, .. } = &mut *state;

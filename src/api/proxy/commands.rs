@@ -44,7 +44,8 @@ impl Operations {
         find_cluster(&*self.confirmed_state().await?, &cluster)?;
         let view = self.source.view();
         if view.now.since(view.leadership.since) < DISCOVERY_GRACE {
-            let why = "the leader was just elected, and proxies are still connecting".to_owned();
+            let why =
+                "the Raft leader was just elected, and proxies are still connecting".to_owned();
             return Err(Error::Unavailable { why });
         }
 
@@ -80,7 +81,7 @@ impl Operations {
         let view = self.source.watch_view();
         require_leader(&view.get())?;
         if proxy.name.is_empty() {
-            return Err(invalid("name", "", "the name of the proxy is required"));
+            return Err(invalid("name", "", "is required"));
         }
         proxy.clusters.truncate(CLUSTERS_MAX);
         proxy.clusters.iter_mut().chain([&mut proxy.name]).for_each(sanitize);
@@ -134,7 +135,7 @@ fn invalid(field: &'static str, value: impl ToString, problem: impl Into<String>
 fn validate(mut command: v1::ProxyCommand) -> Result<v1::ProxyCommand, Error> {
     let allowed: &[&str] = match command.action() {
         ProxyAction::Unspecified => {
-            return Err(invalid("action", command.action, "a known action is required"));
+            return Err(invalid("action", command.action, "unknown action"));
         }
         ProxyAction::ListPools | ProxyAction::Reconnect => &["user", "database"],
         ProxyAction::ListClients => &["user", "database", "client_id", "backend_pid"],
@@ -152,16 +153,16 @@ fn validate(mut command: v1::ProxyCommand) -> Result<v1::ProxyCommand, Error> {
     ];
     for (field, value) in filters.into_iter().filter(|(_, value)| !value.is_empty()) {
         if !allowed.contains(&field) {
-            return Err(invalid(field, value, "this action does not take it; leave it out"));
+            return Err(invalid(field, value, "is not supported by this action"));
         }
         if value.len() > NAME_BYTES_MAX {
-            let problem = format!("at most {NAME_BYTES_MAX} bytes are allowed");
+            let problem = format!("must be at most {NAME_BYTES_MAX} bytes long");
             return Err(invalid(field, value, problem));
         }
     }
     let id = &command.client_id;
     if !(id.is_empty() || id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit())) {
-        let problem = "12 hexadecimal digits are required, as in `hactl proxy clients`";
+        let problem = "must be 12 hexadecimal digits, as shown by `hactl proxy clients`";
         return Err(invalid("client_id", id, problem));
     }
     match command.action() {
@@ -175,7 +176,7 @@ fn validate(mut command: v1::ProxyCommand) -> Result<v1::ProxyCommand, Error> {
         _ => {}
     }
     if command.wait_ms > WAIT_MS_MAX {
-        let problem = format!("at most {WAIT_MS_MAX} is allowed");
+        let problem = format!("must be at most {WAIT_MS_MAX}");
         return Err(invalid("wait_ms", command.wait_ms, problem));
     }
     command.limit = request::bounded("limit", command.limit, ROWS_DEFAULT, 1..=ROWS_MAX)?;

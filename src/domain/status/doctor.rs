@@ -17,6 +17,7 @@ mod member;
 mod proxy;
 mod remedy;
 mod stalled;
+mod standby_hint;
 
 use std::fmt;
 use std::time::Duration;
@@ -38,6 +39,11 @@ pub const CONFIGURATION_DIFFERS: &str = "this node's configuration differs";
 /// Prefix of the problem that a member reports if its PostgreSQL keeps exiting. The reason follows
 /// it.
 pub const POSTGRES_EXITED: &str = "PostgreSQL has ended";
+
+/// Replaces the placeholder in commands such as `hactl logs MEMBER`, so that they can be typed.
+pub(crate) fn fill_in_member(hint: &str, member: &MemberName) -> String {
+    hint.replace(" MEMBER`", &format!(" {member}`"))
+}
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +80,9 @@ impl Diagnosis {
         Self { severity: Severity::Problem, ..Self::warning(check, message, hint) }
     }
 
+    /// Attributes the finding to a member, and puts its name into the commands of the hint.
     fn for_member(mut self, member: &MemberName, state: &ClusterState) -> Self {
+        self.hint = fill_in_member(&self.hint, member);
         self.node = state.members.get(member).map(|m| m.node.to_string());
         self.member = Some(member.clone());
         self

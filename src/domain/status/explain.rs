@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use quorate_types::MemberName;
+use quorate_types::plural::counted;
 
 use crate::plan::Finding;
 use crate::protocol::candidate::CandidateRefusal;
@@ -15,7 +16,7 @@ use crate::state::alarm::NoticeCode;
 use crate::state::event::EventKind;
 use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
-use crate::status::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED};
+use crate::status::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED, fill_in_member};
 
 /// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
 /// primary.
@@ -63,7 +64,7 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
         reasons.push(Explanation {
             rule: rule!("member.reports"),
             text: format!(
-                "the leader was elected {} ms ago, and has not heard from {member} yet",
+                "the Raft leader was elected {} ms ago, and {member} has not reported yet",
                 input.live_status().observed_for().as_millis()
             ),
             hint: String::new(),
@@ -122,7 +123,9 @@ fn declined_promotion(input: &DoctorInput<'_>) -> Option<Explanation> {
     Some(Explanation {
         rule: rule!("promotion"),
         text: format!("{member}: {text}"),
-        hint: "see why the program declines; hanode's log on that node has its output".to_owned(),
+        hint: format!(
+            "run `hactl logs {member} --only hanode` to see the output of the failed hook"
+        ),
         member: Some(member.clone()),
     })
 }
@@ -137,8 +140,8 @@ fn pending_barrier(input: &DoctorInput<'_>) -> Option<Explanation> {
     Some(Explanation {
         rule: rule!("promotion"),
         text: format!(
-            "{member} opens for writes once {} of its standbys have confirmed its log: {}",
-            config.w,
+            "{member} will accept writes once its WAL is acknowledged by {}: {}",
+            counted(config.w, "synchronous standby"),
             each.join("; ")
         ),
         hint: String::new(),
@@ -190,7 +193,7 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
     for member in missing {
         match present.fresh_report(member).map(|o| &o.report) {
             Some(report) if report.data == DataDirState::Empty => {
-                unavailable.push(format!("{member}, whose data directory is empty"));
+                unavailable.push(format!("{member} (its data directory is empty)"));
             }
             Some(report) => {
                 let activity = present.describe_activity(member);
@@ -198,6 +201,7 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
                     None => recovering.push(activity),
                     Some((error, None)) => failing.push(format!("{activity} ({error})")),
                     Some((error, Some(hint))) => {
+                        let hint = fill_in_member(hint, member);
                         failing.push(format!("{activity} ({error}): {hint}"))
                     }
                 }
@@ -213,10 +217,10 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
     }
     let mut out = Vec::new();
     if !recovering.is_empty() {
-        out.push(format!("wait, nothing is lost yet: {}", recovering.join("; ")));
+        out.push(format!("wait, no data is lost yet: {}", recovering.join("; ")));
     }
     if !failing.is_empty() {
-        out.push(format!("nothing is lost yet, mend what is named: {}", failing.join("; ")));
+        out.push(format!("no data is lost yet; fix the reported error: {}", failing.join("; ")));
     }
     if !unavailable.is_empty() {
         out.push(format!("start {}", unavailable.join(" and ")));
@@ -226,8 +230,8 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
         && let Some(lost) = describe_data_loss(input)
     {
         out.push(format!(
-            "only if they are gone for good: `hactl failover --accept-data-loss`, which gives up \
-             {lost}"
+            "only if they are permanently lost, run `hactl failover --accept-data-loss`, which \
+             discards {lost}"
         ));
     }
     out.join("; ")
@@ -259,12 +263,12 @@ fn describe_data_loss(input: &DoctorInput<'_>) -> Option<String> {
     let lsn = best.1;
     Some(match primary_end.filter(|primary_end| *primary_end > best) {
         Some((_, primary)) => format!(
-            "every commit after {lsn}, where the log of {member} ends; the primary was at {primary} \
-             or later"
+            "every commit after LSN {lsn}, where the WAL of {member} ends; the primary had \
+             reached at least {primary}"
         ),
         None => format!(
-            "the commits that only they have; the log of {member}, the best of the others, ends at \
-             {lsn}"
+            "the commits that only they have; the WAL of {member}, the most advanced remaining \
+             standby, ends at LSN {lsn}"
         ),
     })
 }

@@ -28,7 +28,7 @@ impl BlockingPool {
         operation: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, String> {
         let Ok(Ok(permit)) = timeout(time_limit, self.0.clone().acquire_owned()).await else {
-            return Err("the disk does not answer others who look".to_owned());
+            return Err("timed out waiting for earlier disk reads".to_owned());
         };
         let task = tokio::task::spawn_blocking(move || {
             let result = operation();
@@ -37,7 +37,7 @@ impl BlockingPool {
         });
         match timeout(time_limit, task).await {
             Ok(result) => result.map_err(|error| error.to_string()),
-            Err(_) => Err("the disk does not answer".to_owned()),
+            Err(_) => Err("timed out reading from disk".to_owned()),
         }
     }
 }
@@ -60,7 +60,7 @@ mod tests {
                     let _ = hang.lock().unwrap().recv();
                 })
                 .await;
-            assert!(hung.unwrap_err().contains("does not answer"));
+            assert!(hung.unwrap_err().contains("timed out"));
         }
         let ran = Arc::new(std::sync::Mutex::new(false));
         let mark = ran.clone();

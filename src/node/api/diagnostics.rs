@@ -19,9 +19,9 @@ const CONFIGURATION_BYTES_MAX: usize = 256 * 1024;
 const PROC_FILES: [(&str, &str); 5] = [
     ("kernel", "/proc/sys/kernel/osrelease"),
     ("load", "/proc/loadavg"),
-    ("processors wanted", "/proc/pressure/cpu"),
-    ("memory wanted", "/proc/pressure/memory"),
-    ("disks wanted", "/proc/pressure/io"),
+    ("CPU pressure", "/proc/pressure/cpu"),
+    ("memory pressure", "/proc/pressure/memory"),
+    ("I/O pressure", "/proc/pressure/io"),
 ];
 /// Fields of `/proc/meminfo` that are included in the node's diagnostics.
 const MEMINFO_FIELDS: [&str; 3] = ["MemTotal", "MemAvailable", "SwapFree"];

@@ -43,7 +43,9 @@ impl NodeLogs {
         if let Some((cluster, name)) =
             query.member.as_ref().filter(|_| query.postgres && files.is_empty())
         {
-            return Err(format!("the file of this node has no member {cluster}/{name}"));
+            return Err(format!(
+                "member {cluster}/{name} is not in this node's configuration file"
+            ));
         }
         let (journal, blocking_pool) = (self.journal.clone(), self.blocking_pool.clone());
         Ok(Box::new(NodeLogReader { query, journal, next: None, files, blocking_pool }))
@@ -75,7 +77,7 @@ impl LogReader for NodeLogReader {
                 Ok(lines) => part.lines.extend(lines),
                 Err(error) => part
                     .notes
-                    .push(format!("PostgreSQL's log of {} cannot be read: {error}", files.member)),
+                    .push(format!("could not read the server log of {}: {error}", files.member)),
             }
         }
         let first = self.next.is_none();
@@ -100,8 +102,7 @@ impl LogReader for NodeLogReader {
             let too_many = part.lines.len().saturating_sub(self.query.lines);
             let cut = part.lines.drain(..too_many).any(|line| line.member.is_empty());
             if from_first && !cut {
-                part.notes
-                    .push("for older entries of hanode see `journalctl -u quorate`".to_owned());
+                part.notes.push("for older hanode entries, see `journalctl -u quorate`".to_owned());
             }
         }
         part

@@ -98,7 +98,7 @@ impl DaemonSource {
         if matches!(reply, CommandReply::Applied { .. }) {
             let by =
                 quorate_api::caller().map_or_else(|| "the API".to_owned(), |by| by.to_string());
-            let (applied, reason) = (raft.applied().get(), format!("asked for by {by}"));
+            let (applied, reason) = (raft.applied().get(), format!("requested by {by}"));
             let state = (&*applied.state, applied.term);
             decision_log::log_decision(
                 state,
@@ -134,7 +134,7 @@ fn convert_propose_result(
             Err(ProposeError::NotLeader { leader: to.map(leader) })
         }
         Err(quorate_raft::ProposeError::TooLong { .. }) => {
-            Err(ProposeError::Unavailable { why: "the command is too long".to_owned() })
+            Err(ProposeError::Unavailable { why: "the command is too large".to_owned() })
         }
         Err(quorate_raft::ProposeError::Unknown | quorate_raft::ProposeError::Fatal(_)) => {
             Err(ProposeError::Unknown)
@@ -211,7 +211,7 @@ impl NodeSource for DaemonSource {
             Ok(response) => response.map(Body::new),
             Err(error) => {
                 let reason = format!(
-                    "the leader at {address} did not answer: {}",
+                    "could not reach the Raft leader at {address}: {}",
                     quorate_net::root_cause(&error)
                 );
                 Status::unavailable(reason).into_http()

@@ -45,7 +45,8 @@ async fn run_or_clean_up(config: Config, stopping: quorate_host::watch::Receiver
         for path in config.members.iter().flat_map(status_files) {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    warn!(%error, file = %path.display(), "log is kept for backups that nobody takes");
+                    warn!(%error, file = %path.display(), "could not remove the backup status file; WAL is retained although \
+                         backups are disabled");
                 }
                 _ => {}
             }

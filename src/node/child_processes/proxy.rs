@@ -73,7 +73,7 @@ impl ProxyCertIssuer {
         let issuer_clone = self.clone();
         let written = tokio::task::spawn_blocking(move || issuer_clone.write_with(&keys)).await;
         if let Ok(Err(why)) = written {
-            warn!(why, file = %self.file.display(), "the proxy has no new certificate");
+            warn!(why, file = %self.file.display(), "could not write a new certificate for the proxy");
         }
     }
 

@@ -28,7 +28,7 @@ pub(crate) async fn supervise(
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => {
-            return error!(%error, task, "cannot be started: its program is not found");
+            return error!(%error, task, "could not start the child process: hanode's executable was not found");
         }
     };
     let mut retries: u32 = 0;
@@ -47,7 +47,7 @@ pub(crate) async fn supervise(
         }
         let backoff = exponential(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX, retries);
         let why = exit.unwrap_or_else(|error| error.to_string());
-        warn!(task, why, again_in_s = backoff.as_secs(), "a process of this node has ended");
+        warn!(task, why, again_in_s = backoff.as_secs(), "child process exited; restarting it");
         tokio::select! {
             () = sleep(backoff) => {}
             Ok(_) = stopping.wait_for(|stop| *stop) => return,

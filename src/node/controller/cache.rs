@@ -20,7 +20,7 @@ pub(crate) struct ControllerCache {
 /// Loads the cached controllers. If the file is unreadable, logs a warning and returns none.
 pub(crate) fn load_cached_controllers(config: &Config) -> Vec<KnownController> {
     read_peer_cache(&config.node.data_dir).unwrap_or_else(|error| {
-        warn!(%error, file = quorate_config::PEER_CACHE_FILE, "what was heard of the controllers is lost");
+        warn!(%error, file = quorate_config::PEER_CACHE_FILE, "could not read the cached list of controllers");
         Vec::new()
     })
 }
@@ -42,13 +42,13 @@ impl ControllerCache {
                 return Ok(());
             }
             let names: Vec<&str> = controllers.iter().map(|c| c.name.as_str()).collect();
-            info!(controllers = ?names, "the controllers of the control plane");
+            info!(controllers = ?names, "list of controllers updated");
             write_peer_cache(&cache.data_dir, &controllers)?;
             *last_saved = Some(controllers);
             Ok::<(), std::io::Error>(())
         });
         if let Ok(Err(error)) = written.await {
-            warn!(%error, "what was heard of the controllers is not kept");
+            warn!(%error, "could not save the list of controllers");
         }
     }
 

@@ -164,14 +164,10 @@ impl NodeWebUi {
         // Check here too, because a leader of an older version ignores the expected epoch.
         if let Some(epoch) = self.epoch(&action.cluster).filter(|epoch| *epoch > action.epoch) {
             let message = format!(
-                "{} is at epoch {epoch}, and the page showed {}",
+                "cluster {} is now on timeline {epoch}, but the web UI showed timeline {}",
                 action.cluster, action.epoch
             );
-            return Err(ui_error(
-                409,
-                message,
-                "look at the page again: it shows the new state now",
-            ));
+            return Err(ui_error(409, message, "review the current state, then try again"));
         }
         let by = self.api.token_holder(&token).map(|(name, _)| name).unwrap_or_default();
         let api =
@@ -179,8 +175,9 @@ impl NodeWebUi {
         match timeout(ACTION_TIMEOUT, send_action(&api, action, by)).await {
             Ok(result) => result.map_err(|status| ui_error_from_status(&status)),
             Err(_) => {
-                let message = "the leader did not answer in time, and may do it nevertheless";
-                Err(ui_error(504, message, "see in a moment whether it is done"))
+                let message =
+                    "timed out waiting for the Raft leader; the action may still take effect";
+                Err(ui_error(504, message, "check the cluster's events before you try again"))
             }
         }
     }

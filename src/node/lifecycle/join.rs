@@ -28,16 +28,16 @@ pub enum Error {
     #[error(transparent)]
     Join(#[from] quorate_config::JoinError),
     #[error(
-        "the join file of node {name} has expired, and the control plane has given the node up: ask \
-         for another one with `hactl node add`"
+        "the join file for node {name} has expired and the invitation was withdrawn; create a \
+         new one with `hactl node add`"
     )]
     Expired { name: String },
     /// The generated configuration is invalid.
-    #[error("what would be written is no valid configuration; nothing was written: {0}")]
+    #[error("the generated configuration is invalid, so nothing was written: {0}")]
     Config(#[from] quorate_config::Error),
     /// The node already has a configuration file or shared secret that differs from the one that
     /// joining would write.
-    #[error("{path} is there already, with another content: {hint}")]
+    #[error("{path} already exists with different contents: {hint}")]
     AlreadyExists {
         path: PathBuf,
         /// Suggested fix for the conflict with the existing file.
@@ -45,8 +45,8 @@ pub enum Error {
     },
     /// The data directory already has a Raft store of another identity.
     #[error(
-        "{path} holds a Raft store already: this host was a controller before. Move the directory \
-         away, or choose another --data-dir; an identity is never used twice"
+        "{path} already contains a Raft store from an earlier controller, whose identity cannot \
+         be reused. Move the directory away, or choose another --data-dir"
     )]
     Store { path: PathBuf },
     /// A file cannot be read or written.
@@ -54,14 +54,15 @@ pub enum Error {
     File { path: PathBuf, source: io::Error },
     /// The controllers reject the joining node's shared secret or the control plane name.
     #[error(
-        "controller {address} refuses this join file: {reason}. It may be of another control plane, or \
-         its secret may not be the one of the secret file there. Nothing was written"
+        "controller {address} rejected the join file: {reason}. Check that the file is for this \
+         control plane and that its secret matches that controller's secret_file. Nothing was \
+         written"
     )]
     Refused { address: String, reason: String },
-    #[error("no controller of the join file can be reached: {0}. Nothing was written")]
+    #[error("could not reach any controller in the join file: {0}. Nothing was written")]
     Unreachable(String),
     /// The joining node could not fetch the shared secret from the controllers.
-    #[error("the secret of the control plane was not had: {0}. Nothing was written")]
+    #[error("could not fetch the shared secret: {0}. Nothing was written")]
     FetchSecret(quorate_client::Error),
     /// The control plane name or the shared secret is not valid as a node credential.
     #[error(transparent)]
@@ -83,12 +84,12 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
         return Ok(config);
     }
     if existing.is_some() {
-        let hint = "move it away, or choose another place with --config";
+        let hint = "move it away, or choose another path with --config";
         return Err(Error::AlreadyExists { path: paths.config.clone(), hint });
     }
     let secret_conflict = || {
-        let hint = "it is the secret of another control plane; choose another place with \
-                    --secret-file";
+        let hint = "it holds the secret of another control plane; choose another path with \
+             --secret-file";
         Error::AlreadyExists { path: paths.secret.clone(), hint }
     };
     let saved_secret = read(&paths.secret)?;

@@ -17,7 +17,7 @@ pub(crate) fn prepare(config: &Config) -> Result<(NodeSecrets, NodeIdentity), Er
     let file = config.file.display().to_string();
     // A core dump of this process would hold the secret, passwords and keys.
     if let Err(error) = fs::write(quorate_guard::DUMP_FILTER, "0") {
-        warn!(%error, "a core dump would hold secrets");
+        warn!(%error, "could not set the core dump filter; a core dump would contain secrets");
     }
     for warning in &config.warnings {
         warn!(%warning, "configuration");

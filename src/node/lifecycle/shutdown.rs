@@ -51,10 +51,10 @@ pub(crate) async fn supervise(
         result = controller_exit => return result,
         () = agent_exit => return Err(Error::Agent),
     };
-    info!(ending = ?mode, "ending");
+    info!(ending = ?mode, "shutting down");
     manager.stopping(match mode {
-        ShutdownMode::StopAll => "the members of this node are being stopped",
-        ShutdownMode::LeaveRunning => "the members of this node go on under their guards",
+        ShutdownMode::StopAll => "stopping this node's members",
+        ShutdownMode::LeaveRunning => "leaving this node's members running under their guards",
     });
     if mode == ShutdownMode::StopAll {
         stop.send_replace(true);
@@ -70,7 +70,7 @@ pub(crate) async fn supervise(
 
 async fn wait_for_signal(signals: std::io::Result<(Signal, Signal)>) -> ShutdownMode {
     let Ok((mut interrupt, mut term)) = signals else {
-        error!("signals cannot be received");
+        error!("could not install signal handlers");
         return std::future::pending().await;
     };
     tokio::select! {

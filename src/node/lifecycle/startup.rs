@@ -192,7 +192,7 @@ pub(crate) fn start_controller(
         if let Err(error) = &result {
             // A controller failure on this node must not affect its primary, whose lease the
             // other controllers renew. The daemon exits only once no local member is primary.
-            error!(%error, "this node's controller has ended");
+            error!(%error, "this node's controller exited");
             tokio::time::sleep(CONTROLLER_FAILURE_GRACE).await;
             while view.borrow().agent.as_ref().is_some_and(|agent| agent.has_primary) {
                 tokio::time::sleep(PRIMARY_POLL_INTERVAL).await;

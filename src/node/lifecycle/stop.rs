@@ -19,11 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Why the node was not stopped completely.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("hanode (process {pid}) is still running after {seconds} s; look at its log")]
+    #[error("hanode (PID {pid}) is still running after {seconds} s; check `journalctl -u quorate`")]
     StillRunning { pid: i32, seconds: u64 },
-    #[error("hanode (process {pid}) cannot be signalled: {source}")]
+    #[error("could not signal hanode (PID {pid}): {source}")]
     Signal { pid: i32, source: Errno },
-    #[error("{path} is locked, but names no process")]
+    #[error("{path} is locked but contains no PID")]
     Lock { path: PathBuf },
     /// An orphaned process tree could not be terminated.
     #[error("{member}: {source}")]

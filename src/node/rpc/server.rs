@@ -89,10 +89,10 @@ pub(crate) async fn serve(
                 }
             }
         };
-        error!(%failed, address, "other nodes cannot reach this one");
+        error!(%failed, address, "could not serve the node's port; other nodes cannot reach this one");
         let text = format!(
-            "{address}: {failed}; other agents cannot reach this node, so failsafe does not hold, and \
-             its API does not answer"
+            "{address}: {failed}; other agents cannot reach this node, so failsafe is not in \
+             effect and its API is unavailable"
         );
         alarms.set(&[AlarmCode::PortTaken], vec![Alarm::new(AlarmCode::PortTaken, text)]);
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
@@ -110,7 +110,7 @@ pub(crate) async fn serve_local(
     let listener = match quorate_net::bind_socket(&path) {
         Ok(listener) => listener,
         Err(error) => {
-            warn!(%error, path = %path.display(), "callers on this machine have no socket");
+            warn!(%error, path = %path.display(), "could not create the local API socket");
             return;
         }
     };
@@ -118,6 +118,6 @@ pub(crate) async fn serve_local(
         quorate_net::serve_socket(listener, services, identity, wait_for_shutdown(shutdown_rx))
             .await;
     if let Err(error) = served {
-        warn!(%error, path = %path.display(), "callers on this machine have no socket any more");
+        warn!(%error, path = %path.display(), "the local API socket failed");
     }
 }

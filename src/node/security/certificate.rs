@@ -8,6 +8,7 @@ use quorate_config::{ConfigProblem, TlsFiles, read_private};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_net::{CustomCertificate, NodeIdentity};
+use quorate_types::plural::counted;
 use tracing::{info, warn};
 
 use crate::alarms::NodeAlarms;
@@ -37,7 +38,7 @@ pub(crate) async fn reload_loop(
             Ok(Ok((contents, certificate))) => {
                 let expires_at = certificate.expires_at;
                 if current.as_ref() != Some(&contents) {
-                    info!(file = %tls.cert.display(), "this certificate is shown to clients");
+                    info!(file = %tls.cert.display(), "loaded the TLS certificate for clients");
                     identity.set_custom_certificate(certificate);
                     current = Some(contents);
                 }
@@ -47,11 +48,11 @@ pub(crate) async fn reload_loop(
             Err(_) => None,
         };
         let alarm = problem.map(|problem| {
-            let text = format!("{problem}; what clients were shown before stays");
+            let text = format!("{problem}; the previous certificate remains in use");
             Alarm::with_subject(AlarmCode::Credentials, ALARM_SUBJECT, text)
         });
         if let Some(alarm) = &alarm {
-            warn!(text = %alarm.text, "the certificate for clients");
+            warn!(text = %alarm.text, "problem with the TLS certificate for clients");
         }
         alarms.set_about(AlarmCode::Credentials, ALARM_SUBJECT, alarm);
         tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -66,11 +67,12 @@ fn now() -> Duration {
 type PemContents = (String, String);
 
 fn load(tls: &TlsFiles, host: &str) -> Result<(PemContents, CustomCertificate), ConfigProblem> {
-    let hint = "renew it, and write certificate and key as PEM; they are read again by themselves";
+    let hint = "write a valid certificate and private key in PEM format; they are reloaded \
+         automatically";
     let invalid =
         |reason: String| ConfigProblem::new(ALARM_SUBJECT, tls.cert.display(), reason, hint);
     let chain = std::fs::read_to_string(&tls.cert)
-        .map_err(|error| invalid(format!("cannot be read: {error}")))?;
+        .map_err(|error| invalid(format!("could not be read: {error}")))?;
     let key = read_private(&tls.key, "tls.key")?;
     let certificate = CustomCertificate::from_pem(&chain, &key, host, now()).map_err(invalid)?;
     Ok(((chain, key), certificate))
@@ -79,12 +81,12 @@ fn load(tls: &TlsFiles, host: &str) -> Result<(PemContents, CustomCertificate), 
 fn expiry_warning(file: &Path, expires_at: Duration) -> Option<ConfigProblem> {
     let remaining = expires_at.saturating_sub(now());
     (remaining < EXPIRY_WARNING_PERIOD).then(|| {
-        let problem = format!("ends in {} days", remaining.as_secs() / 86_400);
+        let problem = format!("expires in {}", counted(remaining.as_secs() / 86_400, "day"));
         ConfigProblem::new(
             ALARM_SUBJECT,
             file.display(),
             problem,
-            "renew it: it is read again by itself",
+            "renew the certificate; it is reloaded automatically",
         )
     })
 }

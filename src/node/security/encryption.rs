@@ -47,7 +47,7 @@ pub(crate) async fn apply_policy(
         };
         let required = state.access.encryption == NodeEncryption::Required;
         if has_state && required != tls_policy.is_required() {
-            info!(required, "encryption between nodes");
+            info!(required, "encryption policy between nodes changed");
             tls_policy.set_required(required);
             persist(data_dir.join(MARKER_FILE), required).await;
         }
@@ -66,7 +66,7 @@ async fn persist(file: PathBuf, required: bool) {
     if let Ok(Err(error)) = written.await
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        warn!(%error, file = %file.display(), "whether encryption is required is not remembered");
+        warn!(%error, file = %file.display(), "could not save the encryption policy");
     }
 }
 
@@ -97,7 +97,7 @@ async fn propose(raft: &Raft, clock: &BootClock) {
     let access = AccessChange::Encrypt { encryption: NodeEncryption::Required };
     let command = AccessCommand { access_at: clock.wall(), access };
     match raft.propose_any(Proposal::Access(command), PROPOSE_TIMEOUT).await {
-        Ok(_) => info!("all nodes encrypt what they say to each other: from now on they have to"),
-        Err(error) => warn!(%error, "encryption between nodes was not required"),
+        Ok(_) => info!("all nodes use TLS; encryption between nodes is now required"),
+        Err(error) => warn!(%error, "could not make encryption between nodes required"),
     }
 }

@@ -96,8 +96,8 @@ impl SecretManager {
             if let Some(agreed) = agreed
                 && !next.apply_committed(&agreed)
             {
-                let hint = "write the secret of the other nodes to it";
-                let reason = "the nodes of the control plane have another secret by now";
+                let hint = "copy the secret from another node to this file";
+                let reason = "is outdated: the control plane's shared secret has been rotated";
                 problem = Some(ConfigProblem::new(
                     "secret_file",
                     self.config.secret_file.display(),
@@ -141,12 +141,14 @@ impl SecretManager {
         match identity(&next, self.config.node.name.as_str()) {
             Ok(identity) => self.identity.replace_credentials(&identity),
             // Not expected: the names were already valid in a certificate before.
-            Err(error) => return warn!(%error, "the secret is not taken over"),
+            Err(error) => return warn!(%error, "could not switch to the new shared secret"),
         }
         match (secrets.is_rotating(), next.is_rotating()) {
-            (false, true) => info!("there is a new secret: it is used once all nodes have it"),
+            (false, true) => {
+                info!("found a new shared secret; it takes effect once all nodes have it")
+            }
             (true, false) => {
-                info!("the new secret is in force, and the former opens nothing any more")
+                info!("the new shared secret is in effect; the previous one is no longer accepted")
             }
             _ => {}
         }
@@ -165,8 +167,13 @@ impl SecretManager {
 
     fn rotation_unsupported(&self) -> ConfigProblem {
         let file = self.config.secret_file.display();
-        let reason = "has another secret, which is taken once all nodes run this version";
-        ConfigProblem::new("secret_file", file, reason, "write the former one to it until then")
+        let reason = "contains a new secret, which cannot be used until all nodes run this version";
+        ConfigProblem::new(
+            "secret_file",
+            file,
+            reason,
+            "restore the previous secret until all nodes are upgraded",
+        )
     }
 
     fn save(&self, secrets: &NodeSecrets) {
@@ -174,14 +181,14 @@ impl SecretManager {
         // If saving fails, a restart falls back to `secret_file`.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = secrets.write(&data_dir) {
-                warn!(%error, "the secret in use is not kept");
+                warn!(%error, "could not save the active shared secret");
             }
         });
     }
 
     fn set_alarm(&self, problem: Option<ConfigProblem>) {
         let alarm = problem.map(|problem| {
-            let text = format!("{problem}; the secret in use stays");
+            let text = format!("{problem}; the current secret remains in use");
             Alarm::with_subject(AlarmCode::Credentials, "secret_file", text)
         });
         self.alarms.set_about(AlarmCode::Credentials, "secret_file", alarm);
@@ -204,7 +211,7 @@ pub(crate) fn update_keyring(
     let certificate = match certificate {
         Some(Ok((chain, key))) => Some(Certificate { chain, key }),
         Some(Err(error)) => {
-            warn!(%error, member = %member.key(), "its server does not encrypt");
+            warn!(%error, member = %member.key(), "could not issue a server certificate; this member's PostgreSQL will not use TLS");
             None
         }
         None => None,
@@ -212,7 +219,9 @@ pub(crate) fn update_keyring(
     let former = secrets.former.as_ref().and_then(|s| credentials(config, member, s).ok());
     match credentials(config, member, &secrets.active) {
         Ok(wanted) => keyring.update((wanted, former), &secrets.names, certificate),
-        Err(error) => warn!(%error, member = %member.key(), "its passwords stay as they were"),
+        Err(error) => {
+            warn!(%error, member = %member.key(), "could not update the member's passwords; keeping the current ones")
+        }
     }
 }
 
@@ -280,8 +289,8 @@ pub(crate) async fn commit_rotation(
         let access = AccessChange::ChangeSecret { secret };
         let command = AccessCommand { access_at: clock.wall(), access };
         match part.raft.propose_any(Proposal::Access(command), PROPOSE_TIMEOUT).await {
-            Ok(_) => info!("the secret of the nodes is agreed on"),
-            Err(error) => warn!(%error, "the secret of the nodes was not agreed on"),
+            Ok(_) => info!("committed the shared secret to the control plane"),
+            Err(error) => warn!(%error, "could not commit the shared secret to the control plane"),
         }
     }
 }

@@ -22,9 +22,9 @@ pub(crate) async fn export_loop(mut view: Receiver<Arc<NodeView>>) {
     let Ok(url) = std::env::var(ENDPOINT_ENV) else { return };
     let collector = match Collector::parse(&url) {
         Ok(collector) => collector,
-        Err(why) => return warn!(why, "{ENDPOINT_ENV}: no traces are sent"),
+        Err(why) => return warn!(why, "invalid {ENDPOINT_ENV}; trace export is disabled"),
     };
-    info!(url, "changes of primary are sent as traces");
+    info!(url, "exporting failovers and switchovers as traces");
     let mut sent = BTreeSet::new();
     loop {
         let current = view.borrow_and_update().clone();
@@ -42,7 +42,7 @@ pub(crate) async fn export_loop(mut view: Receiver<Arc<NodeView>>) {
         }
         for trace in traces {
             if let Err(why) = collector.send(&trace).await {
-                warn!(url, why, "the collector has not taken a trace");
+                warn!(url, why, "could not send a trace to the collector");
             }
         }
         if view.changed().await.is_err() {

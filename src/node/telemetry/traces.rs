@@ -40,7 +40,7 @@ impl Collector {
     /// # Errors
     /// The URL is not a plain `http://` URL.
     pub fn parse(url: &str) -> Result<Self, String> {
-        let wanted = || format!("{url:?} is no collector: http://HOST:{PORT} is wanted");
+        let wanted = || format!("invalid collector URL {url:?}: expected http://HOST:{PORT}");
         let rest = url.trim().strip_prefix("http://").ok_or_else(wanted)?;
         let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
         let plain = |c: char| c.is_ascii_graphic() && !matches!(c, '@' | '?' | '#');
@@ -62,11 +62,11 @@ impl Collector {
     pub async fn send(&self, trace: &Value) -> Result<(), String> {
         let body = trace.to_string();
         let sending = tokio::time::timeout(SEND_TIMEOUT, self.post(&body));
-        let response = sending.await.map_err(|_| "no answer in time".to_owned())?;
+        let response = sending.await.map_err(|_| "timed out".to_owned())?;
         let response = response.map_err(|error| error.to_string())?;
         match response.split(' ').nth(1) {
             Some(code) if code.starts_with('2') => Ok(()),
-            _ => Err(format!("it answered: {response}")),
+            _ => Err(format!("unexpected response: {response}")),
         }
     }
 

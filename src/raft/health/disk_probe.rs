@@ -64,8 +64,8 @@ pub(crate) async fn monitor_idle_disk<RT: AsyncRuntime>(
         if let Some(target) = target {
             tracing::warn!(
                 target,
-                "the disk of the Raft store takes no write, and those of other controllers do: \
-                 giving the leadership of the control plane up"
+                "the Raft store's disk is not accepting writes; transferring Raft leadership to \
+                 a controller whose disk is"
             );
             let _ = RT::timeout(interval, core.trigger().transfer_leader(target)).await;
         }

@@ -35,6 +35,6 @@ pub(crate) async fn monitor_core<RT: AsyncRuntime>(core: RaftCore<RT>, hangs: wa
             Err(_) => unanswered += 1,
         }
     }
-    tracing::error!("the Raft core does not answer any more: it counts as ended");
+    tracing::error!("the Raft core is not responding; treating it as failed");
     hangs.send_replace(true);
 }

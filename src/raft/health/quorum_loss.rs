@@ -67,8 +67,8 @@ pub(crate) async fn monitor_quorum<RT: AsyncRuntime>(
         };
         if !fitness.update(|f| f.quorum_lost = quiet).quorum_lost && quiet {
             tracing::warn!(
-                "no majority of controllers has answered this leader for long: it goes quiet, so \
-                 that the others can elect another"
+                "this Raft leader has lost contact with a majority of controllers; suspending \
+                 heartbeats so that another can be elected"
             );
         }
     }

@@ -53,8 +53,8 @@ pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
             tracing::warn!(
                 took_ms = latency.as_millis(),
                 vote_max_ms = timing.vote_timeout.as_millis(),
-                "the disk of the Raft store is slow: where a vote takes longer than it may, no \
-                 controller is elected. Give node.data_dir a disk of its own, or raise \
+                "the Raft store's disk is slow; elections fail if a vote cannot be written in \
+                 time. Hint: put node.data_dir on a dedicated disk, or raise \
                  raft.election_max_ms"
             );
         }
@@ -86,8 +86,8 @@ pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
         last_attempt = Some((now, n));
         tracing::warn!(
             target,
-            "the own log has not been written for longer than an election timeout: giving the \
-             leadership of the control plane up"
+            "a write to the local Raft log is taking longer than the election timeout; \
+             transferring Raft leadership"
         );
         // A core that is itself blocked sends no heartbeats, so it needs no transfer.
         let _ = RT::timeout(timing.poll_interval, core.trigger().transfer_leader(target)).await;

@@ -218,20 +218,21 @@ pub enum IdentityError {
     Store(#[from] Error),
     /// The store was created for another node or control plane.
     #[error(
-        "the Raft store belongs to node {node_id} of control plane {control_plane:?}: check the \
-         node id, the name of the control plane and the data directory in the configuration"
+        "the Raft store belongs to node {node_id} of control plane {control_plane:?}: check \
+         node.id, control_plane and node.data_dir in hanode.toml"
     )]
     Foreign { node_id: u64, control_plane: String },
     #[error(
-        "this controller's store was retired by `hactl retire`: it never votes or leads again. Move \
-         its raft directory away, and add this node to the control plane of today as a new \
-         controller"
+        "this controller's Raft store was retired by `hactl retire`: it can no longer vote or \
+         become the Raft leader. Move its raft directory away, and add this node to the current \
+         control plane with `hactl node add`"
     )]
     Retired,
     #[error(
-        "this controller is of generation {own} of the control plane, and generation {by} exists: \
-         it was recovered without this controller, which never votes or leads again. Move its raft \
-         directory away, and add this node to the control plane of today as a new controller"
+        "this controller belongs to control plane generation {own}, but the control plane was \
+         recovered without it as generation {by}: it can no longer vote or become the Raft \
+         leader. Move its raft directory away, and add this node to the current control plane \
+         with `hactl node add`"
     )]
     Superseded {
         /// The control plane generation that this controller belongs to.
@@ -240,9 +241,9 @@ pub enum IdentityError {
         by: Generation,
     },
     #[error(
-        "the control plane uses features of level {got}, and this version of hanode knows those up \
-         to level {known}: all nodes ran a newer version before. Install that version, or a newer \
-         one, on this node again"
+        "the control plane uses feature level {got}, but this version of hanode supports only up \
+         to level {known}. Reinstall the newer version that all nodes ran before, or a later \
+         one, on this node"
     )]
     Level {
         /// Feature level that the stored control plane state uses.
@@ -250,7 +251,10 @@ pub enum IdentityError {
         /// Highest feature level that this release supports.
         known: FeatureLevel,
     },
-    #[error("the Raft store has format {got}, and this version reads up to {FORMAT_OF_LEVELS}")]
+    #[error(
+        "the Raft store has format version {got}, but this version of hanode supports only up to \
+         {FORMAT_OF_LEVELS}"
+    )]
     Format { got: u32 },
 }
 
@@ -278,7 +282,7 @@ pub async fn load_or_create<RT: AsyncRuntime>(
     if engine.last(Keyspace::Log)?.is_some() {
         return Err(IdentityError::Store(Error::Corrupt {
             what: "identity".to_owned(),
-            reason: "it is gone, and there is a log".to_owned(),
+            reason: "the record is missing, but the Raft log is not empty".to_owned(),
         }));
     }
     let mut bytes = [0; 16];

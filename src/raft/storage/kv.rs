@@ -67,12 +67,12 @@ impl Batch {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("the Raft store in {path} cannot be opened: {reason}")]
+    #[error("could not open the Raft store in {path}: {reason}")]
     Open { path: String, reason: String },
     /// The Raft store is corrupt. The node must not continue with it.
     #[error(
-        "the Raft store is damaged ({what}): {reason}; stop this node, check its disk, and bring \
-         it back as a new controller under a new node id"
+        "the Raft store is corrupt ({what}): {reason}; stop this node, check its disk, and add \
+         it again as a new controller with a new node ID (see docs/nodes.md)"
     )]
     Corrupt {
         /// The corrupt file or record.

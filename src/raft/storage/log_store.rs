@@ -170,7 +170,7 @@ impl<RT: AsyncRuntime> LogStore<RT> {
             None => Ok(()),
             Some(last) => Err(Error::Corrupt {
                 what: "vote".to_owned(),
-                reason: format!("it is older than entry {}", last.index),
+                reason: format!("the stored vote is older than Raft log entry {}", last.index),
             }),
         }
     }
@@ -269,7 +269,7 @@ impl<RT: AsyncRuntime> LogStore<RT> {
 fn gap_error(near: u64) -> Error {
     Error::Corrupt {
         what: "log".to_owned(),
-        reason: format!("there is a hole at or after entry {near}"),
+        reason: format!("entries are missing at or after index {near}"),
     }
 }
 
@@ -327,7 +327,9 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
             self.submit_unsynced(batch);
         } else {
             let written = write_synced::<RT>(&*self.0.engine, batch);
-            let late = || Error::Io(format!("a vote was not on disk after {VOTE_WRITE_TIMEOUT:?}"));
+            let late = || {
+                Error::Io(format!("timed out after {VOTE_WRITE_TIMEOUT:?} writing a vote to disk"))
+            };
             RT::timeout(VOTE_WRITE_TIMEOUT, written).await.unwrap_or_else(|_| Err(late()))?;
         }
         self.tail().vote = Some(*vote);

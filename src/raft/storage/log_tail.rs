@@ -20,7 +20,7 @@ struct CachedEntry {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the entry with index {got} does not continue the log: {expected} is next")]
+#[error("gap in the Raft log: expected index {expected}, got {got}")]
 pub struct LogGap {
     got: u64,
     expected: u64,

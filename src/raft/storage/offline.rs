@@ -67,21 +67,23 @@ pub enum OfflineError {
     Identity(#[from] IdentityError),
     #[error("the Raft store is empty: this node has never been a controller")]
     Empty,
-    #[error("this controller has not joined a group yet: its store holds no agreed state")]
+    #[error(
+        "this controller has not joined a Raft group yet: its store contains no replicated state"
+    )]
     NoGroup,
     /// The Raft store was already retired for a recovery on a different controller.
     #[error(
-        "this store was retired for {} already, and a store is retired for one controller only: \
-         recover there, or state this node to be lost", .0.as_deref().unwrap_or("nobody by name")
+        "this Raft store was already retired for {}, and can be retired for only one controller: \
+         recover there, or declare this node lost with --lost", .0.as_deref().unwrap_or("an unnamed controller")
     )]
     RetiredBefore(Option<String>),
     #[error(
-        "generation {0} of the control plane exists: this store never votes or leads again, and its \
-         receipt would serve nobody"
+        "this Raft store was superseded by control plane generation {0}: it can no longer vote, \
+         so a receipt is not needed"
     )]
     Superseded(Generation),
     /// openraft rejected the new membership.
-    #[error("the group cannot be written: {0}")]
+    #[error("could not write the Raft membership: {0}")]
     Membership(String),
 }
 
@@ -99,7 +101,7 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<StoreContents, OfflineError> {
     if let Some(snapshot) = SnapshotStore::open(engine.clone())?.load()? {
         state = snapshot::decode_state(&snapshot.snapshot).map_err(|e| Error::Corrupt {
             what: "snapshot".to_owned(),
-            reason: format!("it is no state of this version: {e}"),
+            reason: format!("this version cannot decode the state: {e}"),
         })?;
         applied = snapshot.meta.last_log_id;
         membership = snapshot.meta.last_membership;

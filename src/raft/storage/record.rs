@@ -19,7 +19,7 @@ fn checksum(space: Keyspace, key: &[u8], value: &[u8]) -> u32 {
 /// Formats a key of the Raft store for an error message.
 fn describe_key(space: Keyspace, key: &[u8]) -> String {
     match (space, <[u8; 8]>::try_from(key)) {
-        (Keyspace::Log, Ok(index)) => format!("log entry {}", u64::from_be_bytes(index)),
+        (Keyspace::Log, Ok(index)) => format!("Raft log entry {}", u64::from_be_bytes(index)),
         _ => format!("{space:?} {:?}", String::from_utf8_lossy(key)),
     }
 }
@@ -37,24 +37,25 @@ pub fn add_checksum(space: Keyspace, key: &[u8], value: &[u8]) -> Vec<u8> {
 pub fn verify_checksum<'a>(space: Keyspace, key: &[u8], raw: &'a [u8]) -> Result<&'a [u8], Error> {
     let corrupt =
         |reason: &str| Error::Corrupt { what: describe_key(space, key), reason: reason.to_owned() };
-    let (head, value) =
-        raw.split_first_chunk::<CHECKSUM_BYTES>().ok_or_else(|| corrupt("it is too short"))?;
+    let (head, value) = raw
+        .split_first_chunk::<CHECKSUM_BYTES>()
+        .ok_or_else(|| corrupt("the record is truncated"))?;
     if u32::from_le_bytes(*head) != checksum(space, key, value) {
-        return Err(corrupt("its checksum does not match"));
+        return Err(corrupt("checksum mismatch"));
     }
     Ok(value)
 }
 
 /// Serializes `value` as JSON.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Error> {
-    serde_json::to_vec(value).map_err(|e| Error::Io(format!("a value cannot be serialised: {e}")))
+    serde_json::to_vec(value).map_err(|e| Error::Io(format!("could not serialize a value: {e}")))
 }
 
 /// Verifies and deserializes a checksummed JSON value.
 pub fn decode<T: DeserializeOwned>(space: Keyspace, key: &[u8], raw: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(verify_checksum(space, key, raw)?).map_err(|e| Error::Corrupt {
         what: describe_key(space, key),
-        reason: format!("it is no value of this version: {e}"),
+        reason: format!("this version cannot decode the value: {e}"),
     })
 }
 

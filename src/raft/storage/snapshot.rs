@@ -80,7 +80,8 @@ impl SnapshotStore {
         let Some(raw) = self.engine.get(Keyspace::State, KEY)? else { return Ok(None) };
         let bytes = record::verify_checksum(Keyspace::State, KEY, &raw)?;
         let corrupt = |reason: String| Error::Corrupt { what: "snapshot".to_owned(), reason };
-        let (meta, data) = split(bytes).ok_or_else(|| corrupt("it is too short".to_owned()))?;
+        let (meta, data) =
+            split(bytes).ok_or_else(|| corrupt("the record is truncated".to_owned()))?;
         let meta: SnapshotMeta =
             serde_json::from_slice(meta).map_err(|e| corrupt(e.to_string()))?;
         Ok(Some(Snapshot { meta, snapshot: data.to_vec() }))

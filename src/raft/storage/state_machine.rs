@@ -93,7 +93,9 @@ impl StateMachine {
         if covered >= begins {
             return Ok(());
         }
-        let reason = format!("it covers {covered} entries, and the log begins with entry {begins}");
+        let reason = format!(
+            "the snapshot covers {covered} entries, but the Raft log starts at index {begins}"
+        );
         Err(Error::Corrupt { what: "snapshot".to_owned(), reason })
     }
 

@@ -165,7 +165,7 @@ impl<T: Transport> PeerCaller<T> {
             return;
         }
         if self.warned.lock_unpoisoned().insert(target) {
-            tracing::warn!(peer = target, %refusal, "a controller and this one refuse each other");
+            tracing::warn!(peer = target, %refusal, "a peer controller and this one reject each other's Raft messages");
         }
     }
 }
@@ -202,7 +202,7 @@ pub struct PeerClient<T, A> {
 impl<T: Transport, A> PeerClient<T, A> {
     fn check_not_quiet<RT: AsyncRuntime>(&self) -> Result<(), RPCError<TypeConfig<RT>>> {
         if self.caller.fitness.get().quorum_lost {
-            let reason = "this leader is quiet, so that another can be elected";
+            let reason = "this Raft leader has suspended heartbeats so that another can be elected";
             return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
         }
         Ok(())
@@ -279,7 +279,7 @@ impl<T: Transport, A> PeerClient<T, A> {
         let total = data.len() as u64;
         let fail = |m: &str| RPCError::Network(NetworkError::from_string(m));
         if total > SNAPSHOT_BYTES_MAX {
-            return Err(fail("the snapshot exceeds its bound"));
+            return Err(fail("the snapshot exceeds the size limit"));
         }
         let mut chunk: SnapshotChunk<(Vote, SnapshotMeta)> = SnapshotChunk {
             about: (vote, snapshot.meta.clone()),
@@ -303,7 +303,7 @@ impl<T: Transport, A> PeerClient<T, A> {
                 ChunkReply::Done(response) => return Ok(response),
             }
         }
-        Err(fail("the peer does not take the snapshot"))
+        Err(fail("the peer did not accept the snapshot"))
     }
 }
 

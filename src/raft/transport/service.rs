@@ -130,7 +130,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             Ok(message) => {
                 let serving = RT::timeout(REQUEST_TIMEOUT, self.dispatch(method, &message));
                 let reply = serving.await.unwrap_or_else(|_| {
-                    Err(PeerRefusal::NotReady("it took too long to answer".to_owned()))
+                    Err(PeerRefusal::NotReady("the request timed out".to_owned()))
                 });
                 (message.header.from, reply)
             }
@@ -185,10 +185,9 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             };
             return self.encode(header.from, &Ok(reply));
         }
-        let core =
-            self.0.core.get().ok_or_else(|| {
-                PeerRefusal::NotReady("it has not joined the group yet".to_owned())
-            })?;
+        let core = self.0.core.get().ok_or_else(|| {
+            PeerRefusal::NotReady("it has not joined the Raft group yet".to_owned())
+        })?;
         if self.is_removed(header.from) {
             return Err(PeerRefusal::Removed { node: header.from });
         }
@@ -277,7 +276,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         bytes: &[u8],
     ) -> Result<SnapshotReply<RT>, PeerRefusal> {
         if chunk.total > SNAPSHOT_BYTES_MAX {
-            return Err(PeerRefusal::Malformed("the snapshot exceeds its bound".to_owned()));
+            return Err(PeerRefusal::Malformed("the snapshot exceeds the size limit".to_owned()));
         }
         let (vote, meta) = chunk.about.clone();
         let data = {
@@ -304,7 +303,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             incoming.remove(&from).map(|i| i.data).unwrap_or_default()
         };
         if data.len() as u64 != chunk.total || crc32c::crc32c(&data) != chunk.crc {
-            return Err(PeerRefusal::Malformed("the snapshot arrived damaged".to_owned()));
+            return Err(PeerRefusal::Malformed("the received snapshot is corrupt".to_owned()));
         }
         let snapshot = Snapshot { meta, snapshot: data };
         core.install_full_snapshot(vote, snapshot)

@@ -57,12 +57,12 @@ pub trait Transport: Send + Sync + 'static {
 /// Why no reply arrived. The peer may still have executed the request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    #[error("no reply within the deadline")]
+    #[error("timed out waiting for a reply")]
     Timeout,
-    #[error("the peer cannot be reached: {0}")]
+    #[error("the peer is unreachable: {0}")]
     Unreachable(String),
     /// The peer, or a proxy in front of it, refused the call.
-    #[error("the peer refused the call: {0}")]
+    #[error("the peer rejected the request: {0}")]
     Refused(String),
 }
 
@@ -113,7 +113,10 @@ pub enum PeerRefusal {
     #[error("the peer belongs to control plane {theirs:?}")]
     ControlPlane { theirs: String },
     /// The peer belongs to another generation of the control plane.
-    #[error("generation {own} of the control plane answers, and the call is of generation {got}")]
+    #[error(
+        "the peer belongs to control plane generation {own}, but the request is from generation \
+         {got}"
+    )]
     Generation {
         /// The peer's generation.
         own: Generation,
@@ -121,7 +124,7 @@ pub enum PeerRefusal {
         got: Generation,
     },
     /// The request was addressed to another node.
-    #[error("node {node} answers at this address")]
+    #[error("this address belongs to node {node}")]
     WrongNode {
         /// ID of the node that received the misaddressed request.
         node: u64,
@@ -140,9 +143,9 @@ pub enum PeerRefusal {
     #[error("node {node} was removed from the control plane")]
     Removed { node: u64 },
     /// The peer's Raft core is not running yet, or has terminated.
-    #[error("the peer does not take part in Raft now: {0}")]
+    #[error("the peer is not ready: {0}")]
     NotReady(String),
-    #[error("the message is malformed: {0}")]
+    #[error("malformed message: {0}")]
     Malformed(String),
 }
 
@@ -243,7 +246,7 @@ pub fn encode<T: Serialize>(header: &Header, body: &T, raw: &[u8]) -> Result<Vec
 
 /// Splits a message into its parts and parses the header.
 pub fn decode(message: &[u8]) -> Result<Message<'_>, PeerRefusal> {
-    let short = || PeerRefusal::Malformed("it ends too early".to_owned());
+    let short = || PeerRefusal::Malformed("it is truncated".to_owned());
     let (header, rest) = split_part(message).ok_or_else(short)?;
     let (body, raw) = split_part(rest).ok_or_else(short)?;
     let header =

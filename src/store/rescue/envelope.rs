@@ -19,17 +19,17 @@ pub(super) const BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    #[error("it is no {kind} of a control plane: its first line is not `quorate-{kind} ...`")]
+    #[error("not a control plane {kind}: the first line is not `quorate-{kind} ...`")]
     Kind {
         /// The kind of file that was expected, such as a snapshot or a receipt.
         kind: &'static str,
     },
-    #[error("it is of version {got}, and this program reads up to {VERSION_WITH_LEVELS}")]
+    #[error("unsupported format version {got}: this program supports up to {VERSION_WITH_LEVELS}")]
     Version { got: String },
-    #[error("it is damaged or cut off: its checksum does not match")]
+    #[error("the file is corrupt or truncated: checksum mismatch")]
     Damaged,
     /// The checksum matches, but the content is invalid.
-    #[error("its content is not understood: {0}")]
+    #[error("invalid contents: {0}")]
     Content(String),
 }
 

@@ -10,7 +10,8 @@ use nix::fcntl::{Flock, FlockArg};
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     #[error(
-        "{path} is locked: another hanode, or a tool, works on this data directory (process {pid})"
+        "{path} is locked: another hanode or hactl process (PID {pid}) is using this data \
+         directory"
     )]
     Held {
         /// The lock file.

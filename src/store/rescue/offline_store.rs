@@ -25,18 +25,18 @@ pub enum OfflineStoreError {
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error(
-        "{0} holds no Raft store: name the data_dir of a node that is a controller, as in its \
-         configuration"
+        "{0} contains no Raft store: pass a controller's node.data_dir, as set in its \
+         hanode.toml"
     )]
     NoStore(PathBuf),
     #[error(
-        "{0} holds a Raft store already: a state is never restored over one. Use `hactl recover` to \
-         go on from it, or move its raft directory away"
+        "{0} already contains a Raft store, which a restore never overwrites. Run `hactl \
+         recover` to recover from it, or move its raft directory away"
     )]
     StoreExists(PathBuf),
     #[error(
-        "{path} belongs to user {owner}, and this runs as {me}: hanode could not use what would be \
-         written"
+        "{path} is owned by user {owner}, but this command runs as {me}: hanode could not use \
+         the files that it would write"
     )]
     WrongUser { path: PathBuf, owner: String, me: String },
     /// A directory cannot be created or inspected.

@@ -41,13 +41,13 @@ pub struct OperatorStatement {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryRefusal {
     #[error(
-        "this store is of generation {own}, and generation {by} of the control plane exists: it was \
-         recovered elsewhere already"
+        "this Raft store belongs to generation {own}, but the control plane was already \
+         recovered elsewhere as generation {by}"
     )]
     Superseded { own: Generation, by: Generation },
     #[error(
-        "node {node} was removed from its group, which goes on without it: nothing is recovered from \
-         a store that the group does not know any more. The controllers that were left are among {}",
+        "cannot recover from node {node}: it was removed from the Raft group. The remaining \
+         controllers are among {}",
         .others.join(", ")
     )]
     Removed {
@@ -55,11 +55,11 @@ pub enum RecoveryRefusal {
         /// The other nodes of the group, according to this store's log.
         others: Vec<String>,
     },
-    #[error("node {0} is no voter of its group by its own log: recover on another controller")]
+    #[error("node {0} is not a voter according to its own Raft log: recover on another controller")]
     NotAVoter(String),
-    #[error("no node is named {name}; nodes are {}", .known.join(", "))]
+    #[error("node {name} does not exist; known nodes: {}", .known.join(", "))]
     UnknownNode { name: String, known: Vec<String> },
-    #[error("id {id} cannot be that of {name}: it is that of {holder}, and no id is used twice")]
+    #[error("cannot assign ID {id} to {name}: it belongs to {holder}, and IDs are never reused")]
     IdTaken {
         id: u64,
         /// Name of the node that was to be given a node ID that is already taken.
@@ -68,28 +68,28 @@ pub enum RecoveryRefusal {
         holder: String,
     },
     /// The node on which the recovery runs cannot itself be declared lost.
-    #[error("{0} is this node")]
+    #[error("{0} is this node and cannot be declared lost")]
     Itself(String),
-    #[error("{0} is stated to be lost, and has a receipt: leave out one of them")]
+    #[error("{0} is declared lost but also has a receipt: pass either --lost or --receipt")]
     Twice(String),
     #[error(
-        "generation {above} cannot have existed: one is never higher than the time of its recovery in \
-         seconds, which is {now} here now, but for clocks that differ"
+        "generation {above} cannot have existed: apart from clock skew, a generation never \
+         exceeds the Unix time of its recovery, and the current time is {now}"
     )]
     Above { above: Generation, now: u64 },
     #[error(
-        "nothing is said of {}: each other controller of the old group has to be retired, or stated \
-         to be lost for ever",
+        "no receipt for {}: every other controller of the old Raft group must be retired or \
+         declared permanently lost",
         .0.join(", ")
     )]
     Unaccounted(Vec<String>),
     /// A retired controller's receipt is not valid for this control plane recovery.
-    #[error("the receipt of {node} does not count: {reason}")]
+    #[error("the receipt of {node} is not valid: {reason}")]
     Receipt { node: String, reason: String },
     /// Another node's Raft log is more up to date.
     #[error(
-        "the log of {node} ends at entry {} of term {}, this one at entry {} of term {}: recover on \
-         {node} instead, with a receipt of this node",
+        "the Raft log of {node} ends at entry {} of term {}, but this node's ends at entry {} of \
+         term {}: recover on {node} instead, with a receipt from this node",
         .theirs.1, .theirs.0, .own.1, .own.0
     )]
     Behind {
@@ -232,36 +232,42 @@ fn check_receipt(
     let refused =
         |reason: String| Err(RecoveryRefusal::Receipt { node: receipt.node.clone(), reason });
     if receipt.control_plane != contents.control_plane {
-        return refused(format!("it is of control plane {:?}", receipt.control_plane));
+        return refused(format!("it belongs to control plane {:?}", receipt.control_plane));
     }
     if receipt.generation != contents.generation {
         let (theirs, own) = (receipt.generation, contents.generation);
-        return refused(format!("it is of generation {theirs}, and this store of {own}"));
+        return refused(format!(
+            "it belongs to generation {theirs}, but this Raft store belongs to generation {own}"
+        ));
     }
     if receipt.id == contents.node_id {
-        return refused("it is this node's own".to_owned());
+        return refused("it was issued by this node".to_owned());
     }
     match &receipt.beneficiary {
         Some(b) if b.id == contents.node_id => {}
         Some(b) => {
             return refused(format!(
-                "its store was retired for a recovery on {}, and serves no other: recover there, or \
-                 state it to be lost",
+                "its Raft store was retired for a recovery on {} only: recover there, or declare \
+                 it lost with --lost",
                 b.name
             ));
         }
         None => {
             return refused(
-                "it does not say for whose recovery the store was retired: state it to be lost"
+                "it does not name the controller to recover on: declare the node lost with \
+                 --lost"
                     .to_owned(),
             );
         }
     }
     if !voters.contains(&receipt.id) {
-        return refused("it is no voter of this group".to_owned());
+        return refused("that node is not a voter in this Raft group".to_owned());
     }
     if contents.peers.get(&receipt.id).is_some_and(|known| *known != receipt.store) {
-        return refused("it is of another store than the one that voted in this group".to_owned());
+        return refused(
+            "it was issued for a different Raft store than the one that voted in this group"
+                .to_owned(),
+        );
     }
     if receipt.last > contents.last {
         return Err(RecoveryRefusal::Behind {

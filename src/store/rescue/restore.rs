@@ -50,11 +50,11 @@ pub fn plan(
         let refused =
             |reason: String| Err(RecoveryRefusal::Receipt { node: receipt.node.clone(), reason });
         if receipt.control_plane != saved.control_plane {
-            return refused(format!("it is of control plane {:?}", receipt.control_plane));
+            return refused(format!("it belongs to control plane {:?}", receipt.control_plane));
         }
         if receipt.generation < saved.generation {
             return refused(format!(
-                "it is of generation {}, and the snapshot of {}",
+                "it belongs to generation {}, but the snapshot belongs to generation {}",
                 receipt.generation, saved.generation
             ));
         }

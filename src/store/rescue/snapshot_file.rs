@@ -62,8 +62,8 @@ impl SavedSnapshot {
         let (level, known) = (saved.state.level, FeatureLevel::KNOWN);
         if level > known {
             let reason = format!(
-                "its state uses features of level {level}, and this version knows those up to level \
-                 {known}: use the version that wrote it, or a newer one"
+                "the snapshot uses feature level {level}, but this version supports only up to \
+                 level {known}: use the version that wrote it, or a newer one"
             );
             return Err(EnvelopeError::Content(reason));
         }
@@ -84,7 +84,7 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let mut file = fs::File::open(path).map_err(io)?.take(BYTES_MAX + 1);
     file.read_to_end(&mut bytes).map_err(io)?;
     if bytes.len() as u64 > BYTES_MAX {
-        return Err(io(io::Error::other(format!("it has more than {BYTES_MAX} bytes"))));
+        return Err(io(io::Error::other(format!("the file is larger than {BYTES_MAX} bytes"))));
     }
     Ok(bytes)
 }

@@ -43,7 +43,7 @@ fn diagnosis(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Diagn
 }
 
 /// Hint for alarms whose text already names the fix.
-const SEE_ALARM_TEXT: &str = "do what the alarm says";
+const SEE_ALARM_TEXT: &str = "follow the advice in the alarm; `hactl logs MEMBER` has the details";
 
 /// Returns the hint for a member's alarm.
 fn alarm_hint(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> String {
@@ -89,24 +89,29 @@ fn severity(code: AlarmCode) -> Severity {
 fn default_hint(code: AlarmCode) -> &'static str {
     match code {
         AlarmCode::SpaceLow | AlarmCode::SpaceCritical => {
-            "make room on that file system; `hactl aside` lists data directories that were replaced"
+            "free disk space on that file system; `hactl old-data` lists old data directories \
+             that can be deleted"
         }
         AlarmCode::HeldConnection | AlarmCode::NewConnection | AlarmCode::Checkpointer => {
-            "mend what PostgreSQL says, where the alarm has it; else see whether the machine is \
-             overloaded or a disk hangs: a member on which nothing moves any more is given up \
-             without your help"
+            "fix the PostgreSQL error if the alarm quotes one; otherwise check the host for \
+             overload or a stalled disk. A primary that makes no progress is demoted \
+             automatically"
         }
         AlarmCode::LocalWrite => {
-            "see whether the disk of that node hangs: the kernel's log and `iostat` show it"
+            "check that node for a stalled disk with `dmesg` and `iostat -x 1`"
         }
         AlarmCode::ConnectionsExhausted => {
-            "let clients use a pool, end idle sessions, or raise max_connections"
+            "use connection pooling (see docs/pooling.md), terminate idle sessions, or raise \
+             max_connections"
         }
         AlarmCode::Wraparound => super::remedy::WRAPAROUND,
-        AlarmCode::Impostor => "find out who connects under the name of a member, and stop it",
+        AlarmCode::Impostor => {
+            "stop the client or server at the address in the alarm: it uses a member's name as \
+             its application_name"
+        }
         AlarmCode::PendingRestart => {
-            "`hactl restart --rolling --pending` restarts the members that wait: the standbys first, \
-             then the primary by a switchover"
+            "run `hactl restart --rolling --pending`: it restarts the standbys first, then the \
+             primary with a switchover"
         }
         AlarmCode::BinariesReplaced => {
             "run `hactl restart --rolling --pending`; standbys restart automatically if commits can \
@@ -117,50 +122,58 @@ fn default_hint(code: AlarmCode) -> &'static str {
              access as its peers; until then other standbys are preferred in a failover"
         }
         AlarmCode::ParametersRefused => {
-            "correct the parameters with `hactl config edit`, or go back with `hactl config rollback`"
+            "correct the parameters with `hactl config edit`, or revert the change with `hactl \
+             config rollback`"
         }
         AlarmCode::NextStart => {
-            "mend it on that node before its PostgreSQL is stopped: a certificate, a library, or a \
-             setting that waits for a restart"
+            "fix the certificate, library or pending parameter on that node before PostgreSQL is \
+             next stopped"
         }
         AlarmCode::WalMissing => {
-            "nothing, the member is copied; a larger wal_keep_size or max_slot_wal_keep_size \
-             prevents it"
+            "no action is needed: the member is re-cloned automatically. To prevent this, raise \
+             wal_keep_size or max_slot_wal_keep_size"
         }
         AlarmCode::NoRoomForCopy => {
-            "make room on that node: `hactl aside` lists data directories that were replaced; where \
-             only the member's own log fills the disk, `hactl reinit` replaces it"
+            "free disk space on that node (`hactl old-data` lists old data directories); if the \
+             member's own WAL fills the disk, run `hactl reinit MEMBER`"
         }
         AlarmCode::CommitsWait => {
-            "see why the standbys do not stream, and bring them back; with a lower write_quorum_min \
-             commits go on without them"
+            "fix the standbys that are not streaming, or let commits continue without them: \
+             `hactl config set write_quorum_min=N`"
         }
-        AlarmCode::UpstreamLost => "mend the member that it streams from, or change replicatefrom",
-        AlarmCode::PortTaken => "free the port of `node.listen`, or name another address there",
+        AlarmCode::UpstreamLost => "fix the upstream member, or change the replicatefrom tag",
+        AlarmCode::PortTaken => {
+            "stop the program that uses the port (`ss -ltnp` shows it), or configure another \
+             address in hanode.toml"
+        }
         AlarmCode::ControllerDown => {
-            "where its disk only hung or was full: mend that, then restart hanode. Where its store is \
-             damaged or lost no restart helps, and the node comes back as a new controller: `hanode \
-             stop` there, `hactl node remove --force`, `hactl node add`; then move `raft` in its data \
-             directory and its hanode.toml away, and run `hanode join`. Its members keep their data"
+            "if the disk was stalled or full, fix it and run `systemctl restart quorate`. If the \
+             Raft store is corrupt or lost, replace the controller: run `hanode stop` there, \
+             then `hactl node remove NAME --force` and `hactl node add`; move hanode.toml and \
+             the raft directory in its data_dir away, and run `hanode join`. Its members keep \
+             their data"
         }
         AlarmCode::SlotHoldsWal => {
-            "let its consumer read on, or drop it: SELECT pg_drop_replication_slot('name')"
+            "restart the slot's consumer, or drop the slot: SELECT \
+             pg_drop_replication_slot('name')"
         }
         AlarmCode::ArchiveFailing => {
-            "mend archive_command or its target: PostgreSQL keeps its log until it is archived, and \
-             that fills the disk"
+            "fix archive_command or its destination: unarchived WAL accumulates in pg_wal and \
+             will fill the disk"
         }
         AlarmCode::AddressMissing => {
-            "mend `virtual_address` or the interface: it is tried with every renewal"
+            "check virtual_ip and virtual_ip_interface against `ip address` on that node; hanode \
+             retries at every lease renewal"
         }
         AlarmCode::Backup => {
-            "mend what the alarm names: the log is kept until it is there, and `hactl backup list` shows \
-             what can be reached"
+            "fix the error in the alarm; `hactl backup list` shows which repositories are \
+             reachable. WAL is retained until it is archived"
         }
-        AlarmCode::Credentials => "mend the file that the alarm names: it is read again by itself",
+        AlarmCode::Credentials => "fix the file named in the alarm; it is reloaded automatically",
         AlarmCode::StartStuck => {
-            "look on that node for what it waits for: a disk, a file, or log that is gone. If it cannot \
-             be had, `hactl reinit` copies a standby anew, and keeps the old data aside"
+            "run `hactl logs MEMBER` to see whether PostgreSQL is waiting for a disk, a file or \
+             missing WAL. If a standby cannot recover, re-clone it with `hactl reinit MEMBER`, \
+             which keeps the old data directory"
         }
         // Weakened commit durability, logical slots, changed settings: the alarm text names the
         // command.

@@ -17,8 +17,9 @@ pub(super) fn coverage(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     if lag.is_none() && backups.has_builtin_backups() {
         findings.push(Diagnosis::problem(
             check,
-            "nothing can be restored: there is no base backup with its log",
-            "wait for the first one where backups were set up just now, or run `hactl backup now` on a node",
+            "nothing can be restored: no base backup has the WAL that it needs in a repository",
+            "run `hactl backup now` on a node, or wait for the first base backup if backups were \
+             just configured",
         ));
     }
     // Without a primary there is no new WAL to archive.
@@ -26,16 +27,20 @@ pub(super) fn coverage(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     if let Some(lag) = late {
         findings.push(Diagnosis::problem(
             check,
-            format!("what was committed in the last {} could not be restored", format_duration(lag)),
-            "do what the alarm `backup` of the primary says; where it has none, see in hanode's log there why \
-             the process `hanode backup` does not run",
+            format!(
+                "WAL archiving is behind: commits from the last {} are not yet restorable",
+                format_duration(lag)
+            ),
+            "fix the error in the primary's backup alarm; if there is none, check `hactl logs \
+             --only hanode` for why the `hanode backup` process is not running",
         ));
     }
     if backups.key_exported == Some(false) {
         findings.push(Diagnosis::warning(
             "cluster.backup-key",
-            "the current backup encryption key has not been printed: if all nodes are lost, the backups cannot be read. \
-             A key printed before a rotation or a change of the secret does not open newer backups",
+            "the current backup encryption key has not been exported: if all nodes are lost, the \
+             backups cannot be decrypted. A key exported before a key rotation or a change of \
+             the shared secret does not decrypt newer backups",
             "run `hactl backup key` on a node, store the output away from the nodes, and update `key_file` of standby \
              clusters",
         ));

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use quorate_types::MemberName;
 use quorate_types::disk_space::SpaceLevel;
+use quorate_types::plural::counted;
 
-use super::{Diagnosis, DoctorInput};
+use super::{Diagnosis, DoctorInput, standby_hint};
 use crate::member::readiness::PROMOTION_FAILED;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::protocol::candidate::crash_limit_exceeded;
@@ -21,8 +22,12 @@ pub(super) fn invariants(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>)
     for broken in invariants::check_cluster(input.name, input.state) {
         findings.push(Diagnosis::problem(
             "cluster.invariants",
-            format!("the agreed state breaks \"{}\": {}", broken.invariant, broken.found),
-            "this is a bug: keep the logs of all controllers, and report it",
+            format!(
+                "the replicated state violates the invariant \"{}\": {}",
+                broken.invariant, broken.found
+            ),
+            "this is a bug: save the output of `hactl report` and the logs of all controllers, \
+             and report it",
         ));
     }
 }
@@ -35,45 +40,50 @@ pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         return;
     }
     if StandbyCluster::from_status(&input.live_status()).is_some() {
-        let message = "the cluster was demoted, and no data center has a primary";
+        let message =
+            "the cluster was demoted to a standby cluster, and no data center has a primary";
         findings.push(Diagnosis::warning(
             check,
             message,
-            "run `hactl cluster promote` with the token",
+            "run `hactl cluster promote --token TOKEN` with the token that `hactl cluster \
+             demote` printed",
         ));
         return;
     }
     if input.state.phase != ClusterPhase::Running {
         findings.push(Diagnosis::warning(
             check,
-            "there is no data yet",
-            "start hanode on the nodes of all members of the bootstrap; `hactl explain` says who is \
-             waited for",
+            "the cluster is not initialized yet",
+            "run `systemctl start quorate` on the nodes of all bootstrap_members; `hactl \
+             explain` shows which are missing",
         ));
         return;
     }
     let message = match &input.state.tenure {
-        None => "no epoch was granted yet".to_owned(),
+        None => "no member has been promoted yet".to_owned(),
         Some(t) if t.closed.is_some() => {
-            format!("epoch {} of {} is closed, and the next is not granted", t.epoch, t.member)
+            format!(
+                "{} is no longer primary (timeline {}), and no candidate has been selected yet",
+                t.member, t.epoch
+            )
         }
         Some(t) if !matches!(t.stage, TenureStage::Active { .. }) => {
-            format!("{} is on its way to be primary of epoch {}", t.member, t.epoch)
+            format!("{} is being promoted to timeline {}", t.member, t.epoch)
         }
         Some(t) => match input.live_status().primary() {
             PrimaryStatus::LeaseExpired(member, lease_age) => {
                 let seconds = lease_age.as_secs();
                 format!(
-                    "{member} held epoch {}, and has not renewed its lease for {seconds} s",
+                    "{member} was primary on timeline {} and has not renewed its lease for \
+                     {seconds} s",
                     t.epoch
                 )
             }
             PrimaryStatus::RenewalOverdue(member, lease_age) => {
                 let ms = lease_age.as_millis();
-                let hint = "see whether the node of that member, its hanode and its network are \
-                            well; `hactl explain` says what happens next";
-                let message =
-                    format!("{member} is primary, and has not renewed its lease for {ms} ms");
+                let hint = "check that the primary's host is up and reachable, and run `systemctl \
+                     status quorate` there; `hactl explain` shows what happens next";
+                let message = format!("primary {member} has not renewed its lease for {ms} ms");
                 findings
                     .push(Diagnosis::warning(check, message, hint).for_member(member, input.state));
                 return;
@@ -88,11 +98,13 @@ pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         Some(format!("fix the error on {name}: {}", bounded(error)))
     });
     let hint = failed.unwrap_or_else(|| {
-        "wait a few seconds; if it lasts, `hactl explain` says what is missing".to_owned()
+        "wait a few seconds; if this persists, run `hactl explain` to see what the failover is \
+         waiting for"
+            .to_owned()
     });
     findings.push(Diagnosis::problem(
         check,
-        format!("no primary is open for writes: {message}"),
+        format!("no primary is accepting writes: {message}"),
         hint,
     ));
 }
@@ -102,17 +114,17 @@ pub(super) fn paused(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let minutes = input.wall.0.saturating_sub(paused.at.0) / 60_000;
     let until = match paused.until {
         Some(until) => {
-            format!(", for {} min more", until.0.saturating_sub(input.wall.0).div_ceil(60_000))
+            format!(", for another {} min", until.0.saturating_sub(input.wall.0).div_ceil(60_000))
         }
         None => String::new(),
     };
     findings.push(Diagnosis::warning(
         "cluster.paused",
         format!(
-            "paused by {} {minutes} min ago{until}: nothing is failed over",
+            "paused by {} {minutes} min ago{until}: automatic failover is disabled",
             bounded(&paused.by)
         ),
-        "`hactl resume` as soon as the work that it was paused for is done",
+        "run `hactl resume` when the maintenance is complete",
     ));
 }
 
@@ -121,16 +133,18 @@ pub(super) fn timing(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     if let Some(reason) = invariants::spec_problem(&input.state.spec) {
         findings.push(Diagnosis::problem(
             check,
-            format!("the agreed specification makes no sense: {reason}"),
-            "put it right in the cluster's specification",
+            format!("the cluster configuration is invalid: {reason}"),
+            "correct it with `hactl config edit`",
         ));
     }
     let wait_ms = input.state.spec.timing.failover_wait().as_millis();
     if wait_ms > FAILOVER_WAIT_MS_MAX {
         findings.push(Diagnosis::warning(
             check,
-            format!("after the loss of a node writes stop for {wait_ms} ms and more"),
-            "choose a shorter lease (ttl_ms), if the network allows it",
+            format!(
+                "a failover after the loss of a node interrupts writes for at least {wait_ms} ms"
+            ),
+            "use a shorter lease (timing.ttl_ms) if the network is reliable enough",
         ));
     }
 }
@@ -138,29 +152,31 @@ pub(super) fn timing(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
 pub(super) fn synchronous(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let check = "cluster.synchronous";
     let spec = &input.state.spec;
-    if spec.synchronous == SynchronousMode::Async || input.primary().is_none() {
+    let Some(primary) = input.primary() else { return };
+    if spec.synchronous == SynchronousMode::Async {
         return;
     }
     let Some(config) = input.state.current_sync() else { return };
-    let hint = "bring standbys back, or take the tags nosync, nofailover, delay_ms or \
-                replicatefrom away from some";
+    let hint = || standby_hint::for_write_quorum(input, primary);
     if config.w < spec.write_quorum_min {
         findings.push(Diagnosis::problem(
             check,
             format!(
-                "commits are confirmed by {} standbys, and at least {} are to (write_quorum_min)",
-                config.w, spec.write_quorum_min
+                "commits are acknowledged by {}, but write_quorum_min is {}",
+                counted(config.w, "standby"),
+                spec.write_quorum_min
             ),
-            hint,
+            hint(),
         ));
     } else if config.w < spec.write_quorum {
         findings.push(Diagnosis::warning(
             check,
             format!(
-                "commits are confirmed by {} standbys instead of {} (write_quorum)",
-                config.w, spec.write_quorum
+                "commits are acknowledged by {}, but write_quorum is {}",
+                counted(config.w, "standby"),
+                spec.write_quorum
             ),
-            hint,
+            hint(),
         ));
     }
 }
@@ -192,23 +208,22 @@ pub(super) fn candidates(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>)
     let all = others.clone().count();
     let fit: Vec<&MemberName> =
         others.filter(|(n, m)| is_promotable(input, n, m)).map(|(name, _)| name).collect();
-    let hint = "bring another standby back, give it room, or take its tags nofailover and delay_ms \
-                away";
+    let hint = || standby_hint::for_failover(input, primary);
     match (all, fit.as_slice()) {
         (0, _) => findings.push(Diagnosis::warning(
             check,
-            format!("{primary} is the only member: nothing takes over from it"),
-            "add a member on another node",
+            format!("{primary} is the only member: no failover is possible"),
+            "add a standby on another node (see docs/nodes.md)",
         )),
         (_, []) => findings.push(Diagnosis::problem(
             check,
-            format!("no standby could take over from {primary} now"),
-            hint,
+            format!("no standby can be promoted if {primary} fails"),
+            hint(),
         )),
         (2.., [one]) => findings.push(Diagnosis::warning(
             check,
-            format!("only {one} could take over from {primary} now"),
-            hint,
+            format!("only {one} can be promoted if {primary} fails"),
+            hint(),
         )),
         _ => {}
     }
@@ -220,24 +235,28 @@ pub(super) fn tags(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     if promotable <= 1 && input.state.members.len() > 1 {
         findings.push(Diagnosis::problem(
             check,
-            format!("by their tags {promotable} members may be primary: no failover is possible"),
-            "take nofailover or delay_ms away from one that may take over",
+            format!(
+                "tags allow {} to be primary: no failover is possible",
+                counted(promotable, "member")
+            ),
+            "remove the nofailover or delay_ms tag from at least one standby",
         ));
     }
     for (name, member) in &input.state.members {
         if let Some(from) = &member.tags.replicatefrom
             && !input.state.members.contains_key(from)
         {
-            let message = format!("{name} is to stream from {from}, which is no member");
-            let hint = "name another member as replicatefrom, or remove the tag";
+            let message =
+                format!("{name} has the tag replicatefrom = {from}, but there is no such member");
+            let hint = "set replicatefrom to an existing member, or remove the tag";
             findings.push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
         }
         if !member.is_promotable() && member.priority > 0 {
             let message = format!(
-                "{name} has failover_priority {}, and its tags never let it lead",
+                "{name} has failover_priority {}, but its tags prevent its promotion",
                 member.priority
             );
-            let hint = "remove the priority, or the tags nofailover and delay_ms";
+            let hint = "remove failover_priority, or the nofailover and delay_ms tags";
             findings.push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
         }
     }
@@ -248,18 +267,19 @@ pub(super) fn crashes(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let spec = &input.state.spec;
     let since = input.wall.0.saturating_sub(spec.crash_window_ms);
     let recent = input.state.crashes.iter().filter(|at| at.0 >= since).count();
-    let hint = "look into PostgreSQL's log of the members that led; a query may kill the server";
+    let hint =
+        "find the cause with `hactl logs --only postgres`; a query may be crashing the server";
     if crash_limit_exceeded(input.state, input.wall) {
         let message = format!(
-            "PostgreSQL crashed {} in {} min: after the next crash the crashed primary itself is \
-             waited for",
+            "PostgreSQL crashed {} in {} min: the next crash will not cause a failover, and the \
+             cluster will wait for the primary to restart",
             times(recent),
             spec.crash_window_ms / 60_000
         );
         findings.push(Diagnosis::problem(check, message, hint));
     } else if recent > 0 {
         let message = format!(
-            "PostgreSQL crashed {} as primary in the last {} min",
+            "the primary crashed {} in the last {} min",
             times(recent),
             spec.crash_window_ms / 60_000
         );
@@ -296,7 +316,8 @@ pub(super) fn versions(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         findings.push(Diagnosis::warning(
             check,
             format!("nodes run different versions of hanode: {}", list(&hanode)),
-            "finish the upgrade: install the newest version everywhere, and restart hanode",
+            "finish the upgrade: install the latest version on every node and run `systemctl \
+             restart quorate` there",
         ));
     }
     let major = |version: &str| version.split('.').next().unwrap_or_default().to_owned();
@@ -304,14 +325,16 @@ pub(super) fn versions(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     if majors.len() > 1 {
         findings.push(Diagnosis::problem(
             check,
-            format!("members have different major versions of PostgreSQL: {}", list(&server)),
-            "physical replication works within one major version: install the same one everywhere",
+            format!("members run different major versions of PostgreSQL: {}", list(&server)),
+            "install the same major version on all nodes: physical replication does not work \
+             across major versions",
         ));
     } else if server.len() > 1 {
         findings.push(Diagnosis::warning(
             check,
-            format!("members have different versions of PostgreSQL: {}", list(&server)),
-            "finish the update: standbys first, then a switchover, then the old primary",
+            format!("members run different minor versions of PostgreSQL: {}", list(&server)),
+            "finish the minor upgrade: install the same version on all nodes, then run `hactl \
+             restart --rolling --pending`",
         ));
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_types::plural::counted;
+
 use super::Diagnosis;
 
 /// Time without a response to the leader after which a controller is reported as unreachable.
@@ -51,18 +53,19 @@ fn voter_count(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
         0 => {}
         1 => findings.push(Diagnosis::warning(
             check,
-            "there is one controller: while it is away nothing can be failed over",
-            "run three controllers on three hosts; a witness needs no PostgreSQL",
+            "there is only one controller: no failover is possible while it is down",
+            "run three controllers on three hosts: add them with `hactl node add`; a witness \
+             does not need PostgreSQL",
         )),
         n if n.is_multiple_of(2) => findings.push(Diagnosis::warning(
             check,
             format!(
-                "there are {n} controllers: an even number outlives the loss of {} of them, as \
-                 {} would",
-                (n - 1) / 2,
+                "{n} voters tolerate {}, the same as {}",
+                counted((n - 1) / 2, "failure"),
                 n - 1
             ),
-            "add a controller, such as a witness, or remove one",
+            "add a controller, such as a witness, with `hactl node add`, or remove one with \
+             `hactl node remove NAME`",
         )),
         _ => {}
     }
@@ -75,10 +78,10 @@ fn hosts(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
         findings.push(Diagnosis::warning(
             "control-plane.hosts",
             format!(
-                "all {} controllers are on host {host}: its loss is the loss of all",
+                "all {} controllers are on host {host}, which is a single point of failure",
                 voters.len()
             ),
-            "move them to hosts that do not fail together",
+            "move the controllers to hosts that fail independently (see docs/nodes.md)",
         ));
     }
 }
@@ -88,13 +91,13 @@ fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
     let Voter { name, address, .. } = voter;
     if let Some(stalled) = voter.stalled.filter(|stalled| *stalled > STALL_TIMEOUT) {
         let message = format!(
-            "controller {name} answers but has accepted no Raft log entry for {} s: it does not \
+            "controller {name} responds but has accepted no Raft log entry for {} s: it does not \
              count toward a majority",
             stalled.as_secs()
         );
         let hint = format!(
-            "check the log of hanode and the disk on {name}, and restart hanode there; if that does \
-             not help, replace the controller as docs/nodes.md describes"
+            "check `hactl logs {name}` and the disk on {name}, then run `systemctl restart \
+             quorate` there; if that does not help, replace the controller (see docs/nodes.md)"
         );
         findings.push(Diagnosis {
             node: Some(name.clone()),
@@ -105,23 +108,28 @@ fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
     let moved = voter.advertised.as_ref().filter(|advertised| *advertised != address);
     let hint = match moved {
         Some(advertised) => format!(
-            "{name} runs at {advertised}, but the leader contacts it at {address}: set the new \
-             address in [[controller]] on the other controllers and restart hanode there, one at a time"
+            "{name} runs at {advertised}, but the Raft leader contacts it at {address}: set the \
+             new address in [[controller]] on the other controllers and restart hanode there, \
+             one at a time"
         ),
         None => format!(
-            "see that hanode runs on {name}, and that the leader can reach it at {address}; if that \
-             address has changed, update [[controller]] on the other controllers"
+            "run `systemctl status quorate` on {name} and check that the Raft leader can reach \
+             it at {address}; if that address has changed, update [[controller]] on the other \
+             controllers"
         ),
     };
     let message = match (voter.since_last_response, voter.lag_entries) {
         (Some(elapsed), _) if elapsed > UNREACHABLE_TIMEOUT => {
-            format!("controller {} has not answered for {} s", voter.name, elapsed.as_secs())
+            format!("controller {} has been unreachable for {} s", voter.name, elapsed.as_secs())
         }
         (None, None) => {
-            format!("controller {} has not answered since the leader's election", voter.name)
+            format!(
+                "controller {} has been unreachable since the Raft leader was elected",
+                voter.name
+            )
         }
         (_, Some(lag)) if lag > MAX_LAG_ENTRIES => {
-            format!("controller {} is {lag} entries of the log behind", voter.name)
+            format!("controller {} is {lag} entries behind in the Raft log", voter.name)
         }
         _ => return,
     };

@@ -21,16 +21,17 @@ pub(super) fn failsafe(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         (Some(tenure), None) if input.state.members.len() > 1 => findings.push(Diagnosis::warning(
             CHECK,
             format!(
-                "failsafe is on, and epoch {} was granted without: without controllers {} stops",
+                "failsafe is enabled but not in effect on timeline {}: primary {} will stop if \
+                 the controllers are unreachable",
                 tenure.epoch, tenure.member
             ),
-            "it holds from the next epoch on: `hactl switchover`, or `hactl restart` of the primary, \
-             begins one",
+            "run `hactl switchover` or restart the primary: failsafe takes effect at the next \
+             promotion",
         )),
         (Some(tenure), None) => findings.push(Diagnosis::warning(
             CHECK,
-            format!("failsafe is on, and {} has no other member to ask", tenure.member),
-            "add members on other nodes, or switch it off: `hactl config set failsafe=false`",
+            format!("failsafe is enabled but has no effect: {} is the only member", tenure.member),
+            "add members on other nodes, or disable it with `hactl config set failsafe=false`",
         )),
         (None, None) => {}
     }
@@ -39,8 +40,9 @@ pub(super) fn failsafe(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     {
         findings.push(Diagnosis::warning(
             CHECK,
-            format!("failsafe is off, and still holds for epoch {}", tenure.epoch),
-            "`hactl switchover`, or `hactl restart` of the primary, begins an epoch without it",
+            format!("failsafe is disabled but still in effect on timeline {}", tenure.epoch),
+            "run `hactl switchover` or restart the primary: the change takes effect at the next \
+             promotion",
         ));
     }
 }
@@ -64,13 +66,14 @@ fn shared_hosts(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         findings.push(Diagnosis::warning(
             CHECK,
             format!(
-                "failsafe is on, and {} of {voters} controllers are on hosts of members ({}): where \
-                 their majority is lost a member is lost too, and then the primary stops",
+                "failsafe is enabled, but {} of {voters} controllers share a host with a member \
+                 ({}): losing a majority of the controllers also loses a member, so the primary \
+                 would still stop",
                 shared.len(),
                 shared.join(", ")
             ),
-            "move the controllers to hosts without members, or switch failsafe off: it makes \
-             takeovers slower",
+            "move the controllers to hosts without members, or run `hactl config set \
+             failsafe=false`, since failsafe slows down failovers",
         ));
     }
 }
@@ -80,19 +83,23 @@ fn shared_hosts(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
 fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>) {
     for peer in &tenure.peers {
         let Some(reason) = peer_problem(input, tenure, peer) else { continue };
-        let message = format!("without controllers {} stops: {peer} {reason}", tenure.member);
-        let hint = "see that hanode runs there, and that `node.listen` of its node is reached from \
-                    the primary's; or remove the member";
+        let message = format!(
+            "primary {} will stop if the controllers are unreachable: failsafe peer {peer} \
+             {reason}",
+            tenure.member
+        );
+        let hint = "run `systemctl status quorate` on its node and check that the primary's node can \
+             reach its node.listen address, or run `hactl member remove MEMBER`";
         findings.push(Diagnosis::warning(CHECK, message, hint).for_member(peer, input.state));
     }
-    let hint = "add a member; it is a peer from the next epoch on: `hactl switchover`, or \
-                `hactl restart` of the primary, begins one";
+    let hint = "add a member, then run `hactl switchover` or restart the primary: new members become \
+         failsafe peers at the next promotion";
     match tenure.peers.len() {
         // Possible in a state from before the removal of the last peer was rejected.
         0 => findings.push(Diagnosis::problem(
             CHECK,
             format!(
-                "no peer of epoch {} is left: if {} is lost nobody can take over",
+                "no failsafe peer is left on timeline {}: no failover is possible if {} fails",
                 tenure.epoch, tenure.member
             ),
             hint,
@@ -100,7 +107,8 @@ fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>
         1 => findings.push(Diagnosis::warning(
             CHECK,
             format!(
-                "{} has one peer: while both are lost nobody can take over, whoever joins",
+                "{} has only one failsafe peer: no failover is possible while both are down, \
+                 even to a new member",
                 tenure.member
             ),
             hint,
@@ -114,14 +122,15 @@ fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>
 fn peer_problem(input: &DoctorInput<'_>, tenure: &Tenure, peer: &MemberName) -> Option<String> {
     if input.state.members.get(peer).is_none_or(|m| m.agent_address.is_none()) {
         return Some(
-            "has not said where its agent listens (node.listen, node.advertise)".to_owned(),
+            "has not advertised its agent's address (node.listen, node.advertise)".to_owned(),
         );
     }
     match input.report_of(peer) {
-        None => Some("does not report".to_owned()),
-        Some(o) if o.report.promised > tenure.epoch => {
-            Some(format!("has promised epoch {} to the control plane", o.report.promised))
-        }
+        None => Some("is unreachable".to_owned()),
+        Some(o) if o.report.promised > tenure.epoch => Some(format!(
+            "has already stopped streaming for a failover to timeline {}",
+            o.report.promised
+        )),
         Some(_) => None,
     }
 }

@@ -30,8 +30,9 @@ fn standby_cluster_replay(
         let finding = match standby.member(name) {
             None => Diagnosis::problem(
                 check,
-                format!("{name} does not replay the primary cluster's WAL"),
-                "wait if it is restoring a base backup or starting; otherwise see hanode's log on its node",
+                format!("{name} is not replaying the primary cluster's WAL"),
+                "wait if it is restoring a base backup or starting; otherwise check `hactl logs \
+                 MEMBER`",
             ),
             Some(state) if state.lag_ms > STANDBY_LAG_MS_MAX => Diagnosis::problem(
                 check,
@@ -39,11 +40,12 @@ fn standby_cluster_replay(
                     "{name} is {} behind the primary cluster",
                     format_duration(Duration::from_millis(state.lag_ms))
                 ),
-                "check that the primary cluster runs and archives its WAL; wait if the member is catching up",
+                "check that the primary cluster is running and archiving WAL; wait if the member \
+                 is catching up",
             ),
             Some(state) if !state.serves_reads => Diagnosis::warning(
                 check,
-                format!("{name} serves no reads"),
+                format!("{name} is not serving reads"),
                 "fix the problem that it reports; if there is none, upgrade the primary cluster, which has not \
                  stored its configuration",
             ),
@@ -59,14 +61,14 @@ pub(super) fn reports(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             // The member has not had time to report to a newly elected leader.
             Reachability::Reporting | Reachability::Awaited => continue,
             Reachability::NeverReported => {
-                format!("{name} has not been heard of since the leader's election")
+                format!("{name} has been unreachable since the Raft leader was elected")
             }
             Reachability::Unreachable(age) => {
-                format!("{name} has been silent for {} s", age.as_secs())
+                format!("{name} has been unreachable for {} s", age.as_secs())
             }
         };
         let hint = format!(
-            "see that hanode runs on node {}, and that it reaches the controllers",
+            "run `systemctl status quorate` on {} and check that it can reach the controllers",
             member.node
         );
         findings.push(
@@ -82,7 +84,7 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
     }
     // Without a primary there is nothing to stream from. Another check reports that.
     let Some(primary) = input.primary() else { return };
-    let see_logs = "see PostgreSQL's log and hanode's on its node";
+    let see_logs = "check `hactl logs MEMBER`";
     let keeps_exiting =
         |o: &ReceivedReport| o.report.problems.iter().any(|text| text.starts_with(POSTGRES_EXITED));
     for name in input.state.members.keys().filter(|n| *n != primary) {
@@ -97,52 +99,54 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
             MemberCondition::Standby(_) => match input.live_status().stalled_for(name) {
                 Some(since) => (
                     format!(
-                        "{name} is connected to {primary}, and has confirmed nothing for {} s",
+                        "{name} is connected to {primary} but has acknowledged no WAL for {} s",
                         since.as_secs()
                     ),
-                    "see whether PostgreSQL's port can be reached between the two nodes, and whether \
-                     the disk of the standby hangs",
+                    "check that the PostgreSQL port is reachable between the two nodes, and that \
+                     the standby's disk is not stalled",
                 ),
-                None => (format!("{name} does not stream from {primary}"), see_logs),
+                None => (format!("{name} is not streaming from {primary}"), see_logs),
             },
             MemberCondition::Cloning { source, done_bytes, total_bytes } => {
                 let message = format!(
-                    "{name} is copied from {source}: {} of {} MiB",
+                    "{name} is being cloned from {source}: {} of {} MiB",
                     done_bytes >> 20,
                     total_bytes >> 20
                 );
-                let hint = "wait for the copy to end";
+                let hint = "wait for pg_basebackup to finish";
                 findings
                     .push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
                 continue;
             }
             MemberCondition::Rewinding => {
-                let hint = "wait for the rewind to end";
+                let hint = "wait for pg_rewind to finish";
                 let message = format!("{name} is being rewound");
                 findings
                     .push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
                 continue;
             }
             MemberCondition::Primary(view) => (
-                format!("{name} still runs as primary of epoch {}", view.epoch),
-                "wait a few seconds: it is being ended; see hanode's log there if that lasts",
+                format!("{name} is still running as primary on old timeline {}", view.epoch),
+                "wait a few seconds for it to be stopped; if this persists, check `hactl logs \
+                 MEMBER`",
             ),
             // In a crash loop, waiting for the start would not help.
             MemberCondition::Starting | MemberCondition::Down if keeps_exiting(observed) => (
-                format!("PostgreSQL of {name} ends whenever it is started"),
-                "mend the reason that the member gives; hanode starts it again",
+                format!("PostgreSQL on {name} exits every time it is started"),
+                "fix the error shown by `hactl logs MEMBER`; hanode restarts PostgreSQL \
+                 automatically",
             ),
             MemberCondition::Down | MemberCondition::Adoptable(_) => {
-                (format!("PostgreSQL of {name} does not run"), see_logs)
+                (format!("PostgreSQL on {name} is not running"), see_logs)
             }
             MemberCondition::Starting => (
-                format!("PostgreSQL of {name} starts or recovers"),
-                "wait; PostgreSQL's log shows how far a long recovery is",
+                format!("PostgreSQL on {name} is starting or in recovery"),
+                "wait; `hactl logs MEMBER` shows the progress of a long recovery",
             ),
             MemberCondition::Unknown
             | MemberCondition::Initialising
             | MemberCondition::BootstrapFailed { .. } => {
-                (format!("it is not known what {name} is doing"), see_logs)
+                (format!("the state of {name} is unknown"), see_logs)
             }
         };
         findings.push(Diagnosis::problem(check, message, hint).for_member(name, input.state));
@@ -155,9 +159,9 @@ pub(super) fn quorum_eligibility(input: &DoctorInput<'_>, findings: &mut Vec<Dia
         if let MemberCondition::Standby(view) = &observed.report.condition
             && !view.counts
         {
-            let message = format!("the data of {name} does not count for a takeover yet");
-            let hint = "wait: a copy or a rewind counts once it has caught up; if it does not stream, \
-                        see why";
+            let message = format!("{name} is not yet eligible for failover");
+            let hint = "wait: a re-cloned or rewound standby becomes eligible once it has caught up; if \
+                 it is not streaming, check `hactl logs MEMBER`";
             findings.push(
                 Diagnosis::warning("member.counts", message, hint).for_member(name, input.state),
             );
@@ -170,11 +174,11 @@ pub(super) fn fencing(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         let Some(observed) = input.report_of(name) else { continue };
         if observed.report.fencing == Fencing::BestEffort {
             let message = format!(
-                "nothing in the kernel ends the processes of {name} for certain: two primaries are \
-                 possible for a time"
+                "fencing on {name} is best-effort, not enforced by the kernel: two primaries are \
+                 possible for a short time (split brain)"
             );
-            let hint = "permit PID namespaces or delegate a control group (cgroup v2) to hanode, \
-                        and remove fencing = \"best-effort\"";
+            let hint = "allow PID namespaces or delegate a cgroup (v2) to hanode, and remove fencing = \
+                 \"best-effort\" from hanode.toml";
             findings.push(
                 Diagnosis::warning("member.fencing", message, hint).for_member(name, input.state),
             );
@@ -194,12 +198,13 @@ pub(super) fn clock(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         if member_ms > 0 && skew > CLOCK_SKEW_MS_MAX {
             let direction = if member_ms > leader_ms { "ahead of" } else { "behind" };
             let message = format!(
-                "the clock of the node of {name} is {}.{} s {direction} the leader's: histories and \
-                 logs do not fit together; leases do not depend on it",
+                "the clock on {name} is {}.{} s {direction} the Raft leader's: timestamps in \
+                 events and logs will not line up; leases are not affected",
                 skew / 1000,
                 skew % 1000 / 100
             );
-            let hint = "synchronise the clocks of all nodes, with chrony or another client of NTP";
+            let hint = "synchronize the clocks of all nodes with chrony or another NTP client; \
+                 `timedatectl` shows the status";
             findings.push(
                 Diagnosis::warning("member.clock", message, hint).for_member(name, input.state),
             );
@@ -217,15 +222,16 @@ pub(super) fn space(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             let (free, hint) = match space.scarce_inodes() {
                 Some(inodes) => (
                     format!("{} of {} inodes", inodes.free, inodes.total),
-                    "delete files that are not needed: `du --inodes -x` shows where they are",
+                    "delete unneeded files; `du --inodes -x` shows where they are",
                 ),
                 None => (
                     format!("{} MiB of {} MiB", free_bytes >> 20, total_bytes >> 20),
-                    "make room: `hactl aside` lists replaced data directories, and slots of \
-                     members that are away keep WAL",
+                    "free disk space: `hactl old-data` lists old data directories, and \
+                     replication slots of unreachable members retain WAL",
                 ),
             };
-            let message = format!("{free} are free on the file system of {location} of {name}");
+            let message =
+                format!("only {free} free on the file system that holds {location} of {name}");
             let finding = match space.level() {
                 SpaceLevel::Enough => continue,
                 SpaceLevel::Low => Diagnosis::warning("member.space", message, hint),
@@ -241,8 +247,9 @@ pub(super) fn configuration(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosi
         let Some(observed) = input.report_of(name) else { continue };
         let differs = |text: &&String| text.starts_with(CONFIGURATION_DIFFERS);
         for text in observed.report.problems.iter().filter(differs) {
-            let hint = "make the file of that node say what was agreed on, or change the \
-                        specification of the cluster; files are read for new clusters only";
+            let hint = "update hanode.toml on that node to match `hactl config show`, or change the \
+                 cluster with `hactl config edit`; the file's values apply only when a cluster \
+                 is created";
             let finding = Diagnosis::warning("member.configuration", bounded(text), hint);
             findings.push(finding.for_member(name, input.state));
         }
@@ -258,8 +265,10 @@ pub(super) fn problems(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             !text.starts_with(CONFIGURATION_DIFFERS) && !alarms.iter().any(|a| a.text == **text)
         };
         for text in observed.report.problems.iter().filter(other) {
-            let hint = remedy(text)
-                .unwrap_or("wait, hanode tries again; if it stays, see hanode's log on that node");
+            let hint = remedy(text).unwrap_or(
+                "hanode retries automatically; if the error persists, check `hactl logs \
+                     MEMBER`",
+            );
             let finding = Diagnosis::problem("member.problem", bounded(text), hint);
             findings.push(finding.for_member(name, input.state));
         }
@@ -267,8 +276,8 @@ pub(super) fn problems(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             (&observed.report.condition, input.state.phase == ClusterPhase::Running)
         {
             let message =
-                format!("{name} could not make the first data directory: {}", bounded(reason));
-            let hint = "mend the cause; hanode tries again";
+                format!("could not initialize the data directory on {name}: {}", bounded(reason));
+            let hint = "fix the error; hanode retries automatically";
             findings.push(
                 Diagnosis::problem("member.problem", message, hint).for_member(name, input.state),
             );

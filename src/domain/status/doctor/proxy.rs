@@ -71,8 +71,9 @@ pub fn proxies(input: &DoctorInput<'_>, names: &[&str]) -> Vec<Diagnosis> {
             "cluster.proxy-trust",
             format!(
                 "hba rule {number} ({}) {}, so that proxy's clients need no password if it has \
-                 enforce_hba = false, if it or the leader runs a version that does not enforce hba, \
-                 or if they connect over loopback to a proxy on a host without a member",
+                 enforce_hba = false, if it or the Raft leader runs a version that does not \
+                 enforce hba, or if they connect over loopback to a proxy on a host without a \
+                 member",
                 bounded(&rule.fields.join(" ")),
                 matched.join(" and "),
             ),

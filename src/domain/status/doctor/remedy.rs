@@ -1,26 +1,27 @@
 //! Hints for PostgreSQL errors, by SQLSTATE (PostgreSQL manual, appendix A).
 
 /// Advice for a database that approaches or has reached the wraparound stop.
-pub(super) const WRAPAROUND: &str = "on the primary, end what holds back freezing (see pg_prepared_xacts, backend_xmin in \
-    pg_stat_activity, and xmin and catalog_xmin in pg_replication_slots), then run VACUUM in that \
-    database; a failover does not help";
+pub(super) const WRAPAROUND: &str = "on the primary, remove what prevents freezing (see pg_prepared_xacts, backend_xmin in \
+     pg_stat_activity, and xmin and catalog_xmin in pg_replication_slots), then run VACUUM in \
+     that database; a failover does not help";
 
 /// Advice for errors of PostgreSQL's programs and the operating system, which have no SQLSTATE.
 fn tool_remedy(text: &str) -> Option<&'static str> {
     let is_copy = text.contains("pg_basebackup failed");
     Some(if text.contains("Read-only file system") {
-        "a file system of that node is read-only, usually after an I/O error: see the kernel log, \
-         repair and remount it, then restart hanode"
+        "a file system on that node is read-only, usually after an I/O error: check `dmesg`, \
+         repair and remount it, then run `systemctl restart quorate`"
     } else if text.contains("pg_controldata failed") {
-        "the data directory is damaged or partly deleted: replace it with `hactl reinit MEMBER`"
+        "the data directory is corrupt or partly deleted: re-clone it with `hactl reinit MEMBER`"
     } else if is_copy && text.contains("checksum") {
-        "the source of the copy has a damaged page: if it is the primary, switch over; then replace \
-         its data with `hactl reinit`"
+        "the clone's source has a corrupt page: if the source is the primary, run `hactl \
+         switchover`; then re-clone the source with `hactl reinit`"
     } else if is_copy && text.contains("Permission denied") {
-        "move that file out of the data directory, or give it to PostgreSQL's operating system user"
+        "move that file out of the data directory, or make PostgreSQL's operating system user \
+         its owner"
     } else if is_copy {
-        "fix the error that pg_basebackup reports; the copy is retried, and `hactl reinit MEMBER` \
-         retries it at once"
+        "fix the error that pg_basebackup reports; cloning is retried automatically, or \
+         immediately with `hactl reinit MEMBER`"
     } else {
         return None;
     })
@@ -38,28 +39,29 @@ pub fn remedy(text: &str) -> Option<&'static str> {
     let code: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
     Some(match code.as_str() {
         "28P01" => {
-            "the password of quorate's role was changed or has expired, and no data is lost: set it \
-             back with ALTER ROLE, or put the new one into the member's password file on every node \
-             and restart hanode"
+            "the password of Quorate's database role was changed or has expired (no data is \
+             lost): restore it with ALTER ROLE, or write the new one to the member's password \
+             file on every node and restart hanode"
         }
         "28000" => {
-            "quorate's role may not log in, and no data is lost: give it LOGIN back, and see which \
-             rule of pg_hba.conf refuses it"
+            "Quorate's database role cannot log in (no data is lost): restore LOGIN with ALTER \
+             ROLE, and check which pg_hba.conf rule rejects it"
         }
-        "42501" => "give the right back that the message names, with GRANT, to quorate's role",
+        "42501" => "GRANT the privilege named in the error to Quorate's database role",
         "54000" if text.contains("wraparound") => WRAPAROUND,
         "53100" => "free disk space on that node",
         "53200" => "free memory on that node, or lower work_mem and max_connections",
         "XX001" | "XX002" => {
-            "data on that member is damaged: if it is the primary, switch over; then replace its data with `hactl reinit`"
+            "that member's data is corrupt: if it is the primary, run `hactl switchover`; then \
+             re-clone it with `hactl reinit MEMBER`"
         }
-        "53300" => "end sessions that are idle, let clients use a pool, or raise max_connections",
+        "53300" => "terminate idle sessions, use connection pooling, or raise max_connections",
         "25006" => {
-            "something writes whenever a session begins, such as a login event trigger: disable it"
+            "disable whatever writes at the start of each session, such as a login event trigger"
         }
         "58P01" => {
-            "put the missing file back, or install the package that has it, or take the library out \
-             of the parameters that name it"
+            "restore the missing file, install the package that provides it, or remove the \
+             library from the parameters that load it"
         }
         _ => return None,
     })
@@ -85,7 +87,7 @@ mod tests {
             ("pg_controldata failed (exit status: 1): could not open file", "hactl reinit"),
             (
                 "pg_basebackup failed (exit status: 1): error: checksum error occurred",
-                "damaged page",
+                "corrupt page",
             ),
             ("pg_basebackup failed (exit status: 1): ./x: Permission denied", "move that file"),
             ("cannot write record.json: Read-only file system (os error 30)", "remount"),

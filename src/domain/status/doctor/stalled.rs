@@ -29,12 +29,12 @@ pub(super) fn sync_change(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>
     findings.push(Diagnosis::problem(
         "cluster.sync-change",
         format!(
-            "{} synchronous configurations have been in force for {seconds} s, the oldest is {}: \
-             commits wait for all of them",
+            "a change of synchronous standbys has not completed: {} configurations have been in \
+             effect for {seconds} s, the oldest is {}, and commits wait for all of them",
             input.state.syncs.len(),
             oldest.standby_names_setting()
         ),
-        "the primary has to confirm the newest with enough standbys: see which of them stream",
+        "check in `hactl status` that enough standbys of the new configuration are streaming",
     ));
 }
 
@@ -43,13 +43,16 @@ pub(super) fn sync_change(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>
 pub(super) fn primary_role(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let PrimaryStatus::Ended(member) = input.live_status().primary() else { return };
     let message = format!(
-        "no primary is open for writes: {member} holds epoch {}, and {}",
+        "no primary is accepting writes: {member} should be primary on timeline {}, but {}",
         input.state.epoch,
         input.live_status().describe_activity(member)
     );
     let hint = match input.state.paused {
-        Some(_) => "nobody takes over while the cluster is paused: `hactl resume` ends the pause",
-        None => "wait a few seconds; if it lasts, `hactl explain` says what is missing",
+        Some(_) => "run `hactl resume`: automatic failover is disabled while the cluster is paused",
+        None => {
+            "wait a few seconds; if this persists, run `hactl explain` to see what the failover \
+             is waiting for"
+        }
     };
     findings
         .push(Diagnosis::problem("member.leads", message, hint).for_member(member, input.state));
@@ -66,10 +69,11 @@ pub(super) fn spec_revision(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosi
         let applied = observed.report.settings.revision;
         if applied > 0 && applied < newest {
             let message = format!(
-                "{name} runs with revision {applied} of the specification; revision {newest} has been \
-                 in force for {seconds} s"
+                "{name} still uses revision {applied} of the cluster configuration; revision \
+                 {newest} was committed {seconds} s ago"
             );
-            let hint = "`hactl config show` says what keeps it; see hanode's log on its node";
+            let hint =
+                "run `hactl config show` and `hactl logs MEMBER` to see why it was not applied";
             findings.push(
                 Diagnosis::warning("member.specification", message, hint)
                     .for_member(name, input.state),

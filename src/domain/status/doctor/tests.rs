@@ -180,10 +180,12 @@ fn broken_invariants() {
 fn no_primary_is_open_for_writes() {
     let mut case = Fixture::healthy();
     case.state.tenure.as_mut().unwrap().stage = TenureStage::Promoted;
-    assert!(case.finding("cluster.primary").message.contains("on its way"));
+    assert!(case.finding("cluster.primary").message.contains("a is being promoted"));
     case.state.tenure.as_mut().unwrap().closed =
         Some(EpochClosure { reason: CloseReason::LeaseLost, at: WALL });
-    assert!(case.finding("cluster.primary").message.contains("epoch 2 of a is closed"));
+    assert!(
+        case.finding("cluster.primary").message.contains("a is no longer primary (timeline 2)")
+    );
     // Checks that need a primary report nothing in addition.
     assert!(case.passes("member.follows") && case.passes("cluster.candidates"));
     let empty = Bench::registered("a b", SynchronousMode::Quorum, 1);
@@ -275,10 +277,10 @@ fn reports_paused_cluster() {
     let at = WallMillis(WALL.0 - 7_200_000);
     case.state.paused = Some(ClusterPause { by: "ada@ops".into(), at, until: None });
     let finding = case.finding("cluster.paused");
-    assert_eq!(finding.message, "paused by ada@ops 120 min ago: nothing is failed over");
+    assert_eq!(finding.message, "paused by ada@ops 120 min ago: automatic failover is disabled");
     let until = Some(WallMillis(WALL.0 + 90_000));
     case.state.paused = Some(ClusterPause { by: "ada@ops".into(), at, until });
-    assert!(case.finding("cluster.paused").message.contains(", for 2 min more"));
+    assert!(case.finding("cluster.paused").message.contains(", for another 2 min"));
 }
 
 #[test]
@@ -324,6 +326,38 @@ fn reports_too_few_failover_candidates() {
     let mut two = Fixture::healthy();
     two.state.members.remove(&m("c"));
     assert!(two.passes("cluster.candidates"), "one of one is all that can be");
+}
+
+#[test]
+fn candidate_hint_names_the_cause() {
+    let hint = |change: fn(&mut Fixture)| {
+        let mut case = Fixture::healthy();
+        change(&mut case);
+        case.finding("cluster.candidates").hint
+    };
+    assert_eq!(
+        hint(|case| case.receive_at("b", standby("b", 2, 500), at_ms(NOW_MS - 9_000))),
+        "start node node-b (`systemctl start quorate`)"
+    );
+    assert_eq!(
+        hint(|case| case.edit_report("b", |r| r.disks = disks(1))),
+        "free disk space on node-b"
+    );
+    assert_eq!(
+        hint(|case| case.state.members.get_mut(&m("b")).unwrap().tags.nofailover = true),
+        "remove the nofailover tag from b"
+    );
+    assert_eq!(
+        hint(|case| case.receive("b", report("b", MemberCondition::Down))),
+        "run `hactl logs b` to see why b is not streaming"
+    );
+}
+
+#[test]
+fn hints_name_the_member() {
+    let mut case = Fixture::healthy();
+    case.receive("b", report("b", MemberCondition::Down));
+    assert_eq!(case.finding("member.follows").hint, "check `hactl logs b`");
 }
 
 #[test]
@@ -373,24 +407,28 @@ fn reports_version_mismatch() {
 fn reports_unreachable_members() {
     let mut case = Fixture::healthy();
     case.receive_at("b", standby("b", 2, 500), at_ms(NOW_MS - 9_000));
-    assert!(case.finding("member.reports").message.contains("b has been silent for 9 s"));
+    assert!(case.finding("member.reports").message.contains("b has been unreachable for 9 s"));
     case.observations.members.remove(&m("b"));
-    assert!(case.finding("member.reports").message.contains("has not been heard of"));
+    assert!(
+        case.finding("member.reports")
+            .message
+            .contains("unreachable since the Raft leader was elected")
+    );
     assert!(case.passes("member.follows"), "what it does is not known");
 }
 
 #[test]
 fn reports_members_that_do_not_stream() {
     let cases = [
-        (MemberCondition::Down, "does not run", Severity::Problem),
-        (MemberCondition::Starting, "starts or recovers", Severity::Problem),
+        (MemberCondition::Down, "is not running", Severity::Problem),
+        (MemberCondition::Starting, "is starting or in recovery", Severity::Problem),
         (MemberCondition::Rewinding, "is being rewound", Severity::Warning),
         (
             MemberCondition::Cloning { source: m("a"), done_bytes: 1 << 20, total_bytes: 2 << 20 },
-            "is copied from a: 1 of 2 MiB",
+            "is being cloned from a: 1 of 2 MiB",
             Severity::Warning,
         ),
-        (MemberCondition::Unknown, "it is not known", Severity::Problem),
+        (MemberCondition::Unknown, "the state of b is unknown", Severity::Problem),
     ];
     for (condition, part, severity) in cases {
         let mut case = Fixture::healthy();
@@ -400,9 +438,13 @@ fn reports_members_that_do_not_stream() {
     }
     let mut case = Fixture::healthy();
     case.receive("b", standby("b", 1, 500));
-    assert!(case.finding("member.follows").message.contains("does not stream"));
+    assert!(case.finding("member.follows").message.contains("is not streaming"));
     case.receive("b", primary("b", 1, "", None));
-    assert!(case.finding("member.follows").message.contains("still runs as primary of epoch 1"));
+    assert!(
+        case.finding("member.follows")
+            .message
+            .contains("still running as primary on old timeline 1")
+    );
 }
 
 #[test]
@@ -428,7 +470,7 @@ fn reports_best_effort_fencing() {
 fn reports_clock_skew() {
     let mut case = Fixture::healthy();
     case.edit_report("b", |r| r.about.wall = WallMillis(WALL.0 + 2_500));
-    assert!(case.finding("member.clock").message.contains("2.5 s ahead of the leader's"));
+    assert!(case.finding("member.clock").message.contains("2.5 s ahead of the Raft leader's"));
     case.edit_report("b", |r| r.about.wall = WallMillis(WALL.0 - 60_000));
     assert!(case.finding("member.clock").message.contains("60.0 s behind"));
     case.edit_report("b", |r| r.about.wall = WallMillis(WALL.0 + 1_500));
@@ -504,7 +546,11 @@ fn reports_ineffective_failsafe() {
         member.agent_address = Some(format!("{}:7400", member.node));
     }
     case.state.spec.failsafe = true;
-    assert!(case.finding(check).message.contains("granted without"), "{:?}", case.findings());
+    assert!(
+        case.finding(check).message.contains("not in effect on timeline 2"),
+        "{:?}",
+        case.findings()
+    );
     let tenure = case.state.tenure.as_mut().unwrap();
     tenure.failsafe = true;
     tenure.peers = [m("b"), m("c")].into();
@@ -522,23 +568,23 @@ fn reports_ineffective_failsafe() {
 
     case.state.members.get_mut(&m("b")).unwrap().agent_address = None;
     let finding = case.finding(check);
-    assert!(finding.message.contains("where its agent listens"), "{finding}");
+    assert!(finding.message.contains("its agent's address"), "{finding}");
     assert_eq!(finding.member, Some(m("b")));
     case.state.members.get_mut(&m("b")).unwrap().agent_address = Some("b:7400".to_owned());
     case.edit_report("b", |r| r.promised = Epoch(3));
-    assert!(case.finding(check).message.contains("has promised epoch 3"));
+    assert!(case.finding(check).message.contains("for a failover to timeline 3"));
     case.observations.members.remove(&m("b"));
-    assert!(case.finding(check).message.contains("does not report"));
+    assert!(case.finding(check).message.contains("peer b is unreachable"));
 
     let mut case = Fixture { observations: Fixture::healthy().observations, ..case };
     case.state.tenure.as_mut().unwrap().peers = [m("c")].into();
-    assert!(case.finding(check).message.contains("one peer"));
+    assert!(case.finding(check).message.contains("only one failsafe peer"));
     case.state.tenure.as_mut().unwrap().peers.clear();
     assert_eq!(case.finding(check).severity, Severity::Problem);
 
     case.state.tenure.as_mut().unwrap().peers = [m("b"), m("c")].into();
     case.state.spec.failsafe = false;
-    assert!(case.finding(check).message.contains("still holds"));
+    assert!(case.finding(check).message.contains("still in effect"));
 }
 
 fn voters(hosts: &str) -> Vec<Voter> {
@@ -564,7 +610,7 @@ fn reports_even_or_colocated_controllers() {
     assert!(
         check_controllers(&voters("w x y z"))[0]
             .message
-            .contains("the loss of 1 of them, as 3 would")
+            .contains("4 voters tolerate 1 failure, the same as 3")
     );
     for check in ["control-plane.voters", "control-plane.hosts", "control-plane.follows"] {
         assert!(CHECK_NAMES.contains(&check));
@@ -580,7 +626,7 @@ fn reports_unreachable_or_lagging_controllers() {
     };
     let ms = |ms| Some(Duration::from_millis(ms));
     assert_eq!(with(ms(4_000), Some(900)), []);
-    assert!(with(ms(7_000), Some(0))[0].message.contains("n3 has not answered for 7 s"));
+    assert!(with(ms(7_000), Some(0))[0].message.contains("n3 has been unreachable for 7 s"));
     assert!(with(ms(0), Some(2_000))[0].message.contains("2000 entries"));
     let never = with(None, None);
     assert_eq!(never[0].node.as_deref(), Some("n3"));
@@ -593,7 +639,7 @@ fn reports_unreachable_or_lagging_controllers() {
     assert!(
         check_controllers(&moved)[0]
             .hint
-            .contains("n3 runs at w:7400, but the leader contacts it at z:7400")
+            .contains("n3 runs at w:7400, but the Raft leader contacts it at z:7400")
     );
 
     let mut stalled = voters("x y z");
@@ -603,7 +649,7 @@ fn reports_unreachable_or_lagging_controllers() {
     assert!(
         check_controllers(&stalled)[0]
             .message
-            .contains("n2 answers but has accepted no Raft log entry")
+            .contains("n2 responds but has accepted no Raft log entry")
     );
 }
 
@@ -638,7 +684,7 @@ fn standby_cluster_is_healthy_while_members_replay() {
     follow(&mut case, "b", 900_000, 0);
     assert!(case.finding("member.follows").message.contains("b is 15 min behind"));
     follow(&mut case, "b", 0, 60_000);
-    assert!(case.finding("member.follows").message.contains("b does not replay"));
+    assert!(case.finding("member.follows").message.contains("b is not replaying"));
 }
 
 #[test]
@@ -656,7 +702,7 @@ fn reports_unrestorable_backups() {
     let key = case(2, Some(false)).finding("cluster.backup-key");
     assert!(key.severity == Severity::Warning && key.hint.contains("`hactl backup key`"));
     let late = case(600, None).finding("cluster.backups");
-    assert!(late.message.contains("in the last 10 min"), "{late}");
+    assert!(late.message.contains("from the last 10 min"), "{late}");
     let mut none = case(2, None);
     none.edit_report("a", |r| r.backups.as_mut().unwrap().from = None);
     assert!(none.finding("cluster.backups").message.contains("nothing can be restored"));

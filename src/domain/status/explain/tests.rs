@@ -71,7 +71,7 @@ fn login_failure_is_shown_with_hint() {
     leader.receive("b", refused);
     let output = render(&reasons(&bench, &mut leader));
     assert!(!output.contains("--accept-data-loss"), "{output}");
-    assert!(output.contains("nothing is lost") && output.contains("ALTER ROLE"), "{output}");
+    assert!(output.contains("no data is lost yet") && output.contains("ALTER ROLE"), "{output}");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn crash_loop_suggests_fix_not_data_loss() {
     looping.problems.push(error.to_owned());
     leader.receive("b", looping);
     let output = render(&reasons(&bench, &mut leader));
-    assert!(output.contains("mend what is named") && output.contains("\"/x\""), "{output}");
+    assert!(output.contains("fix the reported error") && output.contains("\"/x\""), "{output}");
     assert!(!output.contains("--accept-data-loss"), "{output}");
 }
 
@@ -93,7 +93,7 @@ fn data_loss_is_described_when_all_missing_members_are_unreachable() {
     let output = render(&reasons(&bench, &mut leader));
     assert!(output.contains("start a on node node-a and b on node node-b"), "{output}");
     assert!(
-        output.contains("--accept-data-loss`, which gives up every commit after 0/180"),
+        output.contains("--accept-data-loss`, which discards every commit after LSN 0/180"),
         "{output}"
     );
 }
@@ -116,7 +116,7 @@ fn cluster_is_settled_unless_commits_wait() {
     leader.receive("b", replaying_standby("b")).receive("c", replaying_standby("c"));
     let output = render(&reasons(&bench, &mut leader));
     assert!(output.contains("sync.write-quorum: commits wait"), "{output}");
-    assert!(output.contains("member.follows: b does not stream from a"), "{output}");
+    assert!(output.contains("member.follows: b is not streaming from a"), "{output}");
     assert!(!output.contains("settled"), "{output}");
 }
 
@@ -127,6 +127,6 @@ fn new_leader_lists_members_yet_to_report() {
     leader.plan(&bench);
     leader.advance_ms(200);
     let output = render(&reasons(&bench, &mut leader));
-    assert!(output.contains("elected 200 ms ago, and has not heard from b yet []"), "{output}");
-    assert!(!output.contains("see that hanode runs"), "{output}");
+    assert!(output.contains("elected 200 ms ago, and b has not reported yet []"), "{output}");
+    assert!(!output.contains("systemctl status quorate"), "{output}");
 }

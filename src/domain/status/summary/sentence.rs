@@ -1,8 +1,9 @@
-//! Builds the summary sentence of a cluster and rates its urgency.
+//! Builds the headline of a cluster, in the form "State: details", and rates its urgency.
 
 use std::time::Duration;
 
 use quorate_types::MemberName;
+use quorate_types::plural::counted;
 
 use super::fault_tolerance::losses_survived;
 use super::{ClusterSummary, Urgency, recent_failovers};
@@ -35,13 +36,11 @@ pub fn summarize_without_leader(state: &ClusterState) -> ClusterSummary {
     match (&state.phase, state.active_primary()) {
         (ClusterPhase::Running, Some(primary)) => ClusterSummary::new(
             Urgency::Unknown,
-            format!(
-                "No controller leads, so nobody knows how it is; {primary} was the last primary"
-            ),
+            format!("Unknown: no Raft leader; the last known primary is {primary}"),
         ),
         (ClusterPhase::Running, None) => ClusterSummary::new(
             Urgency::Stopped,
-            "No primary, and no controller leads that could grant one",
+            "No primary: a failover needs a Raft leader, and there is none",
         ),
         _ => summarize_phase(state),
     }
@@ -51,13 +50,33 @@ pub fn summarize_without_leader(state: &ClusterState) -> ClusterSummary {
 /// problem.
 fn summarize_standby_cluster(input: &DoctorInput<'_>) -> Option<ClusterSummary> {
     let standby = StandbyCluster::from_status(&input.live_status())?;
-    let has_problem = doctor::cluster(input).iter().any(|d| d.severity == Severity::Problem);
     let urgency = match standby.source.is_empty() || standby.following.is_empty() {
         true => Urgency::Stopped,
-        false if has_problem => Urgency::Degraded,
-        false => Urgency::Healthy,
+        false if problem_count(input) > 0 => Urgency::Degraded,
+        false => health(input),
     };
-    Some(ClusterSummary::new(urgency, format!("A {}", standby.summary())))
+    Some(labeled(urgency, &standby.summary()))
+}
+
+/// Rates a cluster that has no problem. A pause disables failover, so it counts as degraded.
+fn health(input: &DoctorInput<'_>) -> Urgency {
+    if input.state.paused.is_some() { Urgency::Degraded } else { Urgency::Healthy }
+}
+
+fn problem_count(input: &DoctorInput<'_>) -> usize {
+    doctor::cluster(input).iter().filter(|d| d.severity == Severity::Problem).count()
+}
+
+/// Builds a headline that begins with the name of its urgency.
+fn labeled(urgency: Urgency, details: &str) -> ClusterSummary {
+    let label = match urgency {
+        Urgency::Healthy => "Healthy",
+        Urgency::Degraded => "Degraded",
+        Urgency::Changing => "Changing",
+        Urgency::Unknown => "Unknown",
+        Urgency::Stopped => "Stopped",
+    };
+    ClusterSummary::new(urgency, format!("{label}: {details}"))
 }
 
 /// Summarizes a cluster that has no data yet.
@@ -65,17 +84,20 @@ fn summarize_phase(state: &ClusterState) -> ClusterSummary {
     match &state.phase {
         ClusterPhase::AwaitingMembers => {
             let names = MemberName::list(&state.spec.bootstrap_members);
-            let text = format!("No data yet: waiting for {names}");
+            let text = format!("Not initialized: waiting for {names}");
             ClusterSummary::new(Urgency::Stopped, text)
         }
         ClusterPhase::Bootstrapping { member } => ClusterSummary::new(
             Urgency::Changing,
-            format!("{member} makes the first data directory"),
+            format!("Initializing: creating the data directory on {member}"),
         ),
-        ClusterPhase::Adopting { member, .. } => {
-            ClusterSummary::new(Urgency::Changing, format!("The data of {member} is taken over"))
+        ClusterPhase::Adopting { member, .. } => ClusterSummary::new(
+            Urgency::Changing,
+            format!("Initializing: adopting the data directory of {member}"),
+        ),
+        ClusterPhase::Running => {
+            ClusterSummary::new(Urgency::Stopped, "No primary yet: waiting for the first promotion")
         }
-        ClusterPhase::Running => ClusterSummary::new(Urgency::Stopped, "Nobody has led it yet"),
     }
 }
 
@@ -85,11 +107,14 @@ fn summarize_running(input: &DoctorInput<'_>, findings: &[Finding]) -> ClusterSu
         PrimaryStatus::Open(member) => summarize_writable(input, member),
         PrimaryStatus::RenewalOverdue(member, lease_age) => ClusterSummary::new(
             Urgency::Changing,
-            format!("{member} has not renewed its lease for {}", format_duration(lease_age)),
+            format!(
+                "Primary not responding: {member} has not renewed its lease for {}",
+                format_duration(lease_age)
+            ),
         ),
         PrimaryStatus::LeaseExpired(member, lease_age) => ClusterSummary::new(
             Urgency::Stopped,
-            format!("No primary: {member} has been silent for {}", format_duration(lease_age)),
+            format!("No primary: {member} has been unreachable for {}", format_duration(lease_age)),
         ),
         PrimaryStatus::Ended(member) => ClusterSummary::new(
             Urgency::Changing,
@@ -97,7 +122,10 @@ fn summarize_running(input: &DoctorInput<'_>, findings: &[Finding]) -> ClusterSu
         ),
         PrimaryStatus::None => match &input.state.tenure {
             Some(tenure) => summarize_failover(input, tenure, findings),
-            None => ClusterSummary::new(Urgency::Stopped, "Nobody has led it yet"),
+            None => ClusterSummary::new(
+                Urgency::Stopped,
+                "No primary yet: waiting for the first promotion",
+            ),
         },
     }
 }
@@ -122,7 +150,7 @@ fn summarize_failover(
     let member = &tenure.member;
     let step = match (&tenure.closed, tenure.stage) {
         (None, TenureStage::Granted) => format!("{member} is being promoted"),
-        (None, _) => format!("{member} opens as soon as its standbys follow"),
+        (None, _) => format!("{member} is promoted and waiting for a synchronous standby"),
         (Some(_), _) => next_step(input, tenure, findings),
     };
     ClusterSummary::new(urgency, format!("{head}: {step}"))
@@ -140,7 +168,7 @@ fn next_step(input: &DoctorInput<'_>, tenure: &Tenure, findings: &[Finding]) -> 
     match findings.iter().find_map(awaited_lease) {
         Some((member, planned)) if !tenure.stopped => {
             let wait = if wait.is_zero() { planned } else { wait.min(planned) };
-            return format!("the old lease of {member} ends in {}", format_duration(wait));
+            return format!("the lease of {member} expires in {}", format_duration(wait));
         }
         _ => {}
     }
@@ -158,10 +186,10 @@ fn next_step(input: &DoctorInput<'_>, tenure: &Tenure, findings: &[Finding]) -> 
         )
     });
     match stuck {
-        Some(Finding::Paused { .. }) => "nothing takes over by itself".to_owned(),
+        Some(Finding::Paused { .. }) => "automatic failover is disabled".to_owned(),
         Some(Finding::AwaitingCandidates { refusal, .. }) => refusal.to_string(),
         Some(finding) => finding.to_string(),
-        None => "the next one is being chosen".to_owned(),
+        None => "selecting a candidate".to_owned(),
     }
 }
 
@@ -169,61 +197,45 @@ fn summarize_writable(input: &DoctorInput<'_>, member: &MemberName) -> ClusterSu
     let present = input.live_status();
     // Standbys reconnect briefly at every change of the synchronous configuration.
     if present.commit_wait_alarm(member, DISCONNECT_GRACE).is_some() {
-        let text = format!("{member} is primary, and commits wait for a standby");
+        let text = format!(
+            "Writes blocked: {member} is primary, but commits are waiting for a synchronous \
+             standby"
+        );
         return ClusterSummary::new(Urgency::Stopped, text);
     }
     let handover = input.state.operation.as_ref().and_then(|o| o.kind.handover_target());
     if let Some(to) = handover {
         let text = match to == member {
-            true => format!("{member} is being restarted"),
-            false => format!("{member} hands over to {to}"),
+            true => format!("Restarting: primary {member} is being restarted"),
+            false => format!("Switchover: from {member} to {to}"),
         };
         return ClusterSummary::new(Urgency::Changing, text);
     }
-    let losses = losses_survived(input);
-    let has_problem = || doctor::cluster(input).iter().any(|d| d.severity == Severity::Problem);
-    let urgency = if losses == 0 || has_problem() { Urgency::Degraded } else { Urgency::Healthy };
-    let survives = match losses {
-        0 if input.state.members.len() == 1 => "there is no second member".to_owned(),
-        0 => "one more loss may stop it".to_owned(),
-        1 => "survives the loss of one node".to_owned(),
-        n => format!("survives the loss of {} nodes", number_word(n)),
-    };
-    let standbys =
-        describe_sync_standbys(input, member).map(|text| format!("{text}; ")).unwrap_or_default();
-    ClusterSummary::new(urgency, format!("{member} takes writes; {standbys}{survives}"))
-}
+    let (losses, problems) = (losses_survived(input), problem_count(input));
+    let urgency = if losses == 0 || problems > 0 { Urgency::Degraded } else { health(input) };
+    let standbys = input.state.members.keys().filter(|name| *name != member);
+    let total = standbys.clone().count();
+    let streaming = standbys.filter(|name| present.is_streaming_or_reconnecting(name)).count();
 
-/// Describes the standbys that acknowledge commits; `None` if no member could.
-fn describe_sync_standbys(input: &DoctorInput<'_>, primary: &MemberName) -> Option<String> {
-    let others = input
-        .state
-        .members
-        .iter()
-        .filter(|(name, m)| *name != primary && m.may_acknowledge(primary));
-    let all = others.count();
-    let sync = input.state.current_sync().filter(|sync| sync.w > 0);
-    let Some(sync) = sync else {
-        return (all > 0).then(|| "commits wait for no standby".to_owned());
-    };
-    let present = input.live_status();
-    let streaming = sync.members.iter().filter(|m| present.is_streaming_or_reconnecting(m)).count();
-    Some(match (streaming, all.max(streaming)) {
-        (0, _) => "no standby confirms now".to_owned(),
-        (1, 1) => "its standby confirms".to_owned(),
-        (2, 2) => "both standbys confirm".to_owned(),
-        (streaming, all) if streaming == all => {
-            format!("all {} standbys confirm", number_word(all))
+    let mut details = vec![format!("{member} is primary")];
+    if total == 0 {
+        details.push("no standbys".to_owned());
+    } else {
+        let is_synchronous = input.state.current_sync().is_some_and(|sync| sync.w > 0);
+        let mode = if is_synchronous { "" } else { " asynchronously" };
+        details.push(format!("{streaming} of {} streaming{mode}", counted(total, "standby")));
+    }
+    if losses > 0 {
+        details.push(format!("tolerates {}", counted(losses, "node failure")));
+    }
+    // A missing standby explains the rating. Otherwise the headline has to give the reason.
+    if total > 0 && streaming == total {
+        if losses == 0 {
+            details.push("a node failure may stop writes".to_owned());
         }
-        (1, all) => format!("one of {} standbys confirms", number_word(all)),
-        (streaming, all) => {
-            format!("{} of {} standbys confirm", number_word(streaming), number_word(all))
+        if problems > 0 {
+            details.push(counted(problems, "problem"));
         }
-    })
-}
-
-fn number_word(n: usize) -> String {
-    const WORDS: [&str; 10] =
-        ["no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"];
-    WORDS.get(n).map_or_else(|| n.to_string(), |word| (*word).to_owned())
+    }
+    labeled(urgency, &details.join(", "))
 }

@@ -88,12 +88,24 @@ fn expected(sentence: &str, urgency: Urgency) -> (String, Urgency) {
 
 #[test]
 fn healthy_summary_states_fault_tolerance() {
-    let three = "a takes writes; both standbys confirm; survives the loss of one node";
+    let three = "Healthy: a is primary, 2 of 2 standbys streaming, tolerates 1 node failure";
     assert_eq!(Fixture::new("a b c", 1).summary(&[]), expected(three, Urgency::Healthy));
-    let five = "a takes writes; all four standbys confirm; survives the loss of two nodes";
+    let five = "Healthy: a is primary, 4 of 4 standbys streaming, tolerates 2 node failures";
     assert_eq!(Fixture::new("a b c d e", 2).summary(&[]), expected(five, Urgency::Healthy));
-    let one = "a takes writes; there is no second member";
+    let one = "Degraded: a is primary, no standbys";
     assert_eq!(Fixture::new("a", 0).summary(&[]), expected(one, Urgency::Degraded));
+}
+
+#[test]
+fn degraded_summary_gives_a_reason_while_all_standbys_stream() {
+    let two = "Degraded: a is primary, 1 of 1 standby streaming, a node failure may stop writes";
+    assert_eq!(Fixture::new("a b", 1).summary(&[]), expected(two, Urgency::Degraded));
+    let mut case = Fixture::new("a b c", 1);
+    let mut broken = standby("b", 2, 500);
+    broken.problems.push("it is broken".to_owned());
+    case.receive("b", broken);
+    let (sentence, _) = case.summary(&[]);
+    assert!(sentence.starts_with("Degraded: ") && sentence.ends_with(", 1 problem"), "{sentence}");
 }
 
 #[test]
@@ -101,19 +113,23 @@ fn summary_reports_lost_standbys_and_pause() {
     let mut case = Fixture::new("a b c", 1);
     case.lose_node("c");
     case.receive("a", primary("a", 2, "b", None));
-    let one = "a takes writes; one of two standbys confirms; one more loss may stop it";
+    let one = "Degraded: a is primary, 1 of 2 standbys streaming";
     assert_eq!(case.summary(&[]), expected(one, Urgency::Degraded));
     case.lose_node("b");
     case.receive("a", primary("a", 2, "", None));
     assert_eq!(
         case.summary(&[]),
-        expected("a is primary, and commits wait for a standby", Urgency::Stopped)
+        expected(
+            "Writes blocked: a is primary, but commits are waiting for a synchronous standby",
+            Urgency::Stopped
+        )
     );
     let mut case = Fixture::new("a b c", 1);
     let (by, at) = ("ann".to_owned(), WALL);
     case.state.paused = Some(ClusterPause { by, at, until: None });
     let (sentence, urgency) = case.summary(&[]);
     assert!(sentence.ends_with("; paused by ann") && urgency == Urgency::Degraded, "{sentence}");
+    assert!(sentence.starts_with("Degraded: a is primary"), "{sentence}");
 }
 
 #[test]
@@ -141,9 +157,9 @@ fn summary_tracks_failover_phases() {
     let left = LeaseTiming::default().failover_wait() - Duration::from_millis(2300);
     let runs = [Finding::AwaitingExpiry { member: m("a"), remaining: left }];
     let lease =
-        format!("No primary for 0.1 s: the old lease of a ends in {:.1} s", left.as_secs_f64());
+        format!("No primary for 0.1 s: the lease of a expires in {:.1} s", left.as_secs_f64());
     assert_eq!(summary_at(&mut case, &bench, 100, &runs), expected(&lease, Urgency::Changing));
-    let chosen = "No primary for 0.5 s: the next one is being chosen";
+    let chosen = "No primary for 0.5 s: selecting a candidate";
     assert_eq!(summary_at(&mut case, &bench, 500, &[]), expected(chosen, Urgency::Changing));
     assert_eq!(summary_at(&mut case, &bench, 60_000, &[]).1, Urgency::Stopped);
 
@@ -168,7 +184,10 @@ fn summary_tracks_failover_phases() {
 #[test]
 fn summary_without_data_or_leader() {
     let empty = Bench::registered("a b", SynchronousMode::Quorum, 1);
-    assert_eq!(summarize_without_leader(empty.state()).sentence, "No data yet: waiting for a, b");
+    assert_eq!(
+        summarize_without_leader(empty.state()).sentence,
+        "Not initialized: waiting for a, b"
+    );
     assert_eq!(recent_failovers(empty.state()), []);
     let mut bench = Bench::active("a b c", 1);
     assert_eq!(summarize_without_leader(bench.state()).urgency, Urgency::Unknown);

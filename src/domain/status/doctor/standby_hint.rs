@@ -1,0 +1,63 @@
+//! Hints for findings about too few usable standbys, chosen from what is wrong with each one.
+
+use quorate_types::MemberName;
+use quorate_types::disk_space::SpaceLevel;
+
+use super::DoctorInput;
+use crate::state::Member;
+use crate::state::observation::MemberCondition;
+
+/// Returns the hint for a cluster with too few failover candidates.
+pub(super) fn for_failover(input: &DoctorInput<'_>, primary: &MemberName) -> String {
+    each_standby(input, primary, |name, member| {
+        if !member.is_promotable() {
+            let tag = if member.tags.nofailover { "nofailover" } else { "delay_ms" };
+            return Some(format!("remove the {tag} tag from {name}"));
+        }
+        let level = input.report_of(name).map(|observed| observed.report.disks.level());
+        if level == Some(SpaceLevel::Critical) {
+            return Some(format!("free disk space on {}", member.node));
+        }
+        replication_hint(input, name, member)
+    })
+}
+
+/// Returns the hint for a cluster with too few synchronous standbys.
+pub(super) fn for_write_quorum(input: &DoctorInput<'_>, primary: &MemberName) -> String {
+    each_standby(input, primary, |name, member| match member.may_acknowledge(primary) {
+        true => replication_hint(input, name, member),
+        false => Some(format!(
+            "remove the nosync, nofailover, delay_ms or replicatefrom tag from {name}"
+        )),
+    })
+}
+
+/// Joins the hints of all standbys. If nothing is wrong with any of them, there are too few.
+fn each_standby(
+    input: &DoctorInput<'_>,
+    primary: &MemberName,
+    hint: impl Fn(&MemberName, &Member) -> Option<String>,
+) -> String {
+    let standbys = input.state.members.iter().filter(|(name, _)| *name != primary);
+    let hints: Vec<String> = standbys.filter_map(|(name, member)| hint(name, member)).collect();
+    if hints.is_empty() {
+        return "check `hactl explain`, or add a standby (see docs/nodes.md)".to_owned();
+    }
+    hints.join("; ")
+}
+
+/// Returns what to do about a standby that is unreachable, not streaming or still catching up.
+fn replication_hint(input: &DoctorInput<'_>, name: &MemberName, member: &Member) -> Option<String> {
+    let Some(observed) = input.report_of(name) else {
+        return Some(format!("start node {} (`systemctl start quorate`)", member.node));
+    };
+    let streaming = input.live_status().is_streaming_or_reconnecting(name);
+    match &observed.report.condition {
+        MemberCondition::Standby(view) if streaming && view.counts => None,
+        MemberCondition::Standby(_) if streaming => Some(format!("wait for {name} to catch up")),
+        MemberCondition::Cloning { .. } | MemberCondition::Rewinding => {
+            Some(format!("wait for {name} to catch up"))
+        }
+        _ => Some(format!("run `hactl logs {name}` to see why {name} is not streaming")),
+    }
+}
