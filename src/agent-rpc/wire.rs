@@ -67,7 +67,7 @@ pub trait Transport: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
     /// The RPC timed out. The request may or may not have been executed.
-    #[error("no answer in time")]
+    #[error("timed out")]
     TimedOut,
     /// The node is unreachable or closed the connection.
     #[error("unreachable: {0}")]
@@ -82,18 +82,18 @@ pub enum TransportError {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum RpcError {
-    #[error("not the leader")]
+    #[error("not the Raft leader")]
     NotLeader {
         /// Address of the control plane leader, if known.
         leader: Option<String>,
     },
     /// The leader could not confirm its leadership or commit in time.
-    #[error("the control plane cannot answer now: {why}")]
+    #[error("the control plane is unavailable: {why}")]
     Unavailable { why: String },
     /// The controller and the caller belong to different generations of the control plane.
     #[error(
-        "rule generation.current: generation {own} of the control plane counts here, and the call is \
-         of generation {got}"
+        "rule generation.current: this node is at control plane generation {own}, but the \
+         request is from generation {got}"
     )]
     Generation {
         /// Highest control plane generation known to the controller.
@@ -317,7 +317,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, TransportError> {
 
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TransportError> {
     if bytes.len() > MESSAGE_BYTES_MAX {
-        return Err(TransportError::Malformed(format!("{} bytes are too many", bytes.len())));
+        return Err(TransportError::Malformed(format!("message too large: {} bytes", bytes.len())));
     }
     serde_json::from_slice(bytes).map_err(|e| TransportError::Malformed(e.to_string()))
 }

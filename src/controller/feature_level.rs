@@ -57,8 +57,8 @@ impl LevelRaiser {
             Ok(to) if to > level && raft.group().map(|(_, now)| now) == Some(anchor) => {
                 self.proposed = self.proposed.max(to);
                 match raft.raise_level(to, PROPOSE_TIMEOUT).await {
-                    Ok(_) => info!(%to, "all nodes know the features of this level: they are used"),
-                    Err(error) => warn!(%to, %error, "the level of features was not raised"),
+                    Ok(_) => info!(%to, "raised the feature level, which all nodes now support"),
+                    Err(error) => warn!(%to, %error, "could not raise the feature level"),
                 }
             }
             Ok(to) if to > level => {}
@@ -69,7 +69,7 @@ impl LevelRaiser {
 
     fn log_wait_reason(&mut self, why: String, level: FeatureLevel) {
         if self.wait_reason != why {
-            info!(%level, why, "new features are not used yet");
+            info!(%level, why, "new features are not enabled yet");
             self.wait_reason = why;
         }
     }
@@ -85,7 +85,7 @@ impl LevelRaiser {
     ) -> Result<(), String> {
         let MembershipStep::AddLearner(id) = step else { return Ok(()) };
         let Some(used) = level_in_use(&raft.applied().get(), R::term(anchor)) else {
-            return Err("this leader has not applied yet what was agreed on before".to_owned());
+            return Err("the Raft leader has not applied all committed entries yet".to_owned());
         };
         let used = used.max(self.proposed);
         if used == FeatureLevel::FIRST {
@@ -95,10 +95,10 @@ impl LevelRaiser {
         match raft.peer_levels(Some((id, peer))).await.get(&id) {
             Some(supported) if *supported >= used => Ok(()),
             Some(supported) => Err(format!(
-                "node {name} knows features up to level {supported}, and those of level {used} are in \
-                 use: install a newer version there"
+                "node {name} supports feature level {supported}, but level {used} is in use; \
+                 upgrade hanode on that node"
             )),
-            None => Err(format!("node {name} does not answer yet")),
+            None => Err(format!("node {name} is not reachable yet")),
         }
     }
 }
@@ -118,7 +118,7 @@ async fn common_level<R: Consensus>(raft: &R) -> Result<FeatureLevel, String> {
     for (id, peer) in members.filter(|(id, _)| **id != raft.node_id()) {
         match answers.get(id) {
             Some(supported) => common = common.min(*supported),
-            None => return Err(format!("controller {} does not answer", peer.name)),
+            None => return Err(format!("controller {} is unreachable", peer.name)),
         }
     }
     Ok(common)

@@ -160,7 +160,7 @@ impl LeaderMemory {
             for member in c.members.keys() {
                 let newest = observed.and_then(|o| o.members.get(member));
                 let Some(observed) = newest.filter(|o| now.since(o.at) <= REPORT_TTL) else {
-                    return Err(format!("{member} of cluster {cluster} does not report"));
+                    return Err(format!("{member} of cluster {cluster} is not reporting"));
                 };
                 level = level.min(observed.report.about.level);
             }

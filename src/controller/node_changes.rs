@@ -103,8 +103,8 @@ async fn run_pass<R: Consensus>(
         },
     };
     match &outcome {
-        Ok(()) => info!(?step, "the nodes of the control plane are changed"),
-        Err(why) => warn!(?step, why, "a change of the nodes has to wait"),
+        Ok(()) => info!(?step, "applied a Raft membership change"),
+        Err(why) => warn!(?step, why, "Raft membership change is delayed"),
     }
     outcome.is_ok()
 }
@@ -131,7 +131,7 @@ async fn hand_over<R: Consensus>(
     };
     let candidates = raft.successors(LAG_ENTRIES_MAX);
     let Some((to, _)) = candidates.into_iter().find(|(id, _)| stays(id)) else {
-        return Err("no other controller can lead now".to_owned());
+        return Err("no other controller can become Raft leader now".to_owned());
     };
     raft.transfer_leadership(to, STEP_TIMEOUT).await.map_err(|e| e.to_string())
 }

@@ -251,7 +251,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             }
             Err(ProposeError::NotLeader { .. }) => false,
             Err(error) => {
-                warn!(%cluster, change = kind, %error, "not decided");
+                warn!(%cluster, change = kind, %error, "could not commit the change to the Raft log");
                 false
             }
         }
@@ -295,7 +295,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         {
             info!(to = %node, "moving Raft leadership away from the node of a primary");
             if let Err(error) = self.raft.transfer_leadership(id, TRANSFER_TIMEOUT).await {
-                warn!(to = %node, %error, "Raft leadership was not moved");
+                warn!(to = %node, %error, "could not transfer Raft leadership");
             }
         }
     }
@@ -354,7 +354,7 @@ fn change_name(change: &Change) -> &'static str {
         Change::StartFailover { .. } => "start failover",
         Change::StartRestart { .. } => "start restart",
         Change::StartReload { .. } => "start reload",
-        Change::StartReinitialise { .. } => "start reinitialisation",
+        Change::StartReinitialise { .. } => "start re-clone",
         Change::StartRestore { .. } => "start restore",
         Change::StepOperation { .. } => "take the next step of a rolling restart",
         Change::Schedule { .. } => "schedule an operation",
@@ -364,10 +364,10 @@ fn change_name(change: &Change) -> &'static str {
         Change::Resume { .. } => "resume",
         Change::Requested { change, .. } => change_name(change),
         Change::CatchUp(_) => "order catch-up",
-        Change::NotePosition { .. } => "note position",
-        Change::NoteHealth { .. } => "note health",
-        Change::UpdateSpec { .. } => "change the specification",
-        Change::RollBackSpec { .. } => "roll the specification back",
+        Change::NotePosition { .. } => "record LSN",
+        Change::NoteHealth { .. } => "record health",
+        Change::UpdateSpec { .. } => "change cluster configuration",
+        Change::RollBackSpec { .. } => "roll back cluster configuration",
         Change::FinishOperation { .. } => "finish operation",
         Change::Adopt(_) => "begin adoption",
         Change::Membership(MembershipChange::BeginRemoval { .. }) => "begin removal",

@@ -173,7 +173,9 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
                 Ok(request) => self.renew(request).await,
                 Err(error) => Err(malformed(&error)),
             }),
-            Method::Promise => Err(TransportError::Refused("an agent is asked for it".to_owned())),
+            Method::Promise => Err(TransportError::Refused(
+                "failsafe requests must be sent to an agent, not a controller".to_owned(),
+            )),
         }
     }
 
@@ -221,8 +223,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             let spec = request.spec.clone();
             if current.level < spec.required_level() {
                 // A new control plane learns within seconds that all its nodes support them.
-                let reason = "the cluster asks for features that not all nodes are known to have yet: \
-                           install this version on all of them";
+                let reason = "the cluster configuration uses features that not all nodes are known to \
+                     support yet; install this version on all nodes";
                 return Err(RpcError::Unavailable { why: reason.to_owned() });
             }
             self.propose(&request.cluster, Change::CreateCluster { spec }).await?;
@@ -285,7 +287,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
         let entries = request.catalogue.entries.len();
         if entries > ENTRIES_MAX {
-            let reason = format!("{entries} settings are too many, {ENTRIES_MAX} are allowed");
+            let reason = format!("too many parameters: {entries}, maximum is {ENTRIES_MAX}");
             return Err(RpcError::Malformed { why: reason });
         }
         self.check_member_node(&request.cluster, &request.member, &request.node)?;
@@ -336,7 +338,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             c.members.get(member).map(|m| &m.node).or_else(removed)
         });
         if bound != Some(node) {
-            let reason = format!("{member} is not a member on {node}");
+            let reason = format!("{member} is not registered on node {node}");
             return Err(RpcError::Unavailable { why: reason });
         }
         Ok(())
@@ -449,7 +451,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             return Err(RpcError::Generation { own, got: request.generation });
         }
         if request.claims.len() > CLAIMS_MAX {
-            let reason = format!("at most {CLAIMS_MAX} claims in one call");
+            let reason = format!("too many lease renewals in one request: maximum is {CLAIMS_MAX}");
             return Err(RpcError::Malformed { why: reason });
         }
         let claims = request.claims.iter().map(|c| (c.cluster.clone(), c.epoch));
@@ -530,19 +532,24 @@ impl Drop for PendingRenewals {
 fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
     let refused = |reason: String| Renewal::Refused { why: reason };
     let Some(cluster) = applied.state.cluster(&claim.cluster) else {
-        return refused(format!("there is no cluster named {}", claim.cluster));
+        return refused(format!("cluster {} does not exist", claim.cluster));
     };
     let Some(tenure) = &cluster.tenure else {
-        return refused("nobody leads this cluster".to_owned());
+        return refused("the cluster has no primary".to_owned());
     };
     if tenure.epoch != claim.epoch {
-        return refused(format!("the cluster is at epoch {}, not {}", tenure.epoch, claim.epoch));
+        return refused(format!(
+            "the cluster is on timeline {}, not {}",
+            tenure.epoch, claim.epoch
+        ));
     }
     if tenure.member != claim.member || tenure.guard != claim.guard {
-        return refused(format!("epoch {} belongs to {}", tenure.epoch, tenure.member));
+        return refused(format!("timeline {} is assigned to {}", tenure.epoch, tenure.member));
     }
     match &tenure.closed {
-        Some(closed) => refused(format!("epoch {} is closed: {:?}", tenure.epoch, closed.reason)),
+        Some(closed) => {
+            refused(format!("timeline {} has ended: {:?}", tenure.epoch, closed.reason))
+        }
         None => Renewal::Acknowledged,
     }
 }

@@ -21,6 +21,6 @@ pub async fn hand_over_leadership<R: Consensus>(raft: &R) {
     if let Some((id, _)) = raft.successors(LAG_ENTRIES_MAX).first()
         && let Err(error) = raft.transfer_leadership(*id, TRANSFER_TIMEOUT).await
     {
-        warn!(%error, "Raft leadership was not handed over");
+        warn!(%error, "could not transfer Raft leadership before shutdown");
     }
 }

@@ -91,7 +91,7 @@ fn apply_to_cluster(
             if *stopped && *reason == CloseReason::LeaseLost {
                 return Err(Rejection::WrongStage {
                     epoch: *expect_epoch,
-                    stage: "lost, not proven to be stopped".to_owned(),
+                    stage: "without a lease, but its primary is not confirmed stopped".to_owned(),
                 });
             }
             close_epoch(state, at, *reason, *stopped);
@@ -242,21 +242,26 @@ fn check_sync(
         return bad(reason);
     }
     if sync.epoch != epoch {
-        return bad(format!("it has to carry epoch {epoch}"));
+        return bad(format!("it must belong to timeline {epoch}"));
     }
     if sync.seq != state.next_sync {
-        return bad(format!("it has to carry number {}", state.next_sync));
+        return bad(format!("it must have sequence number {}", state.next_sync));
     }
     if sync.members.contains(primary) {
-        return bad("the primary cannot wait for itself".to_owned());
+        return bad("the primary cannot be its own synchronous standby".to_owned());
     }
     for member in &sync.members {
         expect_member(state, member)?;
         if !state.may_acknowledge(member, primary) {
-            return bad(format!("{member} is tagged or leaves, so it counts in no quorum"));
+            return bad(format!(
+                "{member} cannot be a synchronous standby because of its tags or because it is \
+                 being removed"
+            ));
         }
         if state.is_data_discarded(member) {
-            return bad(format!("the data of {member} is given up for a copy"));
+            return bad(format!(
+                "{member} cannot be a synchronous standby while it is being re-cloned"
+            ));
         }
     }
     Ok(())
@@ -265,8 +270,10 @@ fn check_sync(
 fn phase_name(phase: &ClusterPhase) -> String {
     match phase {
         ClusterPhase::AwaitingMembers => "waiting for its members".to_owned(),
-        ClusterPhase::Bootstrapping { member } => format!("being bootstrapped by {member}"),
-        ClusterPhase::Adopting { member, .. } => format!("being adopted with the data of {member}"),
+        ClusterPhase::Bootstrapping { member } => format!("being initialized by {member}"),
+        ClusterPhase::Adopting { member, .. } => {
+            format!("being adopted from the data directory of {member}")
+        }
         ClusterPhase::Running => "running".to_owned(),
     }
 }
@@ -341,15 +348,15 @@ fn register_member(
     };
     for (other, existing) in state.members.iter().filter(|(name, _)| *name != member) {
         if other.slot_name() == member.slot_name() {
-            return clash(other, "the name of the replication slot");
+            return clash(other, "both would use the same replication slot name");
         }
         if existing.address == *address {
-            return clash(other, "the address");
+            return clash(other, "both have the same address");
         }
     }
     if !state.members.contains_key(member) && state.members.len() >= MEMBERS_MAX {
         return Err(Rejection::BadSpec {
-            why: format!("a cluster has at most {MEMBERS_MAX} members"),
+            why: format!("a cluster can have at most {MEMBERS_MAX} members"),
         });
     }
     match (state.system_id, *system_id) {
@@ -457,7 +464,7 @@ fn finish_bootstrap(
     };
     verify::expect_verified(state)?;
     if epoch.0 == 0 || epoch.0 >= u64::from(u32::MAX) {
-        return Err(Rejection::BadSpec { why: format!("no data begins at timeline {epoch}") });
+        return Err(Rejection::BadSpec { why: format!("timeline {epoch} is out of range") });
     }
     // Start no lower than any epoch that a member knows from a previous incarnation of the cluster.
     let base = match (&state.adopted, adopted) {
@@ -549,13 +556,15 @@ fn apply_grant(
     check_restore_grant(state, grant)?;
     let next = epoch.next();
     if next.0 >= u64::from(u32::MAX) {
-        return Err(Rejection::BadSpec { why: "timelines are exhausted".to_owned() });
+        return Err(Rejection::BadSpec { why: "timeline IDs are exhausted".to_owned() });
     }
     check_sync(state, &grant.sync, &grant.member, next)?;
     if state.syncs.len() >= SYNCS_MAX {
         return Err(Rejection::BadSync {
             config: grant.sync.to_string(),
-            why: format!("{SYNCS_MAX} configurations are in force already"),
+            why: format!(
+                "the limit of {SYNCS_MAX} synchronous configurations in effect is reached"
+            ),
         });
     }
     let (proof, by) = match (&state.operation, grant.accept_data_loss, grant.within_lag_of) {
@@ -572,7 +581,7 @@ fn apply_grant(
         (_, Some(id), _) => return Err(Rejection::NoSuchOperation { id }),
     };
     if let Some(member) = grant.uncounted.first().filter(|_| proof != GrantProof::Waived) {
-        let reason = "its data counts in no quorum, and nobody has accepted loss".to_owned();
+        let reason = "it may lack acknowledged commits, and data loss was not accepted".to_owned();
         let member = member.clone();
         return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why: reason }));
     }
@@ -681,10 +690,10 @@ fn record_promotion(
     }
     let start = match lineage.last() {
         Some(last) if last.epoch == epoch => last.start,
-        _ => return bad(format!("its last epoch is not {epoch}")),
+        _ => return bad(format!("it does not end at timeline {epoch}")),
     };
     if lineage.0.len() > 1 + state.epoch.0 as usize {
-        return bad("it is longer than the number of epochs".to_owned());
+        return bad("it has more entries than the cluster has timelines".to_owned());
     }
     state.lineage = lineage.clone();
     if let Some(tenure) = &mut state.tenure {
@@ -818,7 +827,10 @@ fn begin_sync_change(
     if state.syncs.len() >= SYNCS_MAX / 2 {
         return Err(Rejection::BadSync {
             config: to.to_string(),
-            why: format!("{} configurations are in force already", state.syncs.len()),
+            why: format!(
+                "too many synchronous configurations are already in effect ({})",
+                state.syncs.len()
+            ),
         });
     }
     push_sync(state, to.clone());

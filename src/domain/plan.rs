@@ -163,7 +163,9 @@ impl<'a> PlanPass<'a> {
                 None => findings.push(Finding::MemberUnreachable { member: member.clone() }),
                 Some(o) => {
                     let unknown = o.report.condition == MemberCondition::Unknown;
-                    let unknown = unknown.then(|| "what it is cannot be found out now".to_owned());
+                    let unknown = unknown.then(|| {
+                        "the state of PostgreSQL cannot be determined at the moment".to_owned()
+                    });
                     let alarms = o.report.alarms.iter().map(|a| a.text.clone());
                     let problems = o.report.problems.iter().cloned().chain(unknown).chain(alarms);
                     findings.extend(

@@ -24,6 +24,7 @@ pub mod observation;
 pub mod operation;
 pub mod recovery;
 pub mod request_token;
+pub mod stored_text;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -25,20 +25,20 @@ pub(super) fn begin_adoption(
         |reason: String| Err(AdoptionRefusal::Bad { member: member.clone(), why: reason }.into());
     let epoch = adoption.epoch;
     if epoch.0 == 0 || epoch.0 >= u64::from(u32::MAX) {
-        return bad(format!("no data has timeline {epoch}"));
+        return bad(format!("timeline {epoch} is out of range"));
     }
     let base = adoption.base.max(epoch);
     if base.0 >= u64::from(u32::MAX) {
-        return bad(format!("a member knows of epoch {base}, after which there is none"));
+        return bad(format!("a member has seen timeline {base}, so timeline IDs are exhausted"));
     }
     if let Some(reason) = adoption.lineage.problem() {
         return bad(reason);
     }
     if adoption.lineage.last().is_none_or(|last| last.epoch != epoch) {
-        return bad(format!("its history does not end at timeline {epoch}"));
+        return bad(format!("its timeline history does not end at timeline {epoch}"));
     }
     if adoption.parameters.len().max(adoption.hba.len()).max(adoption.ident.len()) > IMPORTED_MAX {
-        return bad(format!("more than {IMPORTED_MAX} settings or rules are too many"));
+        return bad(format!("it has more than {IMPORTED_MAX} parameters or access rules"));
     }
     let mut spec = state.spec.clone();
     for (name, value) in &adoption.parameters {

@@ -49,6 +49,7 @@ pub(super) fn cancel_removal_of_grantee(
     member: &MemberName,
 ) {
     if state.leaving.remove(member).is_some() {
+        // Replicated text that must never change; see `stored_text`.
         let reason = "it became primary".to_owned();
         record_event(
             state,
@@ -143,6 +144,7 @@ fn permit_rejoin(
     by: &str,
 ) -> Result<CommandReply, Rejection> {
     if state.leaving.contains_key(member) {
+        // Replicated text that must never change; see `stored_text`.
         return abandon_removal(state, at, member, &format!("{by} wants it to stay"));
     }
     let refusal = |refusal: MembershipRefusal| Err(refusal.into());

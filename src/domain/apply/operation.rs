@@ -84,9 +84,9 @@ fn start(
             let request = OperationRequest { by, deadline_ms: *deadline_ms, scheduled };
             start_restart(state, at, *expect_epoch, restart, &request)
         }
-        _ if scheduled.is_some() => {
-            Err(Rejection::BadSchedule { why: "it is no switchover and no restart".to_owned() })
-        }
+        _ if scheduled.is_some() => Err(Rejection::BadSchedule {
+            why: "only a switchover or a restart can be scheduled".to_owned(),
+        }),
         Change::StartFailover { expect_epoch, target, accept_data_loss, by } => {
             start_failover(state, at, *expect_epoch, target.as_ref(), *accept_data_loss, by)
         }
@@ -145,7 +145,7 @@ fn expect_standby(
 fn expect_deadline(ms: u64) -> Result<(), Rejection> {
     match ms {
         ms if ms > DEADLINE_MS_MAX => Err(Rejection::BadSchedule {
-            why: format!("a deadline is at most {DEADLINE_MS_MAX} ms, not {ms}"),
+            why: format!("the deadline of {ms} ms exceeds the maximum of {DEADLINE_MS_MAX} ms"),
         }),
         _ => Ok(()),
     }
@@ -338,7 +338,9 @@ fn start_restart(
                 expect_no_job(state, member)?;
             }
             if guards.is_empty() {
-                return Err(Rejection::BadSchedule { why: "it names no member".to_owned() });
+                return Err(Rejection::BadSchedule {
+                    why: "the rolling restart includes no members".to_owned(),
+                });
             }
             OperationKind::RollingRestart { guards: guards.clone(), at: None, target: None }
         }
@@ -407,7 +409,7 @@ fn begin_reinitialize(state: &mut ClusterState, id: u64) -> Result<CommandReply,
         return Err(Rejection::NoSuchOperation { id });
     };
     if let Some(config) = sync_containing(&member) {
-        let reason = format!("{member} is to be copied anew, and commits wait for it");
+        let reason = format!("{member} cannot be re-cloned while it is a synchronous standby");
         return Err(Rejection::BadSync { config: config.to_string(), why: reason });
     }
     match state.jobs.get_mut(&member).map(|job| &mut job.kind) {
@@ -428,12 +430,12 @@ fn schedule(
 ) -> Result<CommandReply, Rejection> {
     let bad = |reason: String| Err(Rejection::BadSchedule { why: reason });
     if state.scheduled.len() >= SCHEDULED_MAX {
-        return bad(format!("{SCHEDULED_MAX} operations are scheduled already"));
+        return bad(format!("the limit of {SCHEDULED_MAX} scheduled operations is reached"));
     }
     match when.0.checked_sub(at.0) {
-        None | Some(0) => return bad("its time is in the past".to_owned()),
+        None | Some(0) => return bad("the start time is in the past".to_owned()),
         Some(ahead) if ahead > SCHEDULE_AHEAD_MS_MAX => {
-            return bad("its time is more than a year ahead".to_owned());
+            return bad("the start time is more than a year ahead".to_owned());
         }
         Some(_) => {}
     }
@@ -488,7 +490,7 @@ fn pause(
     }
     if until.is_some_and(|until| until <= at) {
         return Err(Rejection::BadSchedule {
-            why: "the end of the pause is in the past".to_owned(),
+            why: "the end time of the pause is in the past".to_owned(),
         });
     }
     let by = bounded(by);

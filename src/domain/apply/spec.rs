@@ -61,16 +61,16 @@ pub fn check_spec(
     if spec.timing != state.spec.timing {
         return Err(Rejection::SpecFixed {
             key: "timing".to_owned(),
-            why: "the leases that are held were given with the times in force, and holder and \
-                  leader have to reckon with the same ones"
+            why: "current leases were granted with the existing timing, and the primary and the \
+                 Raft leader must use the same values"
                 .to_owned(),
         });
     }
     if spec.bootstrap_members != state.spec.bootstrap_members {
         return Err(Rejection::SpecFixed {
             key: "bootstrap_members".to_owned(),
-            why: "they are whose word was needed before initdb, once; members that register later \
-                  join by themselves"
+            why: "it only lists the members that had to report before initdb; members that \
+                 register later join automatically"
                 .to_owned(),
         });
     }
@@ -97,7 +97,8 @@ pub(super) fn roll_back(
     expect_current_revision(state, expect_revision)?;
     super::expect_member(state, rejected.member)?;
     if state.is_rolled_back() {
-        let reason = "the revision in force is a roll-back itself: change the specification";
+        let reason =
+            "the current revision is itself a rollback; change the cluster configuration instead";
         return Err(Rejection::BadSpec { why: reason.to_owned() });
     }
     let older = state.spec_history.iter().find(|r| r.revision == to && to < expect_revision);
@@ -111,6 +112,7 @@ pub(super) fn roll_back(
     }
     let (changes, more) = summarize_changes(&state.spec, &spec);
     let reason = bounded(rejected.reason);
+    // Replicated text that must never change; see `stored_text`.
     let by = format!("the control plane, for {}", rejected.member);
     push_revision(state, at, spec, by, changes.clone(), Some(reason.clone()));
     let kind = EventKind::SpecRolledBack {
@@ -156,6 +158,7 @@ fn push_revision(
         state.spec_history.push_back(SpecRevision {
             revision: state.spec_revision,
             at: state.history.front().map_or(at, |e| e.at),
+            // Replicated text that must never change; see `stored_text`.
             by: "the configuration of a node".to_owned(),
             changes: Vec::new(),
             why: None,

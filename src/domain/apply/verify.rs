@@ -73,7 +73,7 @@ pub(super) fn raise_epoch(
     // knows. So may a member that lost its own record: it responds but cannot report them.
     let to = Epoch(epoch.max(highest).0.saturating_add(1).saturating_add(RECOVERY_EPOCH_GAP));
     if to.0 >= u64::from(u32::MAX) {
-        return Err(Rejection::BadSpec { why: "timelines are exhausted".to_owned() });
+        return Err(Rejection::BadSpec { why: "timeline IDs are exhausted".to_owned() });
     }
     if let Some(verify) = &mut state.verify {
         verify.raised = true;

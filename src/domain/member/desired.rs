@@ -143,27 +143,30 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
     }
     match &state.phase {
         ClusterPhase::AwaitingMembers => {
-            return DesiredState::Wait { reason: "the cluster has no data yet" };
+            return DesiredState::Wait { reason: "the cluster is not initialized yet" };
         }
         ClusterPhase::Bootstrapping { member: chosen } if chosen == member => {
             return DesiredState::Bootstrap;
         }
         ClusterPhase::Bootstrapping { .. } => {
-            return DesiredState::Wait { reason: "another member makes the data directory" };
+            return DesiredState::Wait { reason: "another member is running initdb" };
         }
         ClusterPhase::Adopting { member: chosen, system_id, epoch, .. } if chosen == member => {
             return DesiredState::Adopt { system_id: *system_id, epoch: *epoch };
         }
         ClusterPhase::Adopting { .. } => {
-            return DesiredState::Wait { reason: "the data of another member is taken over" };
+            return DesiredState::Wait {
+                reason: "another member's data directory is being adopted",
+            };
         }
         ClusterPhase::Running => {}
     }
     let Some(tenure) = &state.tenure else {
-        return DesiredState::Wait { reason: "nobody has led the cluster yet" };
+        return DesiredState::Wait { reason: "the cluster has not had a primary yet" };
     };
     if state.verify.as_ref().is_some_and(|v| !v.raised) {
-        let reason = "the control plane was recovered: what all members know is asked first";
+        let reason = "the control plane was recovered and is waiting for all members to report their \
+             timelines";
         return DesiredState::Wait { reason };
     }
     if tenure.closed.is_some() {
@@ -205,7 +208,7 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
                     reinitialize: state.reinit_operation_id(member),
                     expendable: expendable(state, member),
                 }),
-                None => DesiredState::Wait { reason: "the primary is not a member any more" },
+                None => DesiredState::Wait { reason: "the primary is no longer a member" },
             }
         }
     }

@@ -294,8 +294,11 @@ impl HealthMonitor {
     /// Returns the alarm text suffix that says what happens to a server that refuses all sessions.
     fn failover_outlook(&self) -> &'static str {
         match self.has_replacement {
-            true => "; where that stays, another member takes over",
-            false => "; no other member is known to let them in, so it is not given up",
+            true => "; if this persists, another member will be promoted",
+            false => {
+                "; no failover will start, because no other member is known to accept \
+                 connections"
+            }
         }
     }
 
@@ -358,14 +361,12 @@ impl HealthMonitor {
         {
             let how = match activity {
                 ProcessActivity::Stopped => "is stopped",
-                ProcessActivity::Sleeping { for_disk: true, .. } => {
-                    "waits for the disk and does not go on"
-                }
-                _ => "does not go on with a checkpoint that is overdue",
+                ProcessActivity::Sleeping { for_disk: true, .. } => "is blocked on disk I/O",
+                _ => "makes no progress on an overdue checkpoint",
             };
             let text = format!(
-                "the checkpointer {how}: commits work, but WAL is kept without bound, and neither \
-                 CHECKPOINT nor an orderly stop ends"
+                "the checkpointer {how}: commits still succeed, but WAL accumulates without \
+                 limit, and CHECKPOINT and a clean shutdown will hang"
             );
             self.raise_alarm(Alarm::new(AlarmCode::Checkpointer, text), now);
         }
@@ -383,8 +384,8 @@ impl HealthMonitor {
             self.raise_alarm(Alarm::new(probe.alarm(), late_text(*probe)), now);
         }
         if self.exhausted.is_some_and(|since| now.since(since) >= self.limits.late_threshold) {
-            let text = "ordinary clients get no connection: max_connections is reached, see \
-                        pg_stat_activity for who holds them";
+            let text = "max_connections is reached and non-superuser connections are refused; check \
+                 pg_stat_activity for the sessions that use them";
             self.raise_alarm(Alarm::new(AlarmCode::ConnectionsExhausted, text), now);
         }
         let clear_delay = self.limits.alarm_clear_delay;
@@ -404,7 +405,7 @@ impl HealthMonitor {
             && now.since(*since) >= self.limits.stall_timeout
         {
             let seconds = now.since(*since).as_secs();
-            let reason = format!("every new connection is refused for {seconds} s: {reason}");
+            let reason = format!("all new connections have been refused for {seconds} s: {reason}");
             return (HealthVerdict::Failed { probe: HealthProbe::New, reason }, alarms);
         }
         let verdict =
@@ -434,7 +435,7 @@ impl HealthMonitor {
             ));
         }
         (now.since(pending.last_progress) >= no_progress_timeout)
-            .then(|| format!("{} for {seconds} s, without a sign of progress", late_text(probe)))
+            .then(|| format!("{} for {seconds} s, with no sign of progress", late_text(probe)))
     }
 
     fn raise_alarm(&mut self, alarm: Alarm, now: BootTime) {
@@ -526,25 +527,25 @@ fn write_progress(
 
 fn late_text(probe: HealthProbe) -> &'static str {
     match probe {
-        HealthProbe::Held => "an open connection is not answered",
-        HealthProbe::New => "no new connection is answered",
-        HealthProbe::Write => "nothing is flushed to disk",
+        HealthProbe::Held => "no response from PostgreSQL on an open connection",
+        HealthProbe::New => "no response from PostgreSQL to new connections",
+        HealthProbe::Write => "no WAL flushed to disk",
     }
 }
 
 fn stall_text(probe: HealthProbe) -> &'static str {
     match probe {
-        HealthProbe::Held => "its backend has done nothing",
-        HealthProbe::New => "the postmaster has done nothing",
-        HealthProbe::Write => "the WAL on disk has not grown",
+        HealthProbe::Held => "its backend has made no progress",
+        HealthProbe::New => "the postmaster has made no progress",
+        HealthProbe::Write => "the flush LSN has not advanced",
     }
 }
 
 fn refused_text(probe: HealthProbe) -> &'static str {
     match probe {
-        HealthProbe::Held => "an open connection is refused its answer",
+        HealthProbe::Held => "queries on an open connection fail",
         HealthProbe::New => "new connections are refused",
-        HealthProbe::Write => "writes are refused",
+        HealthProbe::Write => "writes fail",
     }
 }
 

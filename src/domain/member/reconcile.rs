@@ -242,7 +242,7 @@ pub fn reconcile(
         DesiredState::Sealed { promise } => reconcile_sealed(*promise, local),
         DesiredState::Primary(duty) => reconcile_primary(duty, local, now),
         DesiredState::Follow(duty) if duty.primary == *member => {
-            Action::Nothing { why: "a primary does not follow itself" }
+            Action::Nothing { why: "a primary does not stream from itself" }
         }
         DesiredState::Follow(duty) => reconcile_standby(duty, local),
     }
@@ -304,14 +304,18 @@ fn reconcile_adoption(system_id: SystemId, epoch: Epoch, local: &LocalState) -> 
         (ProcessState::Down, DataDirState::Present { system_id: found }) if *found == system_id => {
             Action::Adopt { system_id, epoch }
         }
-        (ProcessState::Down, _) => Action::Nothing { why: "the data to be taken over is not here" },
-        _ => Action::Nothing { why: "it runs" },
+        (ProcessState::Down, _) => {
+            Action::Nothing { why: "the data directory to adopt is not on this node" }
+        }
+        _ => Action::Nothing { why: "PostgreSQL is running" },
     }
 }
 
 fn reconcile_removed(local: &LocalState) -> Action {
     match local.process {
-        ProcessState::Down => Action::Nothing { why: "it was removed: its data is kept" },
+        ProcessState::Down => {
+            Action::Nothing { why: "the member was removed; its data directory is kept" }
+        }
         _ => Action::Retire,
     }
 }
@@ -345,13 +349,13 @@ fn reconcile_sealed(promise: Epoch, local: &LocalState) -> Action {
             (DataDirState::Present { .. }, mark) if can_check_lineage(mark, local) => {
                 Action::StartSealed { promise }
             }
-            (DataDirState::Present { .. }, DataMark::Copied { .. }) => {
-                Action::Nothing { why: "its copy is not proven, and there is no primary to follow" }
-            }
-            (DataDirState::Present { .. }, DataMark::Foreign) => Action::Nothing {
-                why: "it was promoted by hand, and there is no primary to follow",
+            (DataDirState::Present { .. }, DataMark::Copied { .. }) => Action::Nothing {
+                why: "the clone has not caught up, and there is no primary to stream from",
             },
-            _ => Action::Nothing { why: "it has no data, and there is no primary to copy" },
+            (DataDirState::Present { .. }, DataMark::Foreign) => {
+                Action::Nothing { why: "promoted manually, and there is no primary to stream from" }
+            }
+            _ => Action::Nothing { why: "no data, and there is no primary to clone from" },
         },
         ProcessState::Sealed { promise: promised, position: Some(_) }
             if *promised >= promise && local.record.promised >= promise =>
@@ -359,12 +363,14 @@ fn reconcile_sealed(promise: Epoch, local: &LocalState) -> Action {
             Action::Nothing { why: "sealed" }
         }
         ProcessState::Following { epoch, .. } if *epoch >= promise => {
-            Action::Nothing { why: "an older view of the state" }
+            Action::Nothing { why: "the cluster state is stale" }
         }
         ProcessState::Following { .. }
             if !can_check_lineage(local.record.data, local) && !local.record.offered =>
         {
-            Action::Nothing { why: "its copy is not proven, so it counts in no quorum" }
+            Action::Nothing {
+                why: "the clone has not caught up, so it cannot take part in a failover",
+            }
         }
         ProcessState::Sealed { .. } | ProcessState::Following { .. } => Action::Seal { promise },
         ProcessState::Primary { .. } | ProcessState::Exiting => Action::Nothing { why: "ending" },
@@ -388,7 +394,7 @@ fn can_check_lineage(mark: DataMark, local: &LocalState) -> bool {
 
 fn reconcile_primary(duty: &PrimaryDuty, local: &LocalState, now: BootTime) -> Action {
     if local.record.ended >= duty.epoch && !mutant::without(Mutant::StopNotFinal) {
-        return Action::Nothing { why: "the end of this epoch is recorded and reported" };
+        return Action::Nothing { why: "already stopped as primary of this timeline" };
     }
     if local.guard.as_ref() != Some(&duty.guard) && !mutant::without(Mutant::GuardNotCompared) {
         // The guard that was granted the epoch is gone. A new guard is distinguished from it only
@@ -404,7 +410,7 @@ fn reconcile_primary(duty: &PrimaryDuty, local: &LocalState, now: BootTime) -> A
         ProcessState::Sealed { position: Some(_), .. }
             if granted && now < local.failsafe_promise_until =>
         {
-            Action::Nothing { why: "it has promised a primary to take no part yet" }
+            Action::Nothing { why: "a failsafe promise to the old primary has not expired yet" }
         }
         ProcessState::Sealed { position: Some(_), .. } if granted => {
             Action::Accept { epoch: duty.epoch }
@@ -414,10 +420,10 @@ fn reconcile_primary(duty: &PrimaryDuty, local: &LocalState, now: BootTime) -> A
         }
         ProcessState::Primary { promoted: false, .. } => match duty.syncs.last() {
             Some(sync) if leased => Action::Promote { epoch: duty.epoch, sync: sync.clone() },
-            _ => Action::Nothing { why: "the first renewal is not acknowledged yet" },
+            _ => Action::Nothing { why: "waiting for the first lease renewal" },
         },
         ProcessState::Primary { promoted: true, .. } if !leased => {
-            Action::Nothing { why: "no renewal is acknowledged yet" }
+            Action::Nothing { why: "waiting for a lease renewal" }
         }
         ProcessState::Primary { promoted: true, confirmed, writes_open, .. } => {
             if let Some(target) = &duty.handover {
@@ -463,7 +469,7 @@ fn sync_config_for_writes<'a>(
 
 fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
     if local.record.promised > duty.epoch {
-        return Action::Nothing { why: "it has promised a later epoch" };
+        return Action::Nothing { why: "already sealed for a later epoch" };
     }
     // Selects only the WAL source. Rewinds and lineage checks always use the primary.
     let stream = || if local.upstream_lost { duty.without_upstream() } else { duty.clone() };
@@ -488,7 +494,7 @@ fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
             Action::Seal { promise: duty.epoch }
         }
         ProcessState::Sealed { position: Some(at), .. } if at.wal_epoch > duty.epoch => {
-            Action::Nothing { why: "an older view of the state" }
+            Action::Nothing { why: "the cluster state is stale" }
         }
         ProcessState::Sealed { position: Some(at), .. } => {
             match duty.lineage.relation_of(&at.lineage, at.wal_epoch, at.lsn) {
@@ -501,7 +507,7 @@ fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
             }
         }
         ProcessState::Following { epoch, .. } if *epoch > duty.epoch => {
-            Action::Nothing { why: "an older view of the state" }
+            Action::Nothing { why: "the cluster state is stale" }
         }
         ProcessState::Following { epoch, address } if *epoch == duty.epoch => {
             let stream = stream();

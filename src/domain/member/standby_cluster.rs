@@ -84,7 +84,7 @@ impl<'a> StandbyCluster<'a> {
                 "standby cluster, waiting for a promotion; {following} of {members} members ready"
             ),
             source => {
-                format!("standby cluster of {source}; {following} of {members} members following")
+                format!("standby cluster of {source}; {following} of {members} members replicating")
             }
         }
     }

@@ -74,7 +74,11 @@ impl PlanPass<'_> {
                 (DataDirState::Present { .. }, _)
                     if (o.report.ended, o.report.promised) != (Epoch(1), Epoch(0)) =>
                 {
-                    problem = Some("there is data that it has not made".to_owned());
+                    problem = Some(
+                        "the data directory already contains data that this member did not \
+                         initialize"
+                            .to_owned(),
+                    );
                 }
                 (DataDirState::Present { system_id }, _) => {
                     return Some(Change::FinishBootstrap {

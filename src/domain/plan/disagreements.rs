@@ -22,16 +22,17 @@ impl PlanPass<'_> {
     pub(super) fn disagreements(&self) -> impl Iterator<Item = Finding> {
         self.state.members.keys().filter_map(|member| {
             let problem = if self.is_impersonated(member) {
-                "it is not streaming, but another server acknowledges commits in its name; find and \
-                 stop that copy of it"
+                "it is not streaming, but another server is acknowledging commits under its \
+                 name; find that server in pg_stat_replication on the primary and stop it"
                     .to_owned()
             } else {
                 // The member's agent reports the problem itself once it has noticed.
                 let sealed = self.current_seal(member).filter(|_| self.counts_in_quorum(member))?;
                 let mark = self.observed.flushed.missed_by(sealed)?;
                 format!(
-                    "its WAL ends at {} of epoch {}, but {} of epoch {} was flushed in its name: it \
-                     is older than it was, so it counts in no quorum until it has caught up",
+                    "its WAL ends at {} on timeline {}, but {} on timeline {} was already \
+                     acknowledged under its name: its data has been reverted, so it does not \
+                     count toward a failover quorum until it has caught up",
                     sealed.lsn, sealed.wal_epoch, mark.lsn, mark.epoch
                 )
             };

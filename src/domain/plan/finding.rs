@@ -266,12 +266,13 @@ impl Finding {
             | Finding::MemberLeaving { .. } => "",
             Finding::FailoverWouldFail { refusal } => refusal.rule().hint,
             Finding::Verifying { complete: false, .. } => {
-                "start every member that exists, and see that it is listed; if there is no other, or \
-                 you give it up: `hactl failover --accept-data-loss`"
+                "start all members and check that `hactl status` lists them; if no other member \
+                 exists, or you accept losing its commits, run `hactl failover \
+                 --accept-data-loss`"
             }
             Finding::RegistrationRefused { .. } => {
-                "correct what is named in the configuration of that member's node, and restart hanode \
-                 there"
+                "fix the reported problem in the configuration file on that member's node, then \
+                 run `systemctl restart quorate` there"
             }
             _ => self.rule().hint,
         }
@@ -312,61 +313,62 @@ impl Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Finding::Settled => write!(f, "all is well, and nothing has to be done"),
+            Finding::Settled => write!(f, "the cluster is healthy; no action is needed"),
             Finding::AwaitingMember { member } => {
-                write!(f, "{member} has to report before the first data is made")
+                write!(f, "waiting for {member} to report before the cluster is initialized")
             }
             Finding::UnknownData { member, system_id } => write!(
                 f,
-                "{member} holds data with system identifier {system_id}, which this control plane \
-                 does not know; no cluster is created beside it"
+                "{member} has a data directory with system identifier {system_id}, which is \
+                 unknown to this control plane; a new cluster will not be initialized"
             ),
             Finding::Bootstrapping { member, problem: None } => {
-                write!(f, "{member} makes the data directory")
+                write!(f, "{member} is running initdb")
             }
             Finding::Bootstrapping { member, problem: Some(why) } => {
-                write!(f, "{member} could not make the data directory and tries again: {why}")
+                write!(f, "{member} could not initialize its data directory and will retry: {why}")
             }
             Finding::Adoptable { member, found } => {
                 let was = match found.was {
                     LastRole::Primary => "was shut down cleanly as a primary",
                     LastRole::Standby => "was shut down cleanly as a standby",
-                    LastRole::Unclear => "was not shut down cleanly, or runs",
+                    LastRole::Unclear => "is still running or was not shut down cleanly",
                 };
                 write!(
                     f,
-                    "{member} holds data with system identifier {}, timeline {}, up to {}, and {was}",
+                    "{member} has a data directory with system identifier {}, timeline {}, LSN \
+                     {}, and {was}",
                     found.system_id, found.epoch, found.end
                 )?;
                 match found.problems.as_slice() {
                     [] => {
-                        write!(f, "; `hactl cluster adopt` takes the cluster over")?;
+                        write!(f, "; run `hactl cluster adopt` to adopt it")?;
                         match found.steps.as_slice() {
                             [] => Ok(()),
                             steps => write!(
                                 f,
-                                ", and turns off what would start this server: {}",
+                                ", which also disables whatever else would start this server: {}",
                                 steps.join(", ")
                             ),
                         }
                     }
-                    problems => write!(f, "; before it can be adopted: {}", problems.join("; ")),
+                    problems => write!(f, "; fix this before adopting it: {}", problems.join("; ")),
                 }
             }
             Finding::Adopting { member, problem: None } => {
-                write!(f, "{member} takes over the data that it has")
+                write!(f, "{member} is adopting its existing data directory")
             }
             Finding::Adopting { member, problem: Some(why) } => {
-                write!(f, "{member} could not take over its data and tries again: {why}")
+                write!(f, "{member} could not adopt its data directory and will retry: {why}")
             }
             Finding::HolderStopped { member, epoch } => {
-                write!(f, "{member} proved that it stopped epoch {epoch}")
+                write!(f, "{member} confirmed that it has stopped as primary of timeline {epoch}")
             }
             Finding::PrimaryUnreachable { member, standbys, wait } => {
                 let standbys: Vec<&str> = standbys.iter().map(MemberName::as_str).collect();
                 write!(
                     f,
-                    "standbys {} cannot connect to PostgreSQL on {member}",
+                    "{} cannot connect to PostgreSQL on primary {member}",
                     standbys.join(", ")
                 )?;
                 wait.map_or(Ok(()), |wait| {
@@ -378,65 +380,83 @@ impl fmt::Display for Finding {
                 })
             }
             Finding::HolderUnreachable { member, silence } => {
-                write!(f, "{member} has not renewed its lease for {} ms", silence.as_millis())
+                write!(
+                    f,
+                    "primary {member} has not renewed its lease for {} ms",
+                    silence.as_millis()
+                )
             }
             Finding::FailoverWouldFail { refusal } => write!(
                 f,
-                "the primary is silent; its epoch stays open, since nobody could take over now: \
-                 {refusal}"
+                "the primary is unreachable, but no failover is started because no standby could \
+                 be promoted: {refusal}"
             ),
             Finding::Promoting { member, epoch, step } => {
-                write!(f, "{member} becomes primary of epoch {epoch}: {step}")
+                write!(f, "promoting {member} on timeline {epoch}: {step}")
             }
             Finding::AwaitingExpiry { member, remaining } => write!(
                 f,
-                "the lease of {member} may still run: waiting {} ms more",
+                "waiting {} ms for the lease of old primary {member} to expire",
                 remaining.as_millis()
             ),
             Finding::HolderCannotCommit { member } => write!(
                 f,
-                "{member} can acknowledge no commit any more, so the end of its lease is not waited for"
+                "old primary {member} can no longer acknowledge commits, so the failover does \
+                 not wait for its lease to expire"
             ),
             Finding::AwaitingPeers { member, peers } => write!(
                 f,
-                "{member} may go on by failsafe, since {} promised to take no part; the takeover \
-                 waits until one of them, or {member} itself, answers and is sealed",
+                "{member} may still be primary in failsafe mode; the failover waits until \
+                 {member} confirms that it has stopped, or one of its failsafe peers ({}) \
+                 responds and stops streaming",
                 MemberName::list(peers)
             ),
             Finding::AwaitingCandidates { refusal, sealed } => {
-                write!(f, "no promotion yet: {refusal} (sealed: {})", MemberName::list(sealed))
+                write!(f, "no standby can be promoted yet: {refusal}")?;
+                if sealed.is_empty() {
+                    return Ok(());
+                }
+                write!(f, " (stopped streaming for the failover: {})", MemberName::list(sealed))
             }
             Finding::AwaitingTarget { member } => {
-                write!(f, "waiting for {member}, which is to take over, to be sealed")
+                write!(
+                    f,
+                    "waiting for candidate {member} to stop streaming and report its final LSN"
+                )
             }
             Finding::CrashLimit { member, crashes } => write!(
                 f,
-                "PostgreSQL crashed {crashes} times recently, so no other member is promoted, which \
-                 might crash as well; the cluster waits for {member} to return"
+                "automatic failover is suspended after {crashes} recent PostgreSQL {}, because \
+                 another member might crash too; waiting for {member} to restart",
+                if *crashes == 1 { "crash" } else { "crashes" }
             ),
             Finding::CatchingUp { member, source, lsn } => write!(
                 f,
-                "{member} fetches WAL up to {lsn} from {source}, which is not fit to be promoted"
+                "{member} is fetching WAL up to {lsn} from {source}, which is not eligible for \
+                 promotion"
             ),
             Finding::Granting { member, epoch } => {
-                write!(f, "{member} is granted epoch {epoch}")
+                write!(f, "{member} is selected as primary for timeline {epoch}")
             }
-            Finding::ChangingSync { from, to } => write!(f, "changing {from} to {to}"),
+            Finding::ChangingSync { from, to } => {
+                write!(f, "changing synchronous standbys from {from} to {to}")
+            }
             Finding::CommitsWait { config, streaming } => write!(
                 f,
-                "commits wait: {config} needs {} and {streaming} of its members stream",
+                "commits are blocked waiting for synchronous standbys {config}: {} required, \
+                 {streaming} streaming",
                 config.w
             ),
             Finding::AwaitingSpace { members } => write!(
                 f,
-                "these members are not promoted, since their disks are full: {}; make room there",
+                "cannot promote {}: out of disk space; free disk space there",
                 MemberName::list(members)
             ),
             Finding::BelowFloor { config, floor } => write!(
                 f,
-                "nobody is promoted: with the members that may confirm commits the next epoch would \
-                 begin with {config}, and write_quorum_min is {floor}; take the tags nosync, \
-                 nofailover, delay_ms or replicatefrom away from enough members"
+                "no standby can be promoted: the new primary would start with {config}, but \
+                 write_quorum_min is {floor}; remove the nosync, nofailover, delay_ms or \
+                 replicatefrom tag from enough members"
             ),
             Finding::SwitchingOver { target } => {
                 write!(f, "switching over to {target}: waiting for the primary to stop")
@@ -444,7 +464,8 @@ impl fmt::Display for Finding {
             Finding::Paused { by } => {
                 write!(
                     f,
-                    "the cluster is paused by {by}: nothing is failed over until `hactl resume`"
+                    "the cluster was paused by {by}: automatic failover is disabled until you \
+                     run `hactl resume`"
                 )
             }
             Finding::JobRunning { operation, text, .. } => {
@@ -454,59 +475,70 @@ impl fmt::Display for Finding {
                 write!(f, "operation {operation}, rolling restart: {text}")
             }
             Finding::ScheduledWaits { operation, why } => {
-                write!(f, "operation {operation} is due and cannot begin: {why}")
+                write!(f, "scheduled operation {operation} is due but cannot start: {why}")
             }
             Finding::MemberLeaving { member } => {
-                write!(f, "{member} is removed as soon as no commit needs it any more")
+                write!(
+                    f,
+                    "{member} will be removed as soon as it is no longer needed as a synchronous \
+                     standby"
+                )
             }
-            Finding::OperationFailed { why } => write!(f, "the operation was given up: {why}"),
+            Finding::OperationFailed { why } => write!(f, "the operation failed: {why}"),
             Finding::Verifying { missing, lost, complete } => {
                 write!(
                     f,
-                    "the control plane was recovered, and its state may lack epochs that were \
-                     granted: every member is asked which it knows"
+                    "the control plane was recovered and may not know the latest timeline; \
+                     waiting for all members to report theirs"
                 )?;
                 if !missing.is_empty() {
-                    write!(f, "; not heard of: {}", MemberName::list(missing))?;
+                    write!(f, "; not reported yet: {}", MemberName::list(missing))?;
                 }
                 if !lost.is_empty() {
-                    write!(f, "; stated to be lost: {}", MemberName::list(lost))?;
+                    write!(f, "; declared lost: {}", MemberName::list(lost))?;
                 }
                 if !complete {
                     write!(
                         f,
-                        "; a member that joined after this state was made is not known to it, and \
-                         nobody has said that there is none"
+                        "; the member list is not confirmed complete, and may lack members that \
+                         joined after the recovered state was saved"
                     )?;
                 }
                 Ok(())
             }
             Finding::RaisingEpoch { known } => {
-                write!(f, "the epoch is raised above {known}, the highest that a member knows")
+                write!(
+                    f,
+                    "advancing the timeline past {known}, the highest that any member has seen"
+                )
             }
             Finding::RecoveredStateTooOld { known } => write!(
                 f,
-                "the recovered state is of a time before this cluster had data, and a member knows \
-                 of epoch {known}: nothing is done; take the data over as a new cluster"
+                "the recovered state predates the initialization of this cluster, but a member \
+                 has seen timeline {known}; the cluster is not managed until you adopt its data \
+                 as a new cluster"
             ),
-            Finding::MemberUnreachable { member } => write!(f, "{member} does not report"),
+            Finding::MemberUnreachable { member } => write!(f, "{member} is not reporting"),
             Finding::Outdated { member, known, used } => write!(
                 f,
-                "hanode on the node of {member} is of an older version: it knows features up to \
-                 level {known}, and those of level {used} are in use, so {member} confirms no commit \
-                 and is not promoted"
+                "{member} runs an older version of hanode (feature level {known}, but level \
+                 {used} is in use), so it cannot be a synchronous standby or be promoted"
             ),
             Finding::RegistrationRefused { member, why, .. } => {
-                write!(f, "{member} is not taken in: {why}")
+                write!(f, "{member} could not join the cluster: {why}")
             }
             Finding::SpecRefused { member, revision, to, why } => {
                 write!(
                     f,
-                    "PostgreSQL of {member} refuses revision {revision} of the specification: {why}; "
+                    "PostgreSQL on {member} rejected revision {revision} of the cluster \
+                     configuration: {why}; "
                 )?;
                 match to {
-                    Some(to) => write!(f, "revision {to} comes back"),
-                    None => f.write_str("no earlier one that worked is kept, so change it"),
+                    Some(to) => write!(f, "rolling back to revision {to}"),
+                    None => f.write_str(
+                        "there is no working revision to roll back to, so fix it with `hactl \
+                         config edit`",
+                    ),
                 }
             }
             Finding::MemberProblem { member, problem } => write!(f, "{member}: {problem}"),
@@ -522,7 +554,7 @@ mod tests {
     fn persistent_findings_have_a_hint() {
         let member = MemberName::new("a").unwrap();
         let unreachable = Finding::MemberUnreachable { member: member.clone() };
-        assert!(unreachable.hint().contains("see that hanode runs"));
+        assert!(unreachable.hint().contains("systemctl status quorate"));
         let failed = Finding::Bootstrapping { member: member.clone(), problem: Some("x".into()) };
         assert!(!failed.hint().is_empty());
         assert_eq!(Finding::Bootstrapping { member, problem: None }.hint(), "");

@@ -20,7 +20,7 @@ impl PlanPass<'_> {
     ) -> Option<Change> {
         let Some(paused) = &self.state.paused else { return proposal };
         if paused.until.is_some_and(|until| self.wall >= until) {
-            let by = "the end of its time".to_owned();
+            let by = "quorate (pause expired)".to_owned();
             return Some(Change::Resume { over: paused.until, by });
         }
         findings.push(Finding::Paused { by: paused.by.clone() });
@@ -41,10 +41,8 @@ impl PlanPass<'_> {
                     return None;
                 }
                 let overdue = self.operation_age(job)?.as_millis() >= u128::from(job.deadline_ms());
-                let why = format!(
-                    "not done in time: {}",
-                    describe_progress(self.state, self.observed, job)
-                );
+                let why =
+                    format!("timed out: {}", describe_progress(self.state, self.observed, job));
                 overdue.then_some(OperationOutcome::Failed { why })
             });
             match outcome {
@@ -84,7 +82,7 @@ impl PlanPass<'_> {
     fn job_outcome(&self, member: &MemberName, job: &Operation) -> Option<OperationOutcome> {
         let failed = |why: String| Some(OperationOutcome::Failed { why });
         if !self.state.members.contains_key(member) {
-            return failed(format!("{member} is not a member any more"));
+            return failed(format!("{member} is no longer a member"));
         }
         let report = &self.fresh_report(member)?.report;
         let is_primary = self.state.open_tenure().is_some_and(|t| t.member == *member);
@@ -98,11 +96,13 @@ impl PlanPass<'_> {
             }
             OperationKind::Restart { guard, .. } => match self.has_restarted(member, guard) {
                 true => Some(OperationOutcome::Completed),
-                false if is_primary => failed(format!("{member} became primary meanwhile")),
+                false if is_primary => {
+                    failed(format!("{member} became primary during the operation"))
+                }
                 false => None,
             },
             OperationKind::Reinitialise { .. } if is_primary => {
-                failed(format!("{member} became primary meanwhile"))
+                failed(format!("{member} became primary during the operation"))
             }
             OperationKind::Reinitialise { .. }
                 if report.abandoned_copy.as_ref().is_some_and(|copy| copy.operation == job.id) =>
@@ -110,7 +110,10 @@ impl PlanPass<'_> {
                 // Until the member has recorded it, a restarted agent could still replace its data.
                 let copy =
                     report.abandoned_copy.as_ref().filter(|_| report.copied_for >= job.id)?;
-                failed(format!("{member} keeps its old data: {}", copy.error))
+                failed(format!(
+                    "could not re-clone {member}, so its old data directory is kept: {}",
+                    copy.error
+                ))
             }
             OperationKind::Reinitialise { .. } => match &report.condition {
                 MemberCondition::Standby(view)
@@ -120,7 +123,7 @@ impl PlanPass<'_> {
                 }
                 _ => None,
             },
-            _ => failed("it is no operation of a member".to_owned()),
+            _ => failed("this kind of operation does not apply to a single member".to_owned()),
         }
     }
 
@@ -154,14 +157,16 @@ impl PlanPass<'_> {
                     let change = Box::new(change);
                     return Some(Change::StartScheduled { operation: op.id, change });
                 }
-                (true, Ok(_)) => "the control plane was not there to begin it in time".to_owned(),
+                (true, Ok(_)) => "the control plane was unavailable".to_owned(),
                 (_, Err(problems)) => {
                     let each: Vec<String> = problems.iter().map(ToString::to_string).collect();
                     each.join("; ")
                 }
             };
             if overdue {
-                let outcome = OperationOutcome::Failed { why: format!("its time is over: {why}") };
+                let outcome = OperationOutcome::Failed {
+                    why: format!("could not start at the scheduled time: {why}"),
+                };
                 return Some(Change::FinishOperation { operation: op.id, outcome });
             }
             findings.push(Finding::ScheduledWaits { operation: op.id, why });
@@ -203,24 +208,24 @@ pub fn describe_progress(state: &ClusterState, observed: &Observations, op: &Ope
         OperationKind::Later { .. } => String::new(),
         OperationKind::Switchover { target } => match state.open_tenure() {
             Some(t) if t.epoch == op.epoch => format!("waiting for {} to stop", t.member),
-            Some(t) => format!("{} is on its way to be primary", t.member),
-            None => format!("waiting until {target} may be promoted"),
+            Some(t) => format!("promoting {}", t.member),
+            None => format!("waiting until {target} can be promoted"),
         },
         OperationKind::RestartPrimary { member } => match state.open_tenure() {
             Some(t) if t.epoch == op.epoch => format!("waiting for {member} to stop"),
-            Some(t) => format!("{} is on its way to be primary again", t.member),
+            Some(t) => format!("promoting {} after the restart", t.member),
             None => format!("waiting for {member} to start"),
         },
         OperationKind::Restore { member } => match state.open_tenure() {
             Some(t) if t.epoch == op.epoch => {
-                format!("waiting for {member} to see whether its restored data is there")
+                format!("waiting for {member} to check its restored data directory")
             }
-            Some(t) => format!("{} is on its way to be primary", t.member),
-            None => format!("{member} starts with its restored data"),
+            Some(t) => format!("promoting {}", t.member),
+            None => format!("starting {member} on its restored data directory"),
         },
         OperationKind::Failover { .. } => match state.open_tenure() {
-            Some(t) => format!("{} is on its way to be primary", t.member),
-            None => "waiting for a member that may be promoted".to_owned(),
+            Some(t) => format!("promoting {}", t.member),
+            None => "waiting for a standby that can be promoted".to_owned(),
         },
         OperationKind::RollingRestart { guards, at, target } => {
             let restarted = |(m, old): &(&MemberName, &GuardId)| {
@@ -229,11 +234,11 @@ pub fn describe_progress(state: &ClusterState, observed: &Observations, op: &Ope
             };
             let done = guards.iter().filter(restarted).count();
             let turn = match (at, target) {
-                (Some(m), Some(to)) if m == to => format!("; {m} restarts as primary"),
-                (Some(m), Some(to)) => format!("; {m} hands the primary's role to {to}"),
+                (Some(m), Some(to)) if m == to => format!("; restarting primary {m} in place"),
+                (Some(m), Some(to)) => format!("; switching over from {m} to {to}"),
                 (Some(m), None) => match describe_condition(condition(m)) {
-                    None => format!("; it is the turn of {m}"),
-                    Some(activity) => format!("; it is the turn of {m}, which {activity}"),
+                    None => format!("; restarting {m}"),
+                    Some(activity) => format!("; restarting {m}, which {activity}"),
                 },
                 (None, _) => String::new(),
             };
@@ -245,7 +250,7 @@ pub fn describe_progress(state: &ClusterState, observed: &Observations, op: &Ope
         OperationKind::Reinitialise { member, .. }
             if state.syncs.iter().any(|c| c.members.contains(member)) =>
         {
-            format!("waiting until no commit needs {member} to confirm it")
+            format!("waiting until {member} is no longer a synchronous standby")
         }
         OperationKind::Reinitialise { member, .. } => describe_member(member, condition(member)),
     }
@@ -263,24 +268,26 @@ fn describe_condition(condition: Option<&MemberCondition>) -> Option<String> {
         None => "has not reported".to_owned(),
         Some(MemberCondition::Unknown) => return None,
         Some(MemberCondition::Down | MemberCondition::Adoptable(_)) => "is down".to_owned(),
-        Some(MemberCondition::Starting) => "starts".to_owned(),
-        Some(MemberCondition::Initialising) => "makes its data directory".to_owned(),
-        Some(MemberCondition::BootstrapFailed { why }) => format!("could not make its data: {why}"),
+        Some(MemberCondition::Starting) => "is starting".to_owned(),
+        Some(MemberCondition::Initialising) => "is running initdb".to_owned(),
+        Some(MemberCondition::BootstrapFailed { why }) => {
+            format!("could not initialize its data directory: {why}")
+        }
         Some(MemberCondition::Rewinding) => "is being rewound".to_owned(),
         Some(MemberCondition::Cloning { source, done_bytes, total_bytes: 0 }) => {
-            format!("is copied from {source}, {done_bytes} bytes so far")
+            format!("is being cloned from {source}, {done_bytes} bytes so far")
         }
         Some(MemberCondition::Cloning { source, done_bytes, total_bytes }) => {
             let percent = done_bytes.saturating_mul(100) / total_bytes;
-            format!("is copied from {source}, {} %", percent.min(100))
+            format!("is being cloned from {source}, {}%", percent.min(100))
         }
         Some(MemberCondition::Standby(view)) if view.streaming.is_none() => {
-            "runs, and does not stream yet".to_owned()
+            "is running but not streaming yet".to_owned()
         }
         Some(MemberCondition::Standby(view)) if !view.counts => {
-            "streams, and its copy is not proven yet".to_owned()
+            "is streaming and catching up".to_owned()
         }
-        Some(MemberCondition::Standby(_)) => "streams".to_owned(),
+        Some(MemberCondition::Standby(_)) => "is streaming".to_owned(),
         Some(MemberCondition::Primary(_)) => "is primary".to_owned(),
     })
 }

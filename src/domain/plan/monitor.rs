@@ -36,7 +36,11 @@ impl PlanPass<'_> {
         let sync_change = self.plan_sync_change(tenure, view, findings);
         match tenure.stage {
             TenureStage::Granted => {
-                let step = if view.is_some() { "promoting" } else { "accepting the grant" };
+                let step = if view.is_some() {
+                    "waiting for PostgreSQL to complete the promotion"
+                } else {
+                    "waiting for its agent to start the promotion"
+                };
                 findings.push(promoting(tenure, step));
                 match view.map(|v| &v.progress) {
                     Some(PromotionProgress::Promoted { lineage }) => {
@@ -50,7 +54,10 @@ impl PlanPass<'_> {
                 }
             }
             TenureStage::Promoted => {
-                findings.push(promoting(tenure, "waiting for the barrier"));
+                findings.push(promoting(
+                    tenure,
+                    "waiting for a synchronous standby to connect and catch up",
+                ));
                 let confirmed = view.and_then(|v| v.confirmed.as_ref());
                 let all = confirmed.filter(|c| c.syncs == self.state.syncs);
                 let skipped = mutant::without(Mutant::NoBarrier).then_some(0);
@@ -91,7 +98,7 @@ impl PlanPass<'_> {
         if !overdue || self.predicted_refusal().is_some() {
             return None;
         }
-        findings.push(promoting(tenure, "it took too long, and the epoch is closed"));
+        findings.push(promoting(tenure, "timed out, so the promotion is aborted"));
         let reason = CloseReason::GivenUp;
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
     }

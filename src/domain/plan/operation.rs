@@ -49,13 +49,13 @@ impl PlanPass<'_> {
             _ if *target == tenure.member => None,
             // A newly elected leader has no reports yet.
             None if self.now.since(self.ledger.elected()) <= REPORT_TTL => None,
-            None => Some(format!("{target} does not report any more")),
+            None => Some(format!("{target} has stopped reporting")),
             // An unknown state is not a failure; the deadline bounds the wait.
             Some(o) => match &o.report.condition {
                 MemberCondition::Standby(_)
                 | MemberCondition::Unknown
                 | MemberCondition::Starting => None,
-                _ => Some(format!("{target} is not a running standby any more")),
+                _ => Some(format!("{target} is no longer a running standby")),
             },
         };
         match problem {
@@ -110,27 +110,27 @@ pub(super) fn failover_deadline(op: &Operation) -> Duration {
 /// A reason why an operation cannot start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperationProblem {
-    #[error("the cluster has no active primary to take over from in order")]
+    #[error("the cluster has no active primary")]
     NoPrimary,
-    #[error("there is no member named {0}")]
+    #[error("member {0} does not exist")]
     UnknownMember(MemberName),
-    #[error("{0} is the primary already")]
+    #[error("{0} is already the primary")]
     AlreadyPrimary(MemberName),
-    #[error("operation {0} is under way")]
+    #[error("operation {0} is in progress")]
     OperationInProgress(u64),
-    #[error("{0} is tagged nofailover, or applies WAL late")]
+    #[error("{0} is tagged nofailover or is a delayed standby")]
     Tagged(MemberName),
-    #[error("{0} does not report")]
+    #[error("{0} is not reporting")]
     NotReporting(MemberName),
-    #[error("{0} does not stream from the primary")]
+    #[error("{0} is not streaming from the primary")]
     NotStreaming(MemberName),
     /// The target was cloned or rewound and does not count in quorums yet.
-    #[error("{0} was copied and has not caught up since")]
+    #[error("{0} has not caught up since it was cloned or rewound")]
     Unproven(MemberName),
-    #[error("the disk of {0} is as good as full")]
+    #[error("{0} is almost out of disk space")]
     NoSpace(MemberName),
     /// The target refuses all client connections.
-    #[error("{0} lets no client in: see its alarm new-connection in `hactl status`")]
+    #[error("{0} refuses all client connections; see its new-connection alarm in `hactl status`")]
     RefusesClients(MemberName),
     /// A readiness check of the target fails.
     #[error("{member} is not ready to be promoted: {error}")]
@@ -139,24 +139,26 @@ pub enum OperationProblem {
         /// Text of the alarm for the target's failed readiness check.
         error: String,
     },
-    #[error("hanode on the node of {0} is of an older version than the features in use")]
+    #[error("{0} runs an older version of hanode that does not support the features in use")]
     Outdated(MemberName),
-    #[error("a node of this control plane is of an older version, which does not know this")]
+    #[error("a node runs an older version of hanode that does not support this operation")]
     OlderNodes,
-    #[error("{member} is {lag_bytes} bytes behind, and at most {max_bytes} are allowed")]
+    #[error("{member} lags by {lag_bytes} bytes, and the maximum is {max_bytes}")]
     Lagging { member: MemberName, lag_bytes: u64, max_bytes: u64 },
-    #[error("{member} has no copy yet of slots that clients use on the primary: {slots}")]
+    #[error(
+        "replication slots in use on the primary are not synchronized to {member} yet: {slots}"
+    )]
     SlotsMissing {
         member: MemberName,
         /// Names of the client replication slots that the switchover target lacks.
         slots: String,
     },
     /// There would be no read quorum after the primary stopped.
-    #[error("after the primary stopped no member could be promoted: {0}")]
+    #[error("no standby could be promoted after stopping the primary: {0}")]
     NoQuorum(CandidateRefusal),
-    #[error("no standby is fit to become primary")]
+    #[error("no standby is eligible for promotion")]
     NoTarget,
-    #[error("the cluster is paused by {0}")]
+    #[error("the cluster was paused by {0}")]
     Paused(String),
     /// The member is already running a job: a restart, reload or reinitialization.
     #[error("{member} is busy with operation {id}")]
@@ -168,21 +170,21 @@ pub enum OperationProblem {
     /// The requested operation applies only to standbys, but the member is the primary.
     #[error("{0} is the primary")]
     IsPrimary(MemberName),
-    #[error("no member has settings that wait for a restart, or replaced binaries")]
+    #[error("no member has parameter changes or replaced binaries that require a restart")]
     NothingPending,
-    #[error("PostgreSQL of {0} does not run")]
+    #[error("PostgreSQL on {0} is not running")]
     NotRunning(MemberName),
     /// Without this member, commits would wait or could not be proven durable.
     #[error(
-        "without {member} fewer than {floor} standbys could confirm commits, and write_quorum_min \
-         is {floor}"
+        "without {member}, there would be fewer synchronous standbys than write_quorum_min \
+         ({floor}) requires"
     )]
     NeededForQuorum {
         member: MemberName,
         /// Minimum number of standbys that must acknowledge a commit (`write_quorum_min`).
         floor: u32,
     },
-    #[error("{0} is a healthy primary, which a failover would end without need")]
+    #[error("{0} is a healthy primary, so no failover is needed")]
     PrimaryHealthy(MemberName),
 }
 

@@ -32,7 +32,7 @@ impl PlanPass<'_> {
             let removed = [member].into();
             let change = if tenure.peers.contains(member) && leaves_no_peer(tenure, &removed) {
                 let why = format!(
-                    "it is the last peer of {} in epoch {}, which has failsafe",
+                    "it is the last failsafe peer of primary {} on timeline {}",
                     tenure.member, tenure.epoch
                 );
                 MembershipChange::AbandonRemoval { member: member.clone(), why }
@@ -41,8 +41,8 @@ impl PlanPass<'_> {
                 MembershipChange::FinishRemoval { expect_epoch, member }
             } else if waited >= REMOVAL_DEADLINE {
                 let why = format!(
-                    "after {} s it still counts in a synchronous configuration: the others do not \
-                     confirm a new one",
+                    "it is still a synchronous standby after {} s, because the other standbys \
+                     have not acknowledged the new synchronous configuration",
                     waited.as_secs()
                 );
                 MembershipChange::AbandonRemoval { member: member.clone(), why }

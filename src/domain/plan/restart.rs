@@ -29,20 +29,20 @@ impl PlanPass<'_> {
         let step = |step| Some(Change::StepOperation { operation: op.id, step });
         if self.operation_age(op)?.as_millis() >= u128::from(op.deadline_ms()) {
             let why = super::describe_progress(self.state, self.observed, op);
-            return finish(OperationOutcome::Failed { why: format!("not done in time: {why}") });
+            return finish(OperationOutcome::Failed { why: format!("timed out: {why}") });
         }
         let rolling = |text: String| Finding::RollingRestart { operation: op.id, text };
         let standbys = guards.iter().filter(|(m, _)| **m != tenure.member);
         let remaining = standbys.filter(|(m, guard)| !self.has_restarted(m, guard));
         // Wait for the member that is restarting before starting the next.
         if let Some((member, _)) = remaining.clone().find(|(m, _)| Some(*m) == at) {
-            findings.push(rolling(format!("waiting for {member} to be back")));
+            findings.push(rolling(format!("waiting for {member} to restart")));
             return None;
         }
         if let Some((member, _)) = remaining.clone().next() {
             if !self.state.members.contains_key(member) {
                 return finish(OperationOutcome::Failed {
-                    why: format!("{member} is no member any more"),
+                    why: format!("{member} is no longer a member"),
                 });
             }
             if let Some(job) = self.state.jobs.get(member) {
@@ -52,7 +52,9 @@ impl PlanPass<'_> {
             return match self.check_others_stream(member, tenure) {
                 Ok(()) => step(OperationStep::Restart(member.clone())),
                 Err(other) => {
-                    findings.push(rolling(format!("waiting for {other} before {member}")));
+                    findings.push(rolling(format!(
+                        "waiting for {other} to be ready before restarting {member}"
+                    )));
                     None
                 }
             };
@@ -78,8 +80,11 @@ impl PlanPass<'_> {
             Err(problems) => {
                 let slots =
                     problems.iter().find(|p| matches!(p, OperationProblem::SlotsMissing { .. }));
-                let awaited = slots.map_or("a standby that can take over".to_owned(), |p| {
-                    format!("copies of slots, for {} s at most: {p}", SLOT_SYNC_TIMEOUT.as_secs())
+                let awaited = slots.map_or("a standby that can be promoted".to_owned(), |p| {
+                    format!(
+                        "replication slots to be synchronized, at most {} s: {p}",
+                        SLOT_SYNC_TIMEOUT.as_secs()
+                    )
                 });
                 findings.push(rolling(format!("waiting for {awaited}")));
                 None

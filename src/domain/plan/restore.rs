@@ -48,9 +48,9 @@ impl PlanPass<'_> {
             Some(_) if silence < RESTORE_REPORT_TIMEOUT => return None,
             None if waited < RESTORE_REPORT_TIMEOUT => return None,
             None if silence < REPORT_TTL => {
-                format!("{member} does not say whether it has restored data")
+                format!("{member} has not reported whether its restored data directory is ready")
             }
-            _ => format!("{member} does not report"),
+            _ => format!("{member} is not reporting"),
         };
         findings.push(Finding::OperationFailed { why: why.clone() });
         Some(Change::FinishOperation {

@@ -19,12 +19,12 @@ use crate::state::{CloseReason, ClusterState, Operation, OperationKind, Synchron
 pub enum CandidateRefusal {
     /// The sealed members do not form a read quorum for every synchronous configuration in force,
     /// so they may lack acknowledged commits.
-    #[error("acknowledged commits could be missing: {}", describe_uncovered(uncovered))]
+    #[error("acknowledged commits could be lost: {}", describe_uncovered(uncovered))]
     NotCovered { uncovered: Vec<UncoveredConfig> },
-    #[error("no member is sealed for epoch {epoch} and fit to be primary")]
+    #[error("no eligible standby has stopped streaming for the failover to timeline {epoch}")]
     NoCandidate { epoch: Epoch },
     /// Another failover candidate ranks higher than the one proposed for promotion.
-    #[error("{better} holds more than {member}: it has to be promoted instead")]
+    #[error("{better} has more WAL than {member} and must be promoted instead")]
     NotTheBest {
         /// The member that was proposed for promotion.
         member: MemberName,
@@ -38,9 +38,9 @@ pub enum CandidateRefusal {
     },
     /// After a control plane recovery, not all promotable members are sealed.
     #[error(
-        "the control plane was recovered, and its state may not be the newest: only where all \
-         members that may lead are sealed is it known who has every acknowledged commit; missing: \
-         {}",
+        "the control plane was recovered from a state that may be stale, so all promotable \
+         members must stop streaming and report their final LSN to rule out losing acknowledged \
+         commits; missing: {}",
         MemberName::list(missing)
     )]
     Unverified {
@@ -49,19 +49,20 @@ pub enum CandidateRefusal {
     },
     /// The list of sealed members that justifies the failover is invalid: for example, it names a
     /// member twice, an unknown member, or one that has not promised the epoch.
-    #[error("the evidence about {member} does not count: {why}")]
+    #[error("the WAL report of {member} cannot be used for the failover: {why}")]
     BadEvidence { member: MemberName, why: String },
 }
 
 fn describe_uncovered(uncovered: &[UncoveredConfig]) -> String {
     let each = uncovered.iter().map(|u| match u.need {
         Some(need) => format!(
-            "{} needs {need} of its members sealed and has {}; missing: {}",
+            "{} requires the final LSN from {need} of its standbys and has it from {}; missing: \
+             {}",
             u.config,
             u.have,
             MemberName::list(&u.missing)
         ),
-        None => format!("{} needs the member that held epoch {}", u.config, u.config.epoch),
+        None => format!("{} requires the former primary of timeline {}", u.config, u.config.epoch),
     });
     each.collect::<Vec<_>>().join("; ")
 }
@@ -91,11 +92,13 @@ fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), 
         };
         match state.members.get(&sealed.member) {
             None => return bad("it is not a member"),
-            Some(m) if !m.is_promotable() => return bad("it is tagged nofailover, or delayed"),
+            Some(m) if !m.is_promotable() => {
+                return bad("it is tagged nofailover or is a delayed standby");
+            }
             Some(_) => {}
         }
         if evidence[..i].iter().any(|other| other.member == sealed.member) {
-            return bad("it is there twice");
+            return bad("it is listed twice");
         }
         if let Some(reason) = evidence_problem(state, sealed) {
             return bad(reason);
@@ -108,11 +111,11 @@ fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), 
 /// any.
 pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'static str> {
     if sealed.promised < state.epoch.next() && !mutant::without(Mutant::OldSealCounts) {
-        return Some("it has not promised the epoch that is to be granted");
+        return Some("it has not stopped streaming for this failover");
     }
     // WAL of an epoch that was never granted is illegitimate and must not affect the choice.
     if sealed.held > state.epoch || sealed.wal_epoch > state.epoch {
-        return Some("it claims an epoch that was never granted");
+        return Some("it reports a timeline that the control plane never assigned");
     }
     // Only the holder of an epoch can have WAL from its unrecorded promotion. That holder may since
     // have accepted a later epoch without being promoted in it. A rewind or a re-clone resets the
@@ -123,10 +126,10 @@ pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'
     // An unverified state may lack the record of the promotion.
     let known = recorded || restored || state.verify.is_some();
     if !known && sealed.held < sealed.wal_epoch {
-        return Some("it has WAL of an epoch whose promotion was never recorded");
+        return Some("it has WAL from a timeline whose promotion was never recorded");
     }
     if state.lineage.contradicts(&sealed.lineage) {
-        return Some("an epoch begins elsewhere in its log than the one that was granted");
+        return Some("its timeline history conflicts with the cluster's");
     }
     None
 }
@@ -302,8 +305,8 @@ fn check_lag(
     let (member, lsn) = (&best.member, best.lsn);
     Err(CandidateRefusal::TooFarBehind {
         why: format!(
-            "{member} is at {lsn} and the primary was at {end}: {lag} bytes would be lost, and \
-             max_lag_bytes allows {max}"
+            "{member} is at LSN {lsn} and the primary was at {end}: {lag} bytes of WAL would be \
+             lost, but max_lag_bytes is {max}"
         ),
     })
 }

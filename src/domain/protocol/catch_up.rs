@@ -78,7 +78,8 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
 /// Records in the cluster state an order for a standby to fetch missing WAL. The caller has checked
 /// that the order's epoch is the closed one.
 pub(crate) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
-    let own_source = (order.member == order.source.member).then_some("it is its own source");
+    let own_source =
+        (order.member == order.source.member).then_some("it cannot fetch WAL from itself");
     if let Some(reason) = own_source.or_else(|| evidence_problem(state, &order.source)) {
         let (member, reason) = (order.source.member.clone(), reason.to_owned());
         return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why: reason }));

@@ -63,29 +63,29 @@ impl PromiseRequest {
 #[serde(rename_all = "snake_case")]
 pub enum PromiseDenial {
     /// This node has no such member, or the member is still starting.
-    #[error("{peer} is not here, or is only starting")]
+    #[error("{peer} is not on this node or is still starting")]
     NotHere { peer: MemberName },
     /// The peer has promised a later epoch to the control plane.
-    #[error("it has promised epoch {promised}")]
+    #[error("it has stopped streaming for a failover to timeline {promised}")]
     Promised { promised: Epoch },
     /// The peer that was asked for a failsafe promise is itself a primary, or is becoming one.
-    #[error("it is primary itself")]
+    #[error("it is a primary itself")]
     Leads,
     /// The peer knows that the requesting primary's epoch is closed.
-    #[error("epoch {epoch} is closed")]
+    #[error("timeline {epoch} has ended")]
     Closed { epoch: Epoch },
     /// The epoch, primary or guard in the failsafe request differs from the one that the peer
     /// knows.
-    #[error("it knows of epoch {known}, and not of this holder's")]
+    #[error("it knows timeline {known}, which does not match the requesting primary")]
     Another {
         /// Highest epoch known to the peer.
         known: Epoch,
     },
     /// The peer was restarted, has no replicated state yet, and has not followed this epoch.
-    #[error("it knows nothing of epoch {epoch}")]
+    #[error("it does not know timeline {epoch} yet")]
     Unknown { epoch: Epoch },
     /// The lease TTL or the clock error in the failsafe request is out of range.
-    #[error("a lease of {ttl_ms} ms by clocks of {clock_error_ppm} ppm is not promised")]
+    #[error("a lease of {ttl_ms} ms with a clock error of {clock_error_ppm} ppm is out of range")]
     BadTimes { ttl_ms: u64, clock_error_ppm: u64 },
 }
 

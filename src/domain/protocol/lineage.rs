@@ -70,10 +70,10 @@ impl Lineage {
         self.0.windows(2).find_map(|pair| {
             let [a, b] = pair else { return None };
             if b.epoch <= a.epoch {
-                return Some(format!("epoch {} follows epoch {}", b.epoch, a.epoch));
+                return Some(format!("timeline {} is listed after timeline {}", b.epoch, a.epoch));
             }
             (b.start < a.start)
-                .then(|| format!("epoch {} begins at {}, before its parent", b.epoch, b.start))
+                .then(|| format!("timeline {} starts at {}, before its parent", b.epoch, b.start))
         })
     }
 

@@ -66,16 +66,19 @@ impl SyncConfig {
     pub fn problem(&self) -> Option<String> {
         let n = self.members.len();
         if self.w as usize > n {
-            return Some(format!("W is {}, and N has only {n} members", self.w));
+            return Some(format!(
+                "it requires more acknowledgments ({}) than it has standbys ({n})",
+                self.w
+            ));
         }
         if self.w == 0 && n > 0 {
-            return Some("W is 0, so N must be empty".to_owned());
+            return Some("an asynchronous configuration must not list standbys".to_owned());
         }
         let ordered: BTreeSet<&MemberName> = self.order.iter().collect();
         if !self.order.is_empty()
             && (ordered.len() != self.order.len() || !self.members.iter().eq(ordered))
         {
-            return Some("the order must name each member once".to_owned());
+            return Some("the priority order must list each standby exactly once".to_owned());
         }
         None
     }
@@ -145,10 +148,10 @@ impl SyncConfig {
 impl fmt::Display for SyncConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.w == 0 {
-            return write!(f, "asynchronous (epoch {})", self.epoch);
+            return write!(f, "asynchronous (timeline {})", self.epoch);
         }
         let names: Vec<&str> = self.in_order().map(|m| m.as_str()).collect();
-        write!(f, "{} {} ({}) (epoch {})", self.method(), self.w, names.join(", "), self.epoch)
+        write!(f, "{} {} ({}) (timeline {})", self.method(), self.w, names.join(", "), self.epoch)
     }
 }
 

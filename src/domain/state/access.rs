@@ -248,8 +248,8 @@ impl std::fmt::Display for Caller {
         let Self { name, way, from } = self;
         match way {
             CallerAuth::Socket => write!(f, "{name} on {from}"),
-            CallerAuth::Key => write!(f, "{name} (key) from {from}"),
-            CallerAuth::Open => write!(f, "somebody from {from}"),
+            CallerAuth::Key => write!(f, "{name} (API token) from {from}"),
+            CallerAuth::Open => write!(f, "anonymous from {from}"),
         }
     }
 }
@@ -326,6 +326,8 @@ pub enum AccessChange {
 
 impl AccessChange {
     /// Describes the change for the audit log.
+    ///
+    /// The text is replicated state and must never change; see [`crate::state::stored_text`].
     pub fn describe(&self) -> String {
         match self {
             Self::Add { name, role, .. } => format!("added the key {name} ({role})"),
@@ -350,23 +352,23 @@ impl AccessChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessRejection {
-    #[error("there is a key {name} already")]
+    #[error("API token {name} already exists")]
     NameTaken { name: KeyName },
-    #[error("there is no key {name}")]
+    #[error("API token {name} does not exist")]
     Unknown { name: KeyName },
-    #[error("there are {KEYS_MAX} keys, and more are not allowed")]
+    #[error("the limit of {KEYS_MAX} API tokens or pending invitations is reached")]
     TooMany,
-    #[error("a digest of {DIGEST_CHARS} hexadecimal digits is wanted")]
+    #[error("the digest must have {DIGEST_CHARS} hexadecimal digits")]
     Digest,
     /// The node has no valid invitation, or presented a different token.
     #[error(
-        "node {node} is not invited with this join file: it was replaced, taken back, or is over"
+        "the join file for node {node} is not valid: it was replaced or revoked, or has expired"
     )]
     NotInvited { node: NodeName },
     /// The invitation to join was already used, and this request is not a retry of that use.
     #[error(
-        "the join file of node {node} was used before, {} s ago: whoever did that has the secret of the \
-         control plane", .ago_ms / 1000
+        "the join file for node {node} was already used {} s ago; whoever used it has the \
+         control plane's secret", .ago_ms / 1000
     )]
     Used {
         node: NodeName,
@@ -619,6 +621,6 @@ mod tests {
         (0..AUDIT_LOG_MAX + 3).for_each(|_| note(&CommandReply::Applied { operation: None }));
         assert_eq!(access.log.len(), AUDIT_LOG_MAX);
         assert_eq!(access.log[0].id, 3);
-        assert_eq!(access.log[0].caller.to_string(), "ann (key) from 10.0.0.5");
+        assert_eq!(access.log[0].caller.to_string(), "ann (API token) from 10.0.0.5");
     }
 }

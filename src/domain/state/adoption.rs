@@ -84,8 +84,8 @@ impl AdoptableData {
     pub fn refusal(&self, system_id: SystemId, epoch: Epoch) -> Option<String> {
         if self.system_id != system_id || self.epoch != epoch {
             return Some(format!(
-                "the data has system identifier {} and timeline {} now, and not {system_id} and \
-                 {epoch}",
+                "the data directory now has system identifier {} and timeline {}, expected \
+                 {system_id} and {epoch}",
                 self.system_id, self.epoch
             ));
         }
@@ -171,8 +171,9 @@ impl AdoptedData {
 pub enum AdoptionRefusal {
     /// A member has not reported its data.
     #[error(
-        "{member} has not said what it holds: every member of bootstrap_members, and the one whose \
-         data is taken, has to run, with adopt = true where it has data"
+        "{member} has not reported its data directory; hanode must be running for every member \
+         in bootstrap_members and for the member to adopt, with adopt = true on those that have \
+         data"
     )]
     Silent { member: MemberName },
     /// A member's data has a problem that prevents the adoption.
@@ -182,22 +183,28 @@ pub enum AdoptionRefusal {
         /// The problem that prevents adopting the member's data, with a hint.
         problem: String,
     },
-    #[error("no member holds data that can be adopted: set adopt = true in its [[member]]")]
+    #[error(
+        "no member has a data directory to adopt; set adopt = true in the [[member]] section of \
+         the member that has one"
+    )]
     NoData,
     /// The members have different system identifiers.
-    #[error("{one} and {other} hold data of different clusters: move one of them away")]
+    #[error(
+        "{one} and {other} have different system identifiers; move one of the data directories \
+         away"
+    )]
     SystemIds { one: MemberName, other: MemberName },
     /// The data to adopt is ambiguous: no member, or more than one, last ran as a primary.
     #[error(
-        "{}: name the one whose data is the newest with --primary NAME; the others are rewound or \
-         copied from it",
+        "{}; select the member with the newest data with --primary NAME, and the others will be \
+         rewound or re-cloned from it",
         primaries_text(primaries)
     )]
     Primaries { primaries: Vec<MemberName> },
     /// The former primary may lack WAL that another member has.
     #[error(
-        "{other} holds more than {member}, or something else: {why}. Look at both, and name the one \
-         to keep with --primary NAME"
+        "{other} may have WAL that {member} lacks: {why}; compare both with pg_controldata, and \
+         select the one to keep with --primary NAME"
     )]
     NotTheNewest {
         /// The former primary, whose data was to be adopted.
@@ -208,16 +215,16 @@ pub enum AdoptionRefusal {
     },
     /// The member that the operator named for the adoption last ran as a standby.
     #[error(
-        "{member} was a standby: its timeline is its primary's, and two servers that write one \
-         timeline cannot be told apart. Name the primary; or where that is lost, start this server \
-         by hand, promote it with `pg_ctl promote`, stop it, and try again"
+        "{member} was a standby, and adopting it could leave two servers writing the same \
+         timeline; select the primary instead or, if it is lost, start this server manually, run \
+         `pg_ctl promote`, stop it and try again"
     )]
     Standby { member: MemberName },
     /// The member that the operator named for the adoption cannot become primary.
-    #[error("{member} holds no data that can be adopted, or may not lead")]
+    #[error("{member} has no data directory to adopt, or is not allowed to be primary")]
     Unfit { member: MemberName },
     /// A member's report of the data directory to adopt is inconsistent.
-    #[error("what {member} holds cannot be adopted: {why}")]
+    #[error("cannot adopt the data directory of {member}: {why}")]
     Bad { member: MemberName, why: String },
 }
 
@@ -225,7 +232,7 @@ fn primaries_text(primaries: &[MemberName]) -> String {
     let names: Vec<&str> = primaries.iter().map(MemberName::as_str).collect();
     match names.as_slice() {
         [] => "no member was shut down cleanly as a primary".to_owned(),
-        _ => format!("more than one member was a primary, {}", names.join(" and ")),
+        _ => format!("more than one member was a primary ({})", names.join(" and ")),
     }
 }
 
@@ -277,23 +284,23 @@ pub fn choose_primary_data<'a>(
         };
         if other_data.was == LastRole::Unclear {
             return not_newest(
-                "it was not shut down cleanly, so where its log ends is not known".into(),
+                "it was not shut down cleanly, so the end of its WAL is unknown".into(),
             );
         }
         if other_data.epoch > primary.epoch {
             return not_newest(format!(
-                "its timeline is {}, and not {}",
+                "it is on timeline {}, not {}",
                 other_data.epoch, primary.epoch
             ));
         }
         if other_data.end > primary.end {
             return not_newest(format!(
-                "it ends at {} or later, and not at {}",
+                "its WAL ends at {} or later, not at {}",
                 other_data.end, primary.end
             ));
         }
         if other_data.epoch == primary.epoch && other_data.lineage.contradicts(&primary.lineage) {
-            return not_newest("one timeline begins at two places".to_owned());
+            return not_newest("their timeline histories conflict".to_owned());
         }
     }
     Ok((member, primary))

@@ -8,6 +8,8 @@ use crate::state::operation::{Restart, ScheduledAction};
 
 impl Change {
     /// Returns a human-readable description of the change, for the audit log.
+    ///
+    /// The text is replicated state and must never change; see [`crate::state::stored_text`].
     pub fn audit_description(&self) -> String {
         match self {
             Self::CreateCluster { .. } | Self::Clusters(ClustersChange::Create { .. }) => {
@@ -55,6 +57,8 @@ impl Change {
 
 impl NodesCommand {
     /// Returns a human-readable description of the command, for the audit log.
+    ///
+    /// The text is replicated state and must never change; see [`crate::state::stored_text`].
     pub fn audit_description(&self) -> String {
         match &self.act {
             NodesAction::Add { name, .. } => format!("added node {name}"),

@@ -175,15 +175,15 @@ impl BackupCoverage {
     pub fn summary(&self, now: WallMillis) -> String {
         let ago = |at: WallMillis| format!("{} ago", format_duration(since(at, now)));
         let command = self.command.as_ref().map(|status| match status.ended {
-            Some(at) => format!("base backup by your command {}", ago(at)),
-            None => "no base backup by your command yet".to_owned(),
+            Some(at) => format!("external base backup completed {}", ago(at)),
+            None => "no external base backup yet".to_owned(),
         });
         if !self.has_builtin_backups() {
             return command.unwrap_or_default();
         }
         let command = command.map_or_else(String::new, |text| format!("; {text}"));
         let (Some(from), Some(until)) = (self.from, self.until) else {
-            return format!("not recoverable yet: there is no base backup with its log{command}");
+            return format!("not recoverable yet: no base backup with its WAL exists{command}");
         };
         let lag = format_duration(self.recovery_lag(now).unwrap_or_default());
         let (from, until) =
@@ -203,14 +203,14 @@ impl BackupCoverage {
         };
         let unreachable = match self.sites_away {
             0 => "",
-            1 => ", one site is away",
-            _ => ", all sites are away",
+            1 => ", 1 repository unreachable",
+            _ => ", all repositories unreachable",
         };
         let follows = match self.follows.as_deref() {
             None => String::new(),
-            Some("") => "demoted, and led nowhere; ".to_owned(),
-            Some(leader) if self.streams => format!("follows {leader} by streaming; "),
-            Some(leader) => format!("follows {leader}; "),
+            Some("") => "demoted to a standby cluster, no primary cluster yet; ".to_owned(),
+            Some(leader) if self.streams => format!("standby cluster of {leader}, streaming; "),
+            Some(leader) => format!("standby cluster of {leader}; "),
         };
         format!(
             "{follows}recoverable from {from} to {until}, {lag} behind, {verified}{unreachable}{lacking}{command}"
@@ -264,22 +264,25 @@ mod tests {
         assert_eq!(base.summary(now), format!("{prefix}, not verified yet"));
         let verified = Some(WallMillis(now.0 - 3 * DAY));
         let tested = BackupCoverage { verified, sites_away: 1, ..base.clone() };
-        assert_eq!(tested.summary(now), format!("{prefix}, verified 3 days ago, one site is away"));
+        assert_eq!(
+            tested.summary(now),
+            format!("{prefix}, verified 3 days ago, 1 repository unreachable")
+        );
         let (unchecked, damaged) = (Some("no pg_amcheck".to_owned()), vec!["s3://b".to_owned()]);
         let degraded = BackupCoverage { verified, unchecked, damaged, ..base.clone() };
         let warnings = "restored 3 days ago but tables not checked (no pg_amcheck); not fully recoverable from s3://b";
         assert_eq!(degraded.summary(now), format!("{prefix}, {warnings}"));
         let none = BackupCoverage { from: None, ..base };
-        assert_eq!(none.summary(now), "not recoverable yet: there is no base backup with its log");
+        assert_eq!(none.summary(now), "not recoverable yet: no base backup with its WAL exists");
         let command_status =
             |ended| Some(BackupCommandStatus { ended, ..BackupCommandStatus::default() });
         let other = BackupCoverage {
             command: command_status(Some(WallMillis(now.0 - DAY))),
             ..BackupCoverage::default()
         };
-        assert_eq!(other.summary(now), "base backup by your command 24 h ago");
+        assert_eq!(other.summary(now), "external base backup completed 24 h ago");
         let both = BackupCoverage { command: command_status(None), ..none.clone() };
-        assert!(both.summary(now).ends_with("with its log; no base backup by your command yet"));
+        assert!(both.summary(now).ends_with("its WAL exists; no external base backup yet"));
         assert_eq!(BackupCoverage::merge([&other, &both]).unwrap().command, other.command);
         assert_eq!(
             (none.recovery_lag(now), tested.recovery_lag(now)),

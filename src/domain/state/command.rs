@@ -341,19 +341,23 @@ pub enum CommandReply {
     Rejected(Rejection),
 }
 
+fn list_or_none(members: &[MemberName]) -> String {
+    if members.is_empty() { "none".to_owned() } else { MemberName::list(members) }
+}
+
 /// Reason why a command was rejected. Each variant maps to a rule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejection {
-    #[error("there is no cluster named {cluster}")]
+    #[error("cluster {cluster} does not exist")]
     UnknownCluster { cluster: ClusterName },
-    #[error("there is no member named {member}; members are {known:?}")]
+    #[error("member {member} does not exist; members: {}", list_or_none(known))]
     UnknownMember {
         member: MemberName,
         /// Names of the members that the cluster does have.
         known: Vec<MemberName>,
     },
-    #[error("member {member} belongs to node {owner}, not to {node}: give it another name")]
+    #[error("member {member} belongs to node {owner}, not {node}; choose another member name")]
     MemberOfOtherNode {
         member: MemberName,
         owner: NodeName,
@@ -361,7 +365,7 @@ pub enum Rejection {
         node: NodeName,
     },
     /// Two member names map to the same slot name, or two members have the same address.
-    #[error("member {member} clashes with {other}: {what}")]
+    #[error("member {member} conflicts with {other}: {what}")]
     MemberClash {
         /// The member that tried to register.
         member: MemberName,
@@ -372,102 +376,111 @@ pub enum Rejection {
     },
     /// The member has the data of another cluster.
     #[error(
-        "member {member} holds data with system identifier {found}, and this cluster's is {expected}: \
-         move that data directory away, or join the member to the cluster that it belongs to"
+        "member {member} has a data directory with system identifier {found}, but the cluster \
+         has {expected}; move that data directory away, or add the member to the cluster that it \
+         belongs to"
     )]
     ForeignData { member: MemberName, found: SystemId, expected: SystemId },
     /// The member has data, but the control plane knows of no data for this cluster.
     #[error(
-        "member {member} holds data with system identifier {found}, and this control plane has never \
-         seen this cluster's data: it will not create a cluster beside it"
+        "member {member} has a data directory with system identifier {found}, which is unknown \
+         to this control plane; a new cluster will not be initialized"
     )]
     UnknownData { member: MemberName, found: SystemId },
-    #[error("the cluster is {phase}, so this does not apply")]
+    #[error("not allowed while the cluster is {phase}")]
     WrongPhase { phase: String },
-    #[error("the command was meant for epoch {expected}, and the cluster is at epoch {actual}")]
+    #[error("the request was for timeline {expected}, but the cluster is on timeline {actual}")]
     StaleEpoch { expected: Epoch, actual: Epoch },
-    #[error("epoch {epoch} is closed")]
+    #[error("timeline {epoch} has ended")]
     EpochClosed { epoch: Epoch },
-    #[error("epoch {epoch} is not closed: its holder may be writing")]
+    #[error("timeline {epoch} has not ended: its primary may still be accepting writes")]
     EpochOpen { epoch: Epoch },
-    #[error("the stop of epoch {epoch} is not proven")]
+    #[error("the primary of timeline {epoch} is not confirmed stopped")]
     NotStopped { epoch: Epoch },
     /// Failsafe peers may be extending the holder's lease, and none of them is sealed.
     #[error(
-        "epoch {epoch} may be kept by the promises of {}: one of them, or its holder, has to be sealed",
+        "the primary of timeline {epoch} may still be running in failsafe mode: it must confirm \
+         that it has stopped, or one of its failsafe peers ({}) must stop streaming",
         MemberName::list(peers)
     )]
     FailsafePeers { epoch: Epoch, peers: Vec<MemberName> },
     /// The old primary's lease was found expired in another Raft term, so another leader may have
     /// renewed it since.
-    #[error("the lease of epoch {epoch} was judged by an older leadership of the control plane")]
+    #[error(
+        "the lease of epoch {epoch} was found expired in an earlier Raft term, and may have been \
+         renewed since"
+    )]
     OtherLeadership { epoch: Epoch },
-    #[error("{member} is tagged nofailover: it is never made primary")]
+    #[error("{member} is tagged nofailover and cannot be promoted")]
     Tagged { member: MemberName },
     /// The epoch was granted to a different guard instance.
-    #[error("epoch {epoch} belongs to another life of the guard of {member}")]
+    #[error("epoch {epoch} was granted to a different guard process of {member}")]
     OtherGuard { epoch: Epoch, member: MemberName },
-    #[error("epoch {epoch} is {stage}, so this does not apply")]
+    #[error("not allowed while epoch {epoch} is {stage}")]
     WrongStage { epoch: Epoch, stage: String },
-    #[error("the synchronous configurations in force have changed")]
+    #[error("the synchronous standbys have changed since the request was made")]
     StaleSyncs,
     /// The synchronous configuration is invalid.
-    #[error("synchronous configuration {config}: {why}")]
+    #[error("cannot use synchronous configuration {config}: {why}")]
     BadSync { config: String, why: String },
     /// The lineage is invalid.
-    #[error("the lineage reported by {member} is refused: {why}")]
+    #[error("invalid timeline history from {member}: {why}")]
     BadLineage { member: MemberName, why: String },
     /// The sealed members do not justify granting the epoch to the proposed member.
     #[error("{0}")]
     Candidate(CandidateRefusal),
-    #[error("operation {id} is under way; wait for it, or see `hactl history`")]
+    #[error("operation {id} is in progress; wait for it to finish, or see `hactl history`")]
     OperationUnderWay { id: u64 },
-    #[error("operation {id} is not under way")]
+    #[error("operation {id} is not in progress")]
     NoSuchOperation { id: u64 },
-    #[error("the cluster is paused by {by}: nobody is promoted until `hactl resume`")]
+    #[error("the cluster was paused by {by}: no member is promoted until you run `hactl resume`")]
     Paused { by: String },
     #[error("the cluster is not paused")]
     NotPaused,
-    #[error("{member} is busy with operation {id}; wait for it, or `hactl operation cancel {id}`")]
+    #[error(
+        "{member} is busy with operation {id}; wait for it to finish, or run `hactl operation \
+         cancel {id}`"
+    )]
     MemberBusy { member: MemberName, id: u64 },
     /// The requested operation applies only to standbys, but the member is the primary.
-    #[error("{member} is the primary: switch over to another member first")]
+    #[error("{member} is the primary; switch over to another member first")]
     IsPrimary { member: MemberName },
     /// The operation can no longer be canceled.
-    #[error("operation {id} cannot be called off: it ends by itself, one way or the other")]
+    #[error("operation {id} can no longer be canceled; it will run until it completes or fails")]
     Irrevocable { id: u64 },
-    #[error("request_id {id:?} was given to another request: every request needs its own")]
+    #[error(
+        "request_id {id:?} was already used for a different request; each request needs a unique \
+         ID"
+    )]
     OtherRequest { id: String },
-    #[error("it cannot be scheduled: {why}")]
+    #[error("invalid operation request: {why}")]
     BadSchedule { why: String },
-    #[error("{member} is the primary already")]
+    #[error("{member} is already the primary")]
     AlreadyPrimary { member: MemberName },
     /// The primary cannot be tagged `nofailover` or delayed.
     #[error(
-        "{member} is the primary: switch over to another member before it is tagged nofailover or \
-         delayed"
+        "{member} is the primary; switch over to another member before setting nofailover or \
+         delay_ms on it"
     )]
     PrimaryTagged { member: MemberName },
     /// A change of primary is in progress, and the member may be the one that must be promoted.
     #[error(
-        "{member} keeps its tags until there is a primary and no operation is under way: it may be \
-         the one that has to be promoted"
+        "cannot change the tags of {member} while the cluster has no primary or an operation is \
+         in progress, because it may have to be promoted"
     )]
     TaggedInChange { member: MemberName },
     /// The tags would leave no promotable member.
     #[error(
-        "{member} is the last member that may lead, and keeps its tags: nobody could be promoted \
-         with nofailover or delay_ms on all of them; take these tags from another member first"
+        "cannot set nofailover or delay_ms on {member}, because it is the last member that can \
+         be promoted; remove these tags from another member first"
     )]
     LastTagged { member: MemberName },
-    #[error(
-        "{member} is a healthy primary: a failover is for a primary that is gone, use switchover instead"
-    )]
+    #[error("{member} is a healthy primary; use `hactl switchover` instead of a failover")]
     PrimaryHealthy { member: MemberName },
     /// The control plane was recovered, and its state is not yet proven to be the latest.
     #[error(
-        "the control plane was recovered, and its state may lack epochs that were granted: these \
-         members have not said what they know: {}",
+        "the control plane was recovered and may not know the latest timeline; members that have \
+         not reported yet: {}",
         MemberName::list(missing)
     )]
     Unverified {
@@ -477,15 +490,16 @@ pub enum Rejection {
     /// The recovered state may be stale, and the operator has not confirmed that it lists all
     /// members.
     #[error(
-        "the control plane was recovered from a state that may be old: a member that joined later may \
-         be the only one with what was acknowledged, and nobody has said that there is none"
+        "the control plane was recovered from a state that may be stale, and its member list is \
+         not confirmed complete: a member that joined later may have the only copy of \
+         acknowledged commits"
     )]
     MembersUnconfirmed,
     /// The state from which the control plane was recovered is older than the creation of the
     /// cluster's data.
     #[error(
-        "the recovered state is of a time before this cluster had data, and a member knows of \
-         epoch {known}: take the data over as a new cluster"
+        "the recovered state predates the initialization of this cluster, but a member has seen \
+         timeline {known}; adopt the data as a new cluster"
     )]
     Outlived {
         /// The highest epoch that a member knows.
@@ -499,15 +513,18 @@ pub enum Rejection {
     Access(AccessRejection),
     /// The cluster configuration was changed concurrently.
     #[error(
-        "the change was made for revision {expected} of the specification, and revision {actual} is \
-         in force"
+        "the change is based on revision {expected} of the cluster configuration, but the \
+         current revision is {actual}"
     )]
     StaleRevision { expected: u64, actual: u64 },
     /// The cluster option `key` cannot be changed after the cluster is created.
     #[error("{key} cannot be changed: {why}")]
     SpecFixed { key: String, why: String },
     /// The requested revision of the cluster configuration is not in the history.
-    #[error("revision {revision} of the specification is not kept; kept are {kept:?}")]
+    #[error(
+        "revision {revision} of the cluster configuration is not available; available revisions: \
+         {kept:?}"
+    )]
     NoSuchRevision {
         revision: u64,
         /// The cluster configuration revisions that are still in the history.
@@ -520,7 +537,7 @@ pub enum Rejection {
     #[error(transparent)]
     Membership(#[from] MembershipRefusal),
     /// The cluster configuration is invalid.
-    #[error("the specification is refused: {why}")]
+    #[error("invalid cluster configuration: {why}")]
     BadSpec { why: String },
 }
 

@@ -38,25 +38,25 @@ type Check = fn(&ClusterState) -> Result<(), String>;
 
 const CHECKS: &[(&str, Check)] = &[
     ("a tenure is of the highest granted epoch", tenure_is_current),
-    ("nobody leads without data", no_tenure_without_data),
+    ("there is no primary without data", no_tenure_without_data),
     ("the holder of an open epoch is a member", holder_is_member),
-    ("a stop is recorded of closed epochs only", stopped_is_closed),
+    ("a stop is recorded only for closed epochs", stopped_is_closed),
     ("a running cluster has a synchronous configuration in force", running_cluster_has_sync),
-    ("synchronous configurations make sense", syncs_valid),
+    ("synchronous configurations are valid", syncs_valid),
     ("the newest synchronous configuration is of the open epoch", newest_sync_is_current),
     ("synchronous configurations are numbered in order", syncs_numbered),
     ("no primary waits for itself", primary_not_in_sync),
     ("the lineage is in order and ends at or before the epoch", lineage_in_order),
     ("no two members share a slot name or an address", members_distinct),
-    ("who leaves is a member, and who was removed is none", leaving_and_removed),
+    ("leaving members are members, and removed members are not", leaving_and_removed),
     (
-        "nobody is active, or granted an epoch too early, while the state is in doubt",
+        "no epoch is active, or granted too early, while the recovered state is unverified",
         unverified_state_is_inactive,
     ),
     ("the peers of an epoch are members other than its holder", peers_are_others),
     ("histories are bounded and numbered", histories_bounded),
-    ("operations are numbered, and each is in its place", operations_in_place),
-    ("revisions of the specification are numbered, and the newest is in force", revisions_in_order),
+    ("operations are numbered and stored by kind", operations_in_place),
+    ("configuration revisions are numbered, and the newest is current", revisions_in_order),
 ];
 
 /// Returns the invariant violations of all clusters.
@@ -95,7 +95,7 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
             broken("the system identifier never changes", format!("{:?}", new.system_id));
         }
         if old.phase == ClusterPhase::Running && new.phase != ClusterPhase::Running {
-            broken("data is never made twice", format!("{:?}", new.phase));
+            broken("a cluster is never initialized twice", format!("{:?}", new.phase));
         }
         if let (Some(a), Some(b)) = (&old.tenure, &new.tenure) {
             if a.epoch == b.epoch && (a.member != b.member || a.guard != b.guard) {
@@ -107,26 +107,29 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
             // A peer added later was never asked to promise, so its seal would say nothing about
             // the others.
             if a.epoch == b.epoch && (a.failsafe != b.failsafe || !b.peers.is_subset(&a.peers)) {
-                broken("nobody becomes a peer within an epoch", format!("epoch {}", a.epoch));
+                broken("no peer is added within an epoch", format!("epoch {}", a.epoch));
             }
             if b.epoch > a.epoch && a.closed.is_none() {
-                broken("no grant beside an open epoch", format!("epoch {}", b.epoch));
+                broken("no grant while an epoch is open", format!("epoch {}", b.epoch));
             }
         }
         if new.spec_revision < old.spec_revision {
-            broken("revisions of the specification only grow", new.spec_revision.to_string());
+            broken("configuration revisions only grow", new.spec_revision.to_string());
         }
         if new.spec_revision == old.spec_revision && new.spec != old.spec {
-            broken("a specification changes with its revision", new.spec_revision.to_string());
+            broken(
+                "the configuration changes only with its revision",
+                new.spec_revision.to_string(),
+            );
         }
         if new.spec.timing != old.spec.timing {
-            broken("the times of leases never change", format!("{:?}", new.spec.timing));
+            broken("lease timing never changes", format!("{:?}", new.spec.timing));
         }
         let counted = |m: &MemberName| old.syncs.iter().any(|c| c.members.contains(m));
         for removed in old.members.keys().filter(|m| !new.members.contains_key(*m)) {
             let was_holder = old.tenure.as_ref().is_some_and(|t| t.member == *removed);
             if was_holder || counted(removed) {
-                broken("nobody is removed whom a takeover may need", removed.to_string());
+                broken("no member that a failover may need is removed", removed.to_string());
             }
         }
         if new.next_event < old.next_event || new.next_operation < old.next_operation {
@@ -309,11 +312,11 @@ fn operations_in_place(s: &ClusterState) -> Result<(), String> {
     if let Some(op) = &s.operation
         && (op.kind.job_member().is_some() || op.scheduled_for().is_some())
     {
-        return Err(format!("operation {} does not lead", op.id));
+        return Err(format!("operation {} is not cluster-wide", op.id));
     }
     for (member, job) in &s.jobs {
         if job.kind.job_member() != Some(member) {
-            return Err(format!("operation {} is no job of {member}", job.id));
+            return Err(format!("operation {} is not a job of {member}", job.id));
         }
     }
     match s.scheduled.iter().find(|(id, op)| op.id != **id || op.scheduled_for().is_none()) {

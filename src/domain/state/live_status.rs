@@ -97,10 +97,18 @@ impl CommitStatus<'_> {
 
 impl fmt::Display for CommitStatus<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (config, streaming) = (self.config, self.streaming);
+        let (config, required, streaming) = (self.config, self.config.w, self.streaming);
         match self.is_blocked() {
-            true => write!(f, "commits wait: {config} and only {streaming} of its members stream"),
-            false => write!(f, "commits wait for {config}, and {streaming} of its members stream"),
+            true => write!(
+                f,
+                "commits are blocked waiting for synchronous standbys {config}: {required} \
+                 required, {streaming} streaming"
+            ),
+            false => write!(
+                f,
+                "commits wait for synchronous standbys {config}: {required} required, \
+                 {streaming} streaming"
+            ),
         }
     }
 }
@@ -176,15 +184,17 @@ impl<'a> LiveStatus<'a> {
         match self.primary() {
             PrimaryStatus::None | PrimaryStatus::Open(_) => None,
             PrimaryStatus::RenewalOverdue(member, silence) => Some(format!(
-                "{member} is primary in epoch {epoch}, and has not renewed its lease for {} ms",
+                "{member} is primary on timeline {epoch}, but has not renewed its lease for {} \
+                 ms",
                 silence.as_millis()
             )),
             PrimaryStatus::LeaseExpired(member, silence) => Some(format!(
-                "no primary: {member} held epoch {epoch}, and has not renewed its lease for {} s",
+                "no primary: {member} was primary on timeline {epoch}, but has not renewed its \
+                 lease for {} s",
                 silence.as_secs()
             )),
             PrimaryStatus::Ended(member) => Some(format!(
-                "no primary: {member} holds epoch {epoch}, and {}",
+                "no primary: {member} was primary on timeline {epoch}, but {}",
                 self.describe_activity(member)
             )),
         }
@@ -302,7 +312,7 @@ impl<'a> LiveStatus<'a> {
             .then(|| Alarm::new(AlarmCode::CommitsWait, commits.to_string()))
     }
 
-    /// Describes a member's activity as a clause, such as `b replays its log, at 0/5000148 of
+    /// Describes a member's activity as a clause, such as `b is replaying WAL, at 0/5000148 of
     /// 0/6000000`.
     pub fn describe_activity(&self, member: &MemberName) -> String {
         let observed = match self.reachability(member) {
@@ -311,42 +321,47 @@ impl<'a> LiveStatus<'a> {
                 return format!("{member} has not reported for {} s", age.as_secs());
             }
             Reachability::Awaited => {
-                return format!("{member} has not reported to the new leader yet");
+                return format!("{member} has not reported to the new Raft leader yet");
             }
             Reachability::NeverReported => {
-                return format!("{member} has not reported since the last election");
+                return format!("{member} has not reported since the last Raft election");
             }
         };
         match observed.map(|o| &o.report.condition) {
             None | Some(MemberCondition::Unknown) => {
-                format!("{member} does not know its own state yet")
+                format!("{member} has not determined the state of PostgreSQL yet")
             }
             Some(MemberCondition::Down | MemberCondition::Adoptable(_)) => {
-                format!("PostgreSQL of {member} does not run")
+                format!("PostgreSQL on {member} is not running")
             }
-            Some(MemberCondition::Starting) => format!("PostgreSQL of {member} starts or recovers"),
-            Some(MemberCondition::Initialising) => format!("{member} makes its data directory"),
+            Some(MemberCondition::Starting) => {
+                format!("PostgreSQL on {member} is starting or in recovery")
+            }
+            Some(MemberCondition::Initialising) => format!("{member} is running initdb"),
             Some(MemberCondition::BootstrapFailed { .. }) => {
-                format!("{member} could not make its data directory")
+                format!("{member} could not initialize its data directory")
             }
             Some(MemberCondition::Rewinding) => format!("{member} is being rewound"),
             Some(MemberCondition::Cloning { source, .. }) => {
-                format!("{member} is copied from {source}")
+                format!("{member} is being cloned from {source}")
             }
             Some(MemberCondition::Standby(view)) if view.sealed.is_some() => {
-                format!("{member} is sealed at {}", view.flushed.max(view.replay))
+                format!(
+                    "{member} stopped streaming for the failover at {}",
+                    view.flushed.max(view.replay)
+                )
             }
             Some(MemberCondition::Standby(_)) if self.is_streaming(member) => {
-                format!("{member} streams")
+                format!("{member} is streaming")
             }
             Some(MemberCondition::Standby(view)) if view.flushed > view.replay => {
-                format!("{member} replays its log, at {} of {}", view.replay, view.flushed)
+                format!("{member} is replaying WAL, at {} of {}", view.replay, view.flushed)
             }
             Some(MemberCondition::Standby(view)) => {
-                format!("{member} replays its log, at {}", view.replay)
+                format!("{member} is replaying WAL, at {}", view.replay)
             }
             Some(MemberCondition::Primary(view)) => {
-                format!("{member} still runs as primary of epoch {}", view.epoch)
+                format!("{member} is still running as primary on timeline {}", view.epoch)
             }
         }
     }

@@ -81,24 +81,24 @@ pub enum MembershipChange {
 #[serde(rename_all = "snake_case")]
 pub enum MembershipRefusal {
     /// The primary is never removed.
-    #[error("{member} is the primary: switch over to another member before it is removed")]
+    #[error("{member} is the primary; switch over to another member before removing it")]
     Primary { member: MemberName },
     /// No epoch is active, so it is not settled which member holds which commits.
     #[error(
-        "the cluster has no active primary now: what each member has to confirm is settled only \
-         while there is one"
+        "cannot remove a member while the cluster has no active primary, because a failover may \
+         need its WAL"
     )]
     NotActive,
-    #[error("{member} is the last member of the cluster: remove the cluster instead")]
+    #[error("{member} is the last member of the cluster; remove the cluster instead")]
     Last { member: MemberName },
-    #[error("{member} is to leave already")]
+    #[error("{member} is already being removed")]
     LeavingAlready { member: MemberName },
-    #[error("{member} is not to leave")]
+    #[error("{member} is not being removed")]
     NotLeaving { member: MemberName },
     /// Without this member, no failover would be possible after a permanent loss of the primary.
     #[error(
-        "{member} is the last peer of {holder} in epoch {epoch}, which has failsafe, that answers: \
-         without it nobody else could ever take over from {holder}"
+        "{member} is the last reachable failsafe peer of primary {holder} on timeline {epoch}: \
+         without it, a failover from {holder} would be impossible"
     )]
     LastPeer {
         member: MemberName,
@@ -107,12 +107,12 @@ pub enum MembershipRefusal {
         epoch: Epoch,
     },
     /// The member cannot be removed yet, because a failover may need its WAL.
-    #[error("{member} still counts in a synchronous configuration that is in force")]
+    #[error("{member} is still a synchronous standby")]
     StillCounts { member: MemberName },
     /// Too few standbys would remain to acknowledge commits.
     #[error(
-        "without {member} only {left} other members can confirm commits, and write_quorum_min is \
-         {floor}"
+        "removing {member} would leave too few possible synchronous standbys: {left}, but \
+         write_quorum_min is {floor}"
     )]
     WriteQuorum {
         member: MemberName,
@@ -123,8 +123,8 @@ pub enum MembershipRefusal {
     },
     /// Too few other standbys are streaming to acknowledge commits in the member's place.
     #[error(
-        "without {member} only {streaming} other members that may confirm commits stream from the \
-         primary, and write_quorum_min is {floor}"
+        "removing {member} would leave too few synchronous standbys streaming from the primary: \
+         {streaming}, but write_quorum_min is {floor}"
     )]
     OthersStream {
         member: MemberName,
@@ -133,33 +133,36 @@ pub enum MembershipRefusal {
         /// The configured `write_quorum_min`.
         floor: u32,
     },
-    #[error("these members run: {}", MemberName::list(members))]
+    #[error("members are still running: {}", MemberName::list(members))]
     MembersRun { members: Vec<MemberName> },
     /// Some members have no recent report and may be running.
-    #[error("these members have not reported just now, and may run: {}", MemberName::list(members))]
+    #[error(
+        "members that have not reported recently may still be running: {}",
+        MemberName::list(members)
+    )]
     MembersSilent { members: Vec<MemberName> },
     /// The cluster has a primary, or its last primary's stop is not proven.
-    #[error("member {member} was granted {epoch}, and has not proved that it stopped")]
+    #[error("member {member}, the primary of timeline {epoch}, is not confirmed stopped")]
     NotStopped { member: MemberName, epoch: Epoch },
     #[error(
-        "member {member} was removed from this cluster: permit it again with `hactl member add \
-         {member}`"
+        "member {member} was removed from this cluster; run `hactl member add {member}` to let \
+         it rejoin"
     )]
     Removed { member: MemberName },
     /// The name was not removed, so it needs no permission.
     #[error(
-        "{member} was not removed: it needs no permission. Name it in a [[member]] of its node's \
-         configuration, and it registers by itself"
+        "{member} was never removed and needs no permission to join; add a [[member]] section \
+         for it to its node's configuration file, and it registers automatically"
     )]
     NothingToPermit { member: MemberName },
-    #[error("{member} is a member already")]
+    #[error("{member} is already a member")]
     MemberAlready { member: MemberName },
     #[error(
-        "cluster {cluster} was removed: create it again with `hactl cluster create {cluster}` before \
-         members register"
+        "cluster {cluster} was removed; run `hactl cluster create {cluster}` before members can \
+         register"
     )]
     ClusterRemoved { cluster: ClusterName },
-    #[error("there is a cluster named {cluster} already")]
+    #[error("cluster {cluster} already exists")]
     ClusterExists { cluster: ClusterName },
 }
 

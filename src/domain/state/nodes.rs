@@ -199,13 +199,13 @@ impl std::fmt::Display for NodeEventKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::AddStarted { address, by } => {
-                write!(f, "is to be added at {address}, asked for by {by}")
+                write!(f, "is being added at {address}, requested by {by}")
             }
-            Self::Added => f.write_str("votes from now on"),
-            Self::RemoveStarted { by } => write!(f, "is to be removed, asked for by {by}"),
-            Self::Removed => f.write_str("is removed; its id is never used again"),
-            Self::Kept { by } => write!(f, "stays after all, asked for by {by}"),
-            Self::Expired => f.write_str("did not come in time, and is given up"),
+            Self::Added => f.write_str("is now a voter"),
+            Self::RemoveStarted { by } => write!(f, "is being removed, requested by {by}"),
+            Self::Removed => f.write_str("was removed; its ID will not be reused"),
+            Self::Kept { by } => write!(f, "is kept; the removal was canceled by {by}"),
+            Self::Expired => f.write_str("did not join in time and was not added"),
         }
     }
 }

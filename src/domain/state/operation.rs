@@ -9,7 +9,7 @@ use quorate_types::{GuardId, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::state::event::EventKind;
-use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome};
+use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, stored_text};
 
 /// Maximum number of scheduled operations.
 pub const SCHEDULED_MAX: usize = 32;
@@ -169,22 +169,24 @@ pub fn parse_wrong_primary(reason: &str) -> Option<(&str, &str)> {
 
 /// Explains why an operation failed, using the cluster history.
 pub fn explain_failure(state: &ClusterState, id: u64, reason: &str) -> String {
-    let Some((primary, target)) = parse_wrong_primary(reason) else { return reason.to_owned() };
+    let Some((primary, target)) = parse_wrong_primary(reason) else {
+        return stored_text::operation_failure(reason);
+    };
     let mut granted = false;
     for event in state.history.iter().filter(|event| event.operation == Some(id)) {
         match &event.kind {
             EventKind::Granted { member, .. } => granted = member.as_str() == target,
             EventKind::EpochClosed { member, .. } if granted && member.as_str() == target => {
                 return format!(
-                    "{target} was to be promoted and gave up, so {primary} became primary; see the \
-                     log of hanode on the node of {target}"
+                    "the promotion of {target} was aborted, so {primary} became primary; run \
+                     `journalctl -u quorate` on the node of {target} for the cause"
                 );
             }
             _ => {}
         }
     }
     format!(
-        "{target} was not ready to take over in time, or had less of the log, so {primary} became \
+        "{target} was not ready for promotion in time or had less WAL, so {primary} became \
          primary"
     )
 }

@@ -220,7 +220,10 @@ fn the_last_peer_stays_until_another_epoch_begins() {
     // The same holds while the other peer's removal is pending.
     let refused = bench.rejected(begin_removal("b", 2));
     assert_eq!(refused.rule().name, "failsafe.last-peer");
-    assert!(refused.to_string().contains("b is the last peer of a"), "{refused}");
+    assert!(
+        refused.to_string().contains("b is the last reachable failsafe peer of primary a"),
+        "{refused}"
+    );
     // The leader also considers whether the other peers respond.
     let mut leader = TestLeader::new();
     leader.plan(&bench);
@@ -284,7 +287,7 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
     else {
         panic!("{plan:?}")
     };
-    assert!(why.contains("last peer"), "{why}");
+    assert!(why.contains("last failsafe peer"), "{why}");
     bench.ok(plan.proposal.unwrap());
     on(&mut bench, false);
     assert_eq!(bench.rejected(begin_removal("b", 3)).rule().name, "failsafe.last-peer", "not yet");

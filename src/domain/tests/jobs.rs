@@ -107,7 +107,7 @@ fn stuck_restart_times_out_or_can_be_canceled() {
     let OperationOutcome::Failed { why: reason } = last_outcome(&bench) else {
         panic!("{:?}", last_outcome(&bench))
     };
-    assert!(reason.contains("not done in time"), "{reason}");
+    assert!(reason.contains("timed out"), "{reason}");
 }
 
 #[test]

@@ -193,7 +193,7 @@ fn stalled_acks_raise_alarm_before_connections_close() {
     assert!(scenario.bench.state().alarms.is_empty());
     scenario.steps(3, &[("b", 100), ("c", 100)]);
     let alarms = &scenario.bench.state().alarms[&m("a")];
-    assert!(alarms[0].text.contains("commits wait"), "{alarms:?}");
+    assert!(alarms[0].text.contains("commits are blocked"), "{alarms:?}");
     scenario.steps(1, &[("b", 100), ("c", 0)]);
     assert!(scenario.bench.state().alarms.is_empty());
 }

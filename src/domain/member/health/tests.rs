@@ -234,7 +234,7 @@ fn server_refusing_all_sessions_fails_only_with_replacement() {
         assert!(!has_failed(&verdict));
         let alarm = alarms.iter().find(|a| a.code == AlarmCode::NewConnection).expect("an alarm");
         assert!(alarm.text.contains("a library is gone"), "{alarm:?}");
-        assert_eq!(alarm.text.contains("is not given up"), !has_replacement, "{alarm:?}");
+        assert_eq!(alarm.text.contains("no failover will start"), !has_replacement, "{alarm:?}");
         let (verdict, _) = ask(&refused, 10_000 + STALL_TIMEOUT_MS);
         assert_eq!(has_failed(&verdict), has_replacement, "{verdict:?}");
     }

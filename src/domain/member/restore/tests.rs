@@ -132,8 +132,8 @@ fn canceled_or_failed_restore_returns_to_original_data() {
     let own = sealed_report(&sealed("b", 3, 2, 500));
     let cases = [
         (Some(with_restored(own.clone(), operation, false, "no room")), 0, "no room"),
-        (Some(own), 30_000, "does not say"),
-        (None, 30_000, "does not report"),
+        (Some(own), 30_000, "has not reported whether"),
+        (None, 30_000, "is not reporting"),
     ];
     for (report, after_ms, expected) in cases {
         let (mut bench, mut leader) = (bench.clone(), leader.clone());

@@ -112,10 +112,10 @@ fn invalid_evidence_is_rejected() {
     let b = sealed("b", 3, 2, 300);
     let table = [
         (vec![b.clone(), sealed("x", 3, 2, 300)], "it is not a member"),
-        (vec![b.clone(), b.clone()], "it is there twice"),
-        (vec![b.clone(), sealed("c", 2, 2, 300)], "has not promised"),
-        (vec![b.clone(), sealed("c", 3, 3, 300)], "never granted"),
-        (vec![b.clone(), holder("c", 3, 2, 300, 3)], "never granted"),
+        (vec![b.clone(), b.clone()], "it is listed twice"),
+        (vec![b.clone(), sealed("c", 2, 2, 300)], "has not stopped streaming"),
+        (vec![b.clone(), sealed("c", 3, 3, 300)], "never assigned"),
+        (vec![b.clone(), holder("c", 3, 2, 300, 3)], "never assigned"),
     ];
     for (evidence, expected_reason) in table {
         match choose(bench.state(), &evidence, None, GrantProof::Quorum) {

@@ -52,7 +52,7 @@ fn found(list: &[(&str, AdoptableData)]) -> BTreeMap<MemberName, AdoptableData> 
 fn unexpected_system_id_or_timeline_is_refused() {
     let own = data(LastRole::Primary, 500);
     assert_eq!(own.refusal(SYSTEM, Epoch(3)), None);
-    assert!(own.refusal(SYSTEM, Epoch(2)).unwrap().contains("timeline 3 now"));
+    assert!(own.refusal(SYSTEM, Epoch(2)).unwrap().contains("timeline 3, expected"));
     assert!(own.refusal(SystemId(SYSTEM.0 + 1), Epoch(3)).is_some());
     let bad = AdoptableData { problems: vec!["it runs".to_owned()], ..own };
     assert_eq!(bad.refusal(SYSTEM, Epoch(3)).as_deref(), Some("it runs"));

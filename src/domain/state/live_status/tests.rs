@@ -76,7 +76,12 @@ fn dead_primary_is_not_open_despite_replicated_state() {
     let status = case.live_status();
     assert!(matches!(status.primary(), PrimaryStatus::LeaseExpired(..)));
     assert_eq!(status.primary().writable_member(), None);
-    assert!(status.describe_primary_problem().unwrap().starts_with("no primary: a held epoch 2"));
+    assert!(
+        status
+            .describe_primary_problem()
+            .unwrap()
+            .starts_with("no primary: a was primary on timeline 2")
+    );
     assert_eq!(status.commit_status(), None, "nobody commits");
 }
 

@@ -20,7 +20,7 @@ impl Nodes {
         }
         match &self.change {
             Some(change) if change.id() == id && change.name() != name => {
-                Some(format!("node {}, which was to come in", change.name()))
+                Some(format!("node {}, which was being added", change.name()))
             }
             _ if self.members.contains_key(&id) || id >= self.next_id => None,
             Some(change) if change.id() == id => None,

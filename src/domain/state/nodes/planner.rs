@@ -133,7 +133,7 @@ pub fn wait_reason(group: &RaftGroupView, nodes: &Nodes) -> Option<String> {
     let name = |id: &NodeId| nodes.members.get(id).map_or(id.to_string(), |n| n.name.clone());
     let unavailable: Vec<String> = unavailable.map(name).collect();
     Some(format!(
-        "of the {} voters there would be then, these do not answer or have not caught up: {}",
+        "not enough of the resulting voters ({}) are available; unreachable or not caught up: {}",
         voters.len(),
         unavailable.join(", ")
     ))

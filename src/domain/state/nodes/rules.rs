@@ -11,29 +11,31 @@ use crate::state::command::{CommandReply, Rejection};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum NodesRejection {
-    #[error("node {name} (id {id}) is being {what}: one node is changed at a time")]
+    #[error(
+        "node {name} (ID {id}) is being {what}; only one node can be added or removed at a time"
+    )]
     ChangeUnderWay {
         id: NodeId,
         name: String,
         /// Kind of node change, as a word for the error message: "added" or "removed".
         what: String,
     },
-    #[error("node id {id} cannot be handed out: the next one is {next}, and no id is used twice")]
+    #[error("cannot assign node ID {id}: the next ID is {next}, and IDs are never reused")]
     IdUsed { id: NodeId, next: NodeId },
-    #[error("node {name} is there already, with id {id}: remove it first, or choose another name")]
+    #[error("node {name} already exists with ID {id}; remove it first, or choose another name")]
     NameTaken { name: String, id: NodeId },
-    #[error("address {address} is that of node {name}: every node has its own")]
+    #[error("address {address} is already used by node {name}")]
     AddressTaken { address: String, name: String },
-    #[error("the control plane has {max} nodes, and more are not allowed")]
+    #[error("the control plane already has the maximum of {max} nodes")]
     TooMany { max: usize },
-    #[error("the control plane has no node with id {id}")]
+    #[error("the control plane has no node with ID {id}")]
     Unknown { id: NodeId },
     #[error("node {id} is not being removed")]
     NotLeaving { id: NodeId },
     /// The Raft membership change has started, so the removal cannot be canceled.
-    #[error("the removal of node {name} has begun, and goes on")]
+    #[error("the removal of node {name} has started and can no longer be canceled")]
     Begun { name: String },
-    #[error("node {name} is the last one that votes: the control plane would be gone")]
+    #[error("cannot remove node {name}: it is the last voter of the control plane")]
     Last { name: String },
 }
 

@@ -267,9 +267,7 @@ fn change_waits_until_new_voters_have_a_majority() {
     assert_eq!(step(&stuck, &nodes), None);
     let reason = wait_reason(&stuck, &nodes).unwrap();
     assert!(
-        reason.ends_with(
-            "2 voters there would be then, these do not answer or have not caught up: n3"
-        ),
+        reason.ends_with("voters (2) are available; unreachable or not caught up: n3"),
         "{reason}"
     );
     assert_eq!(wait_reason(&group(2, &[1, 3], &[]), &nodes), None);

@@ -231,13 +231,13 @@ fn failed_switchover_reports_the_actual_reason() {
     bench.close(CloseReason::Switchover, true);
     // The target died while it had as much WAL as the others.
     let message = failure_text_after_activation(&mut bench.clone(), 3);
-    assert!(message.starts_with("c was not ready to take over in time"), "{message}");
+    assert!(message.starts_with("c was not ready for promotion in time"), "{message}");
     // The target was granted the epoch but could not be promoted.
     let evidence = vec![holder("a", 3, 2, 500, 2), sealed("c", 3, 2, 500)];
     bench.ok(grant(&bench, "c", evidence, any(3, 1, "a")));
     bench.close(CloseReason::GivenUp, true);
     let message = failure_text_after_activation(&mut bench, 4);
-    assert!(message.starts_with("c was to be promoted and gave up, so a became"), "{message}");
+    assert!(message.starts_with("the promotion of c was aborted, so a became"), "{message}");
 }
 
 /// Replication slots that clients use on the primary must exist on the next one, if they can be
@@ -265,7 +265,7 @@ fn switchover_waits_for_client_slots() {
     };
     let missing = |name: &str| {
         Err(format!(
-            "{name} has no copy yet of slots that clients use on the primary: app (logical)"
+            "replication slots in use on the primary are not synchronized to {name} yet: app (logical)"
         ))
     };
     assert_eq!(check(&leader, Some("c"), SlotPolicy::Required), missing("c"));
