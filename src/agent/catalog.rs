@@ -38,8 +38,8 @@ async fn send<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     let catalog = match RT::timeout(REQUEST_TIMEOUT, shared.database.catalog()).await {
         Ok(Ok(catalog)) => catalog,
-        Ok(Err(error)) => return debug!(%error, "the catalogue is not known yet"),
-        Err(_) => return debug!("the catalogue is not known yet: PostgreSQL does not answer"),
+        Ok(Err(error)) => return debug!(%error, "could not read the parameter catalog"),
+        Err(_) => return debug!("timed out reading the parameter catalog"),
     };
     let request = CatalogRequest {
         cluster: shared.member.cluster.clone(),
@@ -48,6 +48,6 @@ async fn send<RT: Runtime, T: Transport, D: Database, C: Clock>(
         catalogue: catalog,
     };
     if let Err(failure) = client.send_catalog(&request, REQUEST_TIMEOUT).await {
-        debug!(%failure, "the catalogue was not delivered");
+        debug!(%failure, "could not send the parameter catalog");
     }
 }

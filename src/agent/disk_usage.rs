@@ -41,7 +41,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
     let mut failed_scans = 0;
     loop {
         let result = RT::timeout(SCAN_TIMEOUT, shared.database.scan_disks()).await;
-        match result.map_err(|_| format!("no answer within {} s", SCAN_TIMEOUT.as_secs())) {
+        match result.map_err(|_| format!("timed out after {} s", SCAN_TIMEOUT.as_secs())) {
             Ok(Ok(scan)) => {
                 failed_scans = 0;
                 shared.set_problem("disks", None);
@@ -72,10 +72,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
 
 /// Marks disk usage as unknown, which counts as neither full nor empty.
 fn mark_unknown<D: Database, C: Clock>(shared: &MemberContext<D, C>, reason: &str) {
-    shared.set_problem(
-        "disks",
-        Some(format!("how much room there is cannot be found out: {reason}")),
-    );
+    shared.set_problem("disks", Some(format!("could not determine free disk space: {reason}")));
     shared.lock().disks = Disks::default();
 }
 
@@ -98,7 +95,10 @@ fn apply_scan<D: Database, C: Clock>(
     let hint = match aside.len() {
         0 => String::new(),
         count => {
-            format!("; {count} replaced data directories beside it hold {} MiB", aside_bytes / MIB)
+            format!(
+                "; old data directories use {} MiB ({count} in total, see `hactl old-data`)",
+                aside_bytes / MIB
+            )
         }
     };
     let (out_of_space_logged, changed) = {
@@ -124,8 +124,8 @@ fn apply_scan<D: Database, C: Clock>(
     }
     if out_of_space_logged && !alarms.iter().any(|a| a.code == AlarmCode::SpaceCritical) {
         let text = format!(
-            "PostgreSQL ended since there was no room, though {data_path} seems to have some: look \
-             for a quota, and for files that are removed and still open"
+            "PostgreSQL exited because it ran out of disk space, although {data_path} appears to \
+             have free space; check for a disk quota and for deleted files that are still open"
         );
         alarms.push(Alarm::with_subject(AlarmCode::SpaceCritical, data_path.clone(), text));
     }
@@ -134,7 +134,8 @@ fn apply_scan<D: Database, C: Clock>(
     shared.set_problem("starters", starters_unclear.filter(|_| managed));
     if managed && !starters.is_empty() {
         let text = format!(
-            "the machine would start a second PostgreSQL on {data_path}, at boot or by name: {}",
+            "this host could start a second PostgreSQL server on {data_path}, at boot or as a \
+             service: {}",
             starters.join(", ")
         );
         alarms.push(Alarm::with_subject(AlarmCode::StartsByItself, String::new(), text));
@@ -150,15 +151,18 @@ fn space_alarm(path: &str, space: &DiskSpace, level: SpaceLevel, hint: &str) -> 
     let (free, total) = (space.free_bytes / MIB, space.total_bytes / MIB);
     let (code, what) = match level {
         SpaceLevel::Enough => return None,
-        SpaceLevel::Low => (AlarmCode::SpaceLow, "make room before PostgreSQL stops"),
+        SpaceLevel::Low => {
+            (AlarmCode::SpaceLow, "free disk space before PostgreSQL runs out of it")
+        }
         SpaceLevel::Critical => (
             AlarmCode::SpaceCritical,
-            "the member is not promoted, and PostgreSQL stops once it is full: make room",
+            "this member will not be promoted, and PostgreSQL stops when the disk is full; free \
+             disk space now",
         ),
     };
     let left = match space.scarce_inodes() {
-        Some(inodes) => format!("{} inodes left of {}", inodes.free, inodes.total),
-        None => format!("{free} MiB left of {total} MiB"),
+        Some(inodes) => format!("{} of {} inodes free", inodes.free, inodes.total),
+        None => format!("{free} MiB of {total} MiB free"),
     };
     let text = format!("the file system of {path} has {left}: {what}{hint}");
     Some(Alarm::with_subject(code, path, text))
@@ -175,7 +179,7 @@ mod tests {
         assert_eq!(space_alarm("/d", &space, SpaceLevel::Enough, ""), None);
         let low = space_alarm("/d", &space, SpaceLevel::Low, "; hint").unwrap();
         assert_eq!((low.code, low.subject.as_str()), (AlarmCode::SpaceLow, "/d"));
-        assert!(low.text.contains("900 MiB left of 102400 MiB") && low.text.ends_with("hint"));
+        assert!(low.text.contains("900 MiB of 102400 MiB free") && low.text.ends_with("hint"));
         let critical = space_alarm("/d", &space, SpaceLevel::Critical, "").unwrap();
         assert_eq!(critical.code, AlarmCode::SpaceCritical);
     }

@@ -29,7 +29,7 @@ pub enum Error {
     #[error("PostgreSQL is not ready: {0}")]
     NotReady(String),
     /// The operation timed out, and its outcome is unknown.
-    #[error("{what} did not end within {seconds} s")]
+    #[error("{what} timed out after {seconds} s")]
     TimedOut {
         /// Description of the operation that timed out.
         what: String,
@@ -37,11 +37,11 @@ pub enum Error {
     },
     /// The primary is not known to run with the requested synchronous replication configuration,
     /// which must be confirmed first.
-    #[error("the synchronous configuration has to be confirmed first: {0}")]
+    #[error("the synchronous replication configuration is not confirmed yet: {0}")]
     Unconfirmed(String),
     /// The standby has switched to a timeline that was not granted, or of which it has no WAL
     /// record. It can neither follow another primary nor be promoted until it restarts.
-    #[error("it has turned to {0}, and has to be started anew")]
+    #[error("the standby has switched to {0} and must be restarted")]
     WrongTimeline(String),
     /// PostgreSQL or one of its tools reported an error.
     #[error("{0}")]

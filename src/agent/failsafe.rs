@@ -118,8 +118,14 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 }
             }
             Err(reason) => {
-                debug!(member = %shared.member.name, epoch = %candidate.epoch, why = %reason, "not all peers promise");
-                shared.set_problem("failsafe", Some(format!("failsafe does not hold: {reason}")));
+                debug!(
+                    member = %shared.member.name, epoch = %candidate.epoch, why = %reason,
+                    "failsafe: not all members have agreed"
+                );
+                shared.set_problem(
+                    "failsafe",
+                    Some(format!("failsafe cannot extend the lease: {reason}")),
+                );
                 let delay = RETRY_BACKOFF.saturating_sub(shared.clock.now().since(sent));
                 RT::sleep(delay.max(MIN_DELAY)).await;
             }
@@ -181,7 +187,7 @@ async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
     let mut requests: Vec<Boxed<'_, Result<(), String>>> = Vec::new();
     for (peer, address) in &candidate.peers {
         let Some(address) = address else {
-            return Err(format!("it is not known where the agent of {peer} listens"));
+            return Err(format!("the agent address of {peer} is unknown"));
         };
         let request = PromiseRequest {
             cluster: shared.member.cluster.clone(),
@@ -196,11 +202,9 @@ async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
         requests.push(Box::pin(async move {
             match RT::timeout(deadline, client.request_promise(address, &request, deadline)).await {
                 Ok(Ok(PromiseReply::Promised)) => Ok(()),
-                Ok(Ok(PromiseReply::Denied(reason))) => {
-                    Err(format!("{peer} does not promise: {reason}"))
-                }
+                Ok(Ok(PromiseReply::Denied(reason))) => Err(format!("{peer} refused: {reason}")),
                 Ok(Err(error)) => Err(format!("{peer} at {address}: {error}")),
-                Err(_) => Err(format!("{peer} at {address}: no answer in time")),
+                Err(_) => Err(format!("{peer} at {address}: timed out")),
             }
         }));
     }
@@ -254,8 +258,14 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
         return false;
     }
     if let Err(error) = arm::<RT, D, C>(shared, &candidate.guard, lease.kill_at).await {
-        warn!(member = %shared.member.name, %error, "the guard did not take the lease");
-        let text = format!("failsafe does not hold: the guard did not take the lease: {error}");
+        warn!(
+            member = %shared.member.name, %error,
+            "could not extend the guard's fencing deadline"
+        );
+        let text = format!(
+            "failsafe cannot extend the lease: could not extend the guard's fencing deadline: \
+             {error}"
+        );
         shared.set_problem("failsafe", Some(text));
         return false;
     }
@@ -274,8 +284,9 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
         let peers: BTreeSet<&str> = candidate.peers.iter().map(|(m, _)| m.as_str()).collect();
         let peers: Vec<&str> = peers.into_iter().collect();
         let text = format!(
-            "no controller acknowledges the lease of epoch {}: {} goes on while {} all promise to \
-             take no part in a failover; bring a majority of the controllers back",
+            "no controller is renewing the lease for timeline {}; failsafe keeps {} running as \
+             primary as long as all other members ({}) agree not to take part in a failover; \
+             restore a majority of the controllers",
             candidate.epoch,
             shared.member.name,
             peers.join(", ")
@@ -302,8 +313,8 @@ fn report_if_ended<D: Database, C: Clock>(shared: &MemberContext<D, C>, now: Boo
     if alarmed {
         shared.set_alarms(&[AlarmCode::Failsafe], Vec::new());
         let text = match over {
-            true => "the primary that went on by failsafe has ended, or its lease was refused",
-            false => "a controller acknowledges the lease again",
+            true => "failsafe mode ended: the primary stopped, or its lease renewal was refused",
+            false => "failsafe mode ended: a controller is renewing the lease again",
         };
         shared.notice(NoticeCode::FailsafeEnded, text);
     }

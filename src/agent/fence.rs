@@ -36,11 +36,14 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
             cluster = %shared.member.cluster,
             member = %shared.member.name,
             epoch = %lease.epoch,
-            "the lease has run out: PostgreSQL is killed"
+            "lease expired; killing PostgreSQL"
         );
         shared.update(|inner| inner.postmaster.claim = None);
         if let Ok(Err(error)) = RT::timeout(KILL_TIMEOUT, shared.database.kill()).await {
-            error!(%error, "the guard was not reached: the kernel's timer ends the process tree");
+            error!(
+                %error,
+                "could not reach the guard; the kernel's fencing timer will kill PostgreSQL"
+            );
         }
         shared.wake.notify_one();
         RT::sleep(CHECK_INTERVAL).await;

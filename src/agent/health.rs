@@ -143,7 +143,10 @@ async fn evaluate<RT: Runtime, D: Database, C: Clock>(
         if let Some(since) = since
             && let Ok(vitals) = RT::timeout(SAMPLE_TIMEOUT, shared.database.vitals(since)).await
         {
-            tracing::debug!(member = %shared.member.name, ?vitals, "an answer is missing");
+            tracing::debug!(
+                member = %shared.member.name, ?vitals,
+                "health probe has not responded yet"
+            );
             health.lock_unpoisoned().record_snapshot(&vitals, shared.clock.now());
         }
         let has_candidate = target.primary && has_failover_candidate(shared);
@@ -209,8 +212,14 @@ fn demote<D: Database, C: Clock>(
         });
     if demoted {
         let rule = rule.alarm().name();
-        error!(member = %shared.member.name, rule, why = %reason, "PostgreSQL is given up");
-        shared.notice(NoticeCode::GivenUp, format!("PostgreSQL is given up ({rule}): {reason}"));
+        error!(
+            member = %shared.member.name, rule, why = %reason,
+            "health check failed; demoting the primary"
+        );
+        shared.notice(
+            NoticeCode::GivenUp,
+            format!("demoting the primary after a failed health check ({rule}): {reason}"),
+        );
         shared.wake.notify_one();
     }
     demoted

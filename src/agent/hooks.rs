@@ -99,8 +99,10 @@ impl fmt::Display for HookCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.hook().name();
         match self {
-            HookCall::RoleChange(role, epoch) => write!(f, "hook {name} ({role}, epoch {epoch})"),
-            HookCall::BeforePromotion(epoch) => write!(f, "hook {name} (epoch {epoch})"),
+            HookCall::RoleChange(role, epoch) => {
+                write!(f, "hook {name} ({role}, timeline {epoch})")
+            }
+            HookCall::BeforePromotion(epoch) => write!(f, "hook {name} (timeline {epoch})"),
             HookCall::AfterBootstrap => write!(f, "hook {name}"),
         }
     }
@@ -248,7 +250,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
     /// Records a hook's outcome in the event history.
     pub(super) fn record_hook_outcome(&self, call: HookCall, outcome: &Result<(), String>) {
         match outcome {
-            Ok(()) => self.notice(NoticeCode::HookRan, format!("{call} ran")),
+            Ok(()) => self.notice(NoticeCode::HookRan, format!("{call} succeeded")),
             Err(reason) => self.notice(NoticeCode::HookFailed, format!("{call} failed: {reason}")),
         }
     }
@@ -262,8 +264,9 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             }
             Err(reason) => {
                 let text = format!(
-                    "hook after_bootstrap failed: {reason}; see hanode's log there. It is run again \
-                     when hanode is started again, or remove it from the configuration then"
+                    "hook after_bootstrap failed: {reason}; see `hactl logs` for its output, \
+                     then fix the hook or remove it from the node's configuration, and restart \
+                     hanode, which runs it again"
                 );
                 self.raise_alarm(Alarm::new(AlarmCode::BootstrapHook, text));
             }

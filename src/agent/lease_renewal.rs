@@ -89,7 +89,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 // The control plane was replaced, perhaps while the reply was in flight.
                 warn!(
                     generation = %reply.generation,
-                    "a lease of an older generation of the control plane is refused"
+                    "ignoring a lease from an older control plane generation"
                 );
                 due = clock.now().plus(RETRY_BACKOFF);
             }
@@ -112,7 +112,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             }
             Err(failure) => {
                 // Retry at once with the next controller: the lease has to outlive a Raft election.
-                debug!(%failure, "a renewal failed");
+                debug!(%failure, "could not renew the lease");
                 due = clock.now().plus(client.retry_pacing().renew_backoff(RETRY_BACKOFF));
             }
         }
@@ -196,7 +196,7 @@ pub(super) async fn arm<RT: Runtime, D: Database, C: Clock>(
     match RT::timeout(ARM_TIMEOUT, member.database.arm(guard, kill_at)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("it did not answer in time".to_owned()),
+        Err(_) => Err("the guard did not respond in time".to_owned()),
     }
 }
 
@@ -229,19 +229,25 @@ pub(super) async fn apply_renewal<RT: Runtime, D: Database, C: Clock>(
                     // The lease was still acknowledged, so failsafe mode ends. The peers' promises
                     // may have given the guard a later deadline.
                     member.lock().postmaster.in_failsafe = false;
-                    warn!(member = %claim.member, %error, "the guard did not take the lease");
+                    warn!(
+                        member = %claim.member, %error,
+                        "could not extend the guard's fencing deadline"
+                    );
                     member.wake.notify_one();
                 }
             }
         }
         Renewal::Refused { why: reason } => {
-            warn!(member = %claim.member, epoch = %claim.epoch, why = %reason, "the lease was refused");
+            warn!(
+                member = %claim.member, epoch = %claim.epoch, why = %reason,
+                "lease renewal refused"
+            );
             {
                 // A refusal is not a timeout: failsafe must not extend this lease either.
                 let life = &mut member.lock().postmaster;
                 (life.refused, life.in_failsafe) = (life.refused.max(Some(claim.epoch)), false);
             }
-            member.set_problem("lease", Some(format!("the lease was refused: {reason}")));
+            member.set_problem("lease", Some(format!("lease renewal refused: {reason}")));
             member.wake.notify_one();
         }
     }

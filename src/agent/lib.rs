@@ -221,14 +221,14 @@ where
             // These tasks never return. A panic in one must terminate the process, rather than
             // leave a member unmanaged.
             drop(handle.await);
-            tracing::error!("a task of the agent failed: the daemon ends, and is to be restarted");
+            tracing::error!("agent task failed; hanode is exiting and must be restarted");
         })
     });
     let mut exits: Vec<quorate_host::runtime::Boxed<'static, ()>> = watched.collect();
     exits.push(Box::pin(async {
         for worker in workers {
             if worker.await.is_err() {
-                tracing::error!("a worker failed: the daemon ends, and is to be restarted");
+                tracing::error!("member worker failed; hanode is exiting and must be restarted");
             }
         }
     }));

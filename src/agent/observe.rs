@@ -46,7 +46,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                 let still_lacks_wal = shared.lock().findings.source_lacks_wal;
                 match lacking {
                     Some(reason) => {
-                        let text = format!("{reason}: the member has to be copied");
+                        let text = format!("{reason}; this member must be re-cloned");
                         shared.raise_alarm(Alarm::new(AlarmCode::WalMissing, text));
                     }
                     None if !still_lacks_wal => {
@@ -96,7 +96,7 @@ impl MemberRuntime {
             }
             ServerStatus::Primary { drift, .. } => {
                 if was_standby && is_standby(&self.process) {
-                    let reason = "somebody promoted it by hand".to_owned();
+                    let reason = "PostgreSQL was promoted manually".to_owned();
                     self.findings.distrusted = Some((Some(NoticeCode::PromotedByHand), reason));
                 }
                 match drift {

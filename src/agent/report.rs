@@ -77,7 +77,7 @@ async fn await_reply<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 }
             }
             Ok(CompletedCall { result: Err(failure), .. }) => {
-                debug!(%failure, "a report was not delivered");
+                debug!(%failure, "could not send the status report");
             }
             Err(_) => {
                 requests.expire(overdue_at);

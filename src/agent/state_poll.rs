@@ -74,7 +74,7 @@ impl StateCache {
 
 fn warn_once(last_warning: &mut Option<String>, text: String) {
     if last_warning.as_ref() != Some(&text) {
-        warn!(%text, "a controller of another generation");
+        warn!(%text, "controller belongs to another control plane generation");
         *last_warning = Some(text);
     }
 }
@@ -101,8 +101,8 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
                 if reply.generation < cache.get().generation {
                     let (theirs, own) = (reply.generation, cache.get().generation);
                     let text = format!(
-                        "rule generation.current: a state of generation {theirs} is refused, since \
-                         generation {own} is obeyed"
+                        "rule generation.current: ignoring state from control plane generation \
+                         {theirs}, because this node follows generation {own}"
                     );
                     warn_once(&mut last_warning, text);
                     RT::sleep(RETRY_BACKOFF).await;
@@ -129,7 +129,7 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
                 if let RpcFailure::Remote { error: RpcError::Generation { .. }, .. } = &failure {
                     warn_once(&mut last_warning, failure.to_string());
                 }
-                debug!(%failure, "no news from the control plane");
+                debug!(%failure, "could not poll the control plane");
                 RT::sleep(client.retry_pacing().repeat_interval(RETRY_BACKOFF)).await;
             }
         }

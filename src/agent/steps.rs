@@ -283,12 +283,12 @@ fn timed_out(what: impl Into<String>, after: Duration) -> Error {
 fn validate_sync_config(driver: &impl Driver, sync: &SyncConfig) -> Result<()> {
     let problem = sync.problem().or_else(|| {
         let own = sync.members.contains(driver.member());
-        own.then(|| "the primary itself is one of its standbys".to_owned())
+        own.then(|| "it lists the primary as a standby".to_owned())
     });
     match problem {
-        Some(reason) => {
-            Err(Error::Failed(format!("the configuration {sync} is invalid: {reason}")))
-        }
+        Some(reason) => Err(Error::Failed(format!(
+            "invalid synchronous replication configuration {sync}: {reason}"
+        ))),
         None => Ok(()),
     }
 }

@@ -115,7 +115,10 @@ async fn check_foreign_timeline<RT: Runtime, D: Database, C: Clock>(
     let result = RT::timeout(QUERY_TIMEOUT, shared.database.primary_lsn(duty)).await;
     if matches!(result, Ok(Ok((epoch, _))) if epoch == duty.epoch) {
         let from = &upstream.member;
-        let text = format!("it took timeline {timeline} from {from}, which nobody was granted");
+        let text = format!(
+            "received timeline {timeline} from {from}, but the control plane never assigned that \
+             timeline"
+        );
         shared.lock().findings.distrusted = Some((None, text));
         shared.wake.notify_one();
     }
@@ -130,7 +133,7 @@ async fn query_upstream<RT: Runtime, D: Database, C: Clock>(
     match RT::timeout(QUERY_TIMEOUT, shared.database.check_standby(duty, upstream, spec)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", QUERY_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("timed out after {} s", QUERY_TIMEOUT.as_secs())),
     }
 }
 
@@ -146,18 +149,28 @@ fn report_upstream<D: Database, C: Clock>(
         (inner.upstream.is_lost(), inner.upstream.is_alarm(shared.clock.now()))
     };
     match (was_lost, lost) {
-        (true, false) => info!(member = %name, upstream = %from, "the upstream is well"),
-        (false, true) => {
-            warn!(member = %name, upstream = %from, why = reason, "the upstream is lost")
+        (true, false) => {
+            info!(member = %name, upstream = %from, "upstream standby is available again")
         }
-        _ => debug!(member = %name, upstream = %from, lost, why = reason, "the upstream"),
+        (false, true) => {
+            warn!(member = %name, upstream = %from, why = reason, "upstream standby is unavailable")
+        }
+        _ => {
+            debug!(
+                member = %name, upstream = %from, lost, why = reason,
+                "checked the upstream standby"
+            )
+        }
     }
     if was_lost != lost {
         shared.wake.notify_one();
     }
     let alarm = alarm.then(|| {
-        let reason = if reason.is_empty() { "it did not stream from it" } else { reason };
-        let text = format!("it cannot stream from {from} and follows the primary: {reason}");
+        let reason = if reason.is_empty() { "streaming did not start" } else { reason };
+        let text = format!(
+            "could not stream from upstream {from}, so streaming from the primary instead: \
+             {reason}"
+        );
         Alarm::with_subject(AlarmCode::UpstreamLost, from.as_str(), text)
     });
     shared.set_alarms(&[AlarmCode::UpstreamLost], alarm.into_iter().collect());

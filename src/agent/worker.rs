@@ -91,7 +91,7 @@ const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout of a start, seal, promotion or shutdown.
 const LONG_OP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Message suffix that explains what happens to a removed member.
-const DATA_KEPT_MESSAGE: &str = "PostgreSQL is stopped, and its data kept";
+const DATA_KEPT_MESSAGE: &str = "PostgreSQL is stopped and its data directory is kept";
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: Arc<MemberContext<D, C>>,
@@ -367,7 +367,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return delay;
         }
         if let Err(error) = self.offer_data(state, desired).await {
-            tracing::debug!(%error, "the data is not offered yet");
+            tracing::debug!(%error, "could not offer the data for a forced failover");
         }
         // Cloned outside the condition: otherwise the lock would be held through the body, which
         // locks again.
@@ -383,7 +383,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.persist_ready().await;
         if let Err(error) = self.record_bootstrap_hook().await {
-            tracing::debug!(%error, "it is not recorded yet that a hook has run");
+            tracing::debug!(%error, "could not record that the after_bootstrap hook has run");
         }
         self.note_upstream(desired, now);
         let action = reconcile(&self.shared.member.name, desired, &self.shared.local(), now);
@@ -444,7 +444,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if matches!(inner.process, ProcessState::Down | ProcessState::Exiting) {
             return;
         }
-        warn!(member = %self.shared.member.name, %how, "PostgreSQL has ended");
+        warn!(member = %self.shared.member.name, %how, "PostgreSQL exited");
         let (now, was_primary) = (self.shared.clock.now(), inner.primary_epoch().is_some());
         let during_startup = !was_primary && !inner.postmaster.was_ready;
         inner.findings.record_exit(during_startup, now);
@@ -475,8 +475,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             let ManagedMember { cluster, name: member, .. } = &self.shared.member;
             let operation = state.operation.as_ref().map(|operation| operation.id);
             let epoch = state.epoch;
-            info!(%cluster, %member, action = %action.name(), %epoch, operation, "acting");
-            debug!(?action, "in full");
+            info!(%cluster, %member, action = %action.name(), %epoch, operation, "running action");
+            debug!(?action, "action details");
         }
         let outcome = match action {
             Action::Nothing { .. } => {
@@ -528,7 +528,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return match outcome {
                     Ok(()) => StepDelay::None,
                     Err(error) => {
-                        error!(member = %self.shared.member.name, %epoch, %error, "promotion failed");
+                        error!(
+                            member = %self.shared.member.name, %epoch, %error,
+                            "promotion failed"
+                        );
                         self.shared
                             .set_problem("promotion", Some(format!("{PROMOTION_FAILED}: {error}")));
                         self.end_epoch(epoch, EndReason::PromotionFailed).await
@@ -564,7 +567,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let job = state.jobs.get(&self.shared.member.name);
                 let text = match job.is_some_and(|job| job.by == AUTOMATIC_RESTART) {
                     true => "restarting to load the installed PostgreSQL binaries",
-                    false => "it is restarted, as the operator asked",
+                    false => "restarting PostgreSQL at the operator's request",
                 };
                 self.shared.notice(NoticeCode::Restarted, text);
                 self.stop_server().await
@@ -591,7 +594,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 StepDelay::For(NOT_READY_DELAY)
             }
             Err(error) => {
-                warn!(member = %self.shared.member.name, %error, "an action failed");
+                warn!(member = %self.shared.member.name, %error, "action failed");
                 self.shared.set_problem("action", Some(error.to_string()));
                 let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, self.failures);
                 self.failures += 1;
@@ -624,7 +627,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let database = &self.shared.database;
         self.with_timeout(
-            "writing the member's record",
+            "writing the member record",
             SHORT_OP_TIMEOUT,
             database.save_record(&record),
         )
@@ -660,7 +663,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let Some(guard) = guard else { return Ok(()) };
         let run = RunState { guard, role, ready };
         self.with_timeout(
-            "writing what runs",
+            "writing the run state",
             SHORT_OP_TIMEOUT,
             self.shared.database.save_run(&run),
         )
@@ -677,7 +680,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Some(run) = outdated
             && let Err(error) = self.persist_run_state(run.role).await
         {
-            tracing::debug!(%error, "it is not remembered that PostgreSQL answers");
+            tracing::debug!(%error, "could not record that PostgreSQL accepts connections");
         }
     }
 
@@ -692,8 +695,9 @@ fn system_id_mismatch(state: &ClusterState, data: &DataDirState) -> Option<Strin
     match (state.system_id, data) {
         (Some(expected), DataDirState::Present { system_id }) if expected != *system_id => {
             Some(format!(
-                "the data directory has system identifier {system_id}, and the cluster's is {expected}: \
-             move it away, or join the cluster that it belongs to"
+                "the data directory has system identifier {system_id}, but the cluster has \
+                 {expected}; move the directory away, or add this member to the cluster that it \
+                 belongs to"
             ))
         }
         _ => None,

@@ -335,7 +335,10 @@ impl PgDatabase {
             (state.alarms, state.lacks_hole) = (alarms, record.segments_of == epoch);
         }
         if !marks.is_empty() {
-            info!(files = ?marks.keys(), "the archive gets what it lacks from before this primary");
+            info!(
+                files = ?marks.keys(),
+                "queued WAL files for archiving that the previous primary did not archive"
+            );
             // The archiver runs when it is signaled, or once a minute.
             session.reload().await.map_err(error::sql)?;
         }
@@ -378,7 +381,11 @@ impl PgDatabase {
             blocking(offer).await?.map_err(error::file)
         };
         if let Err(e) = hand_over.await {
-            warn!(error = %e, "the archive gets the histories of unused epochs after the promotion");
+            warn!(
+                error = %e,
+                "could not queue the history files of skipped timelines; they will be archived \
+                 after the promotion"
+            );
         }
     }
 
@@ -407,7 +414,7 @@ impl PgDatabase {
             self.save_archive_record(last).await
         };
         if let Err(e) = work.await {
-            warn!(error = %e, "what is archived is not known");
+            warn!(error = %e, "could not record the WAL archiving progress");
         }
     }
 }

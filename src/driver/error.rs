@@ -46,8 +46,12 @@ pub(super) fn start(error: start::Error) -> Error {
 
 pub(super) fn guard(error: quorate_guard::Error) -> Error {
     match error {
-        quorate_guard::Error::TimedOut { after } => timed_out("the guard's answer", after),
-        quorate_guard::Error::NotEmpty { after } => timed_out("the end of the process tree", after),
+        quorate_guard::Error::TimedOut { after } => {
+            timed_out("waiting for the guard to respond", after)
+        }
+        quorate_guard::Error::NotEmpty { after } => {
+            timed_out("waiting for PostgreSQL processes to exit", after)
+        }
         quorate_guard::Error::Refused(
             quorate_guard::GuardRefusal::NoFencing { .. }
             | quorate_guard::GuardRefusal::System { .. }

@@ -119,21 +119,21 @@ impl Hooks for HookRunner {
         let (command, passfile) = self.command(&path, call);
         let (credentials, user) = (self.settings.keyring.logins.active(), self.user.clone());
         Box::pin(async move {
-            info!(hook = call.hook().name(), path = %path.display(), "{call} begins");
+            info!(hook = call.hook().name(), path = %path.display(), "running {call}");
             // Dropping this future drops the sender, which kills the program.
             let (_cancel_guard, canceled) = oneshot::channel::<()>();
             let runtime = tokio::runtime::Handle::current();
             let run = tokio::task::spawn_blocking(move || {
                 if let Some(passfile) = &passfile {
                     let written = credentials.write_superuser_passfile(passfile, &user);
-                    written.map_err(|e| format!("its password file: {e}"))?;
+                    written.map_err(|e| format!("could not write its password file: {e}"))?;
                 }
                 let outcome = runtime.block_on(async {
                     tokio::select! {
                         // Polled first: at daemon shutdown, the timers stop before this thread
                         // does.
                         biased;
-                        _ = canceled => Err("it was left".to_owned()),
+                        _ = canceled => Err("canceled".to_owned()),
                         outcome = command.run() => report_outcome(call, outcome),
                     }
                 });
@@ -145,8 +145,11 @@ impl Hooks for HookRunner {
             });
             match tokio::time::timeout(limit + EXIT_GRACE, run).await {
                 Ok(Ok(outcome)) => outcome,
-                Ok(Err(_)) => Err("it could not be run".to_owned()),
-                Err(_) => Err("it could not be started: does its file system hang?".to_owned()),
+                Ok(Err(_)) => Err("could not run the program".to_owned()),
+                Err(_) => {
+                    Err("timed out starting the program; check that its file system responds"
+                        .to_owned())
+                }
             }
         })
     }
@@ -159,7 +162,7 @@ fn report_outcome(call: HookCall, outcome: Result<Output, Error>) -> Result<(), 
         Ok(output) => {
             let printed = tail(&format!("{}{}", output.stdout, output.stderr));
             if output.success {
-                info!(%printed, "{call} has ended");
+                info!(%printed, "{call} succeeded");
                 return Ok(());
             }
             warn!(status = %output.status, %printed, "{call} failed");
@@ -169,12 +172,12 @@ fn report_outcome(call: HookCall, outcome: Result<Output, Error>) -> Result<(), 
             warn!(%error, "{call} failed");
             Err(match error {
                 Error::Timeout { deadline, .. } => {
-                    format!("it did not end within {} ms, and was killed", deadline.as_millis())
+                    format!("timed out after {} ms and was killed", deadline.as_millis())
                 }
                 Error::Spawn { program, source } => {
-                    format!("{} cannot be started: {source}", program.display())
+                    format!("could not execute {}: {source}", program.display())
                 }
-                _ => "it was lost sight of; see hanode's log".to_owned(),
+                _ => "the result is unknown; see `hactl logs`".to_owned(),
             })
         }
     }

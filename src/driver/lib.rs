@@ -264,7 +264,7 @@ impl SessionSlot {
 /// Runs file operations, which can block on the disk, on a thread where they delay no task.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|e| Error::Host(format!("a file operation was not finished: {e}")))
+    result.map_err(|e| Error::Host(format!("a file operation was interrupted: {e}")))
 }
 
 /// Keeps file writes in the order of their requests. A write whose caller was canceled continues in
@@ -286,7 +286,7 @@ impl WriteSequencer {
             let _writing = sequencer.writing.lock_unpoisoned();
             (sequencer.newest.load(Ordering::SeqCst) == number).then(work)
         });
-        result.await?.ok_or_else(|| Error::NotReady("a later write has overtaken this".to_owned()))
+        result.await?.ok_or_else(|| Error::NotReady("superseded by a later write".to_owned()))
     }
 }
 

@@ -182,18 +182,23 @@ impl PgDatabase {
         let waits = report.pending.iter().filter(|p| p.first.is_empty());
         let names: Vec<String> = waits.map(one).collect();
         if !names.is_empty() {
-            let text = format!("settings wait for a restart of PostgreSQL: {}", join_names(&names));
+            let text = format!(
+                "parameter changes are pending a restart of PostgreSQL: {}",
+                join_names(&names)
+            );
             alarms.push(Alarm::new(AlarmCode::PendingRestart, text));
         }
         if let Some(reason) = self.settings_validation_error(duty) {
             let text = format!(
-                "whether PostgreSQL takes the cluster's parameters is not known, and they are not \
-                 used yet: {reason}"
+                "could not validate the cluster's PostgreSQL parameters, so they are not applied \
+                 yet: {reason}"
             );
             alarms.push(Alarm::new(AlarmCode::ParametersRefused, text));
         } else if let Some(reason) = self.settings_rejection(duty) {
-            let text =
-                format!("the cluster's parameters are refused, the last good ones stay: {reason}");
+            let text = format!(
+                "the cluster's PostgreSQL parameters were rejected, and the last valid ones \
+                     remain in effect: {reason}"
+            );
             alarms.push(Alarm::new(AlarmCode::ParametersRefused, text));
         }
         alarms
@@ -220,7 +225,8 @@ impl PgDatabase {
         }
         if rows.len() > WEAK_COMMIT_ALARMS_MAX {
             let more = rows.len() - WEAK_COMMIT_ALARMS_MAX;
-            let text = format!("{more} more roles and databases weaken their commits");
+            let text =
+                format!("additional roles and databases with a weak synchronous_commit: {more}");
             alarms.push(Alarm::with_subject(AlarmCode::WeakenedCommits, "others", text));
         }
         self.state.lock_unpoisoned().process.weakened =
@@ -255,8 +261,8 @@ fn weak_commit_alarm(row: &Row) -> std::result::Result<Alarm, connection::Error>
         (None, None) => ("the server".to_owned(), "ALTER SYSTEM RESET".to_owned()),
     };
     let text = format!(
-        "with synchronous_commit = {value} commits of {subject} are acknowledged before a standby \
-         has them, and a failover can lose them; if that is not meant: {command} \
+        "synchronous_commit = {value} is set for {subject}, so commits return before a standby \
+         has flushed them, and a failover can lose them; if that is not intended, run: {command} \
          synchronous_commit"
     );
     Ok(Alarm::with_subject(AlarmCode::WeakenedCommits, subject, text))
@@ -299,21 +305,22 @@ fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
     let names = join_names(names);
     let text = if major < SLOT_SYNC_MAJOR {
         format!(
-            "logical slots are lost with this primary, since PostgreSQL {major} does not copy them \
-             to standbys: {names}; after a failover make them again and have their consumers \
-             begin anew, or upgrade to {SLOT_SYNC_MAJOR}"
+            "a failover would lose logical replication slots, because PostgreSQL {major} cannot \
+             synchronize them to standbys: {names}; upgrade to PostgreSQL {SLOT_SYNC_MAJOR}, or \
+             recreate them and resynchronize their consumers after a failover"
         )
     } else if !copied {
         // From version 19, logical decoding also works with a lower `wal_level`.
         format!(
-            "logical slots are lost with this primary, since standbys copy them with wal_level = \
-             logical only: {names}; set parameters.wal_level to logical"
+            "a failover would lose logical replication slots, because standbys synchronize them \
+             only with wal_level = logical: {names}; run `hactl config set wal_level=logical`"
         )
     } else {
         format!(
-            "logical slots are lost with this primary, since they were made without failover: \
-             {names}; make them with failover = true (for a subscription: disable it, ALTER \
-             SUBSCRIPTION ... SET (failover = true), enable it)"
+            "a failover would lose logical replication slots, because they were created without \
+             the failover option: {names}; recreate them with failover = true (for a \
+             subscription: disable it, run ALTER SUBSCRIPTION ... SET (failover = true), then \
+             enable it)"
         )
     };
     Some(Alarm::new(AlarmCode::LogicalSlots, text))

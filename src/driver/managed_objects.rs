@@ -85,7 +85,10 @@ impl PgDatabase {
         let problems = &memory.objects.problems;
         (!problems.is_empty()).then(|| {
             let text = problems.join("; ");
-            Alarm::new(AlarmCode::ObjectsMissing, format!("what has to exist is not there: {text}"))
+            Alarm::new(
+                AlarmCode::ObjectsMissing,
+                format!("could not create objects from the cluster configuration: {text}"),
+            )
         })
     }
 
@@ -120,7 +123,8 @@ fn waiting(duty: &MaintenanceInput, own: &SettingsReport) -> Vec<(String, String
         members.extend(others.map(|o| o.member.to_string()));
         if !members.is_empty() {
             let reason = format!(
-                "extension {extension} waits until {} runs with its library: restart it",
+                "extension {extension} cannot be created until its library is preloaded on {}; \
+                 run `hactl restart --rolling --pending`",
                 members.join(" and ")
             );
             waiting.push((extension.clone(), reason));
@@ -163,7 +167,7 @@ async fn create_objects(target: &LocalTarget, wanted: &DesiredObjects) -> Vec<St
             if let Some((_, reason)) = wanted.waiting.iter().find(|(name, _)| name == extension) {
                 problems.push(reason.clone());
             } else if let Err(e) = create_extension(&mut session, extension).await {
-                problems.push(format!("extension {extension} in {}: {e}", database.name));
+                problems.push(format!("extension {extension} in database {}: {e}", database.name));
             }
         }
     }
@@ -208,7 +212,7 @@ async fn create_role(session: &mut SqlSession, role: &RoleSpec) -> Result<(), St
         statement.push_str(&format!(" PASSWORD {}", quote::literal(&password.verifier())));
     }
     match session.query(&statement).await {
-        Ok(_) => info!(role = %role.name, "a role was made"),
+        Ok(_) => info!(role = %role.name, "created role"),
         // duplicate_object: it was created concurrently.
         Err(Error::Server { code, .. }) if code == "42710" => {}
         Err(Error::Server { message, .. }) => return Err(message),
@@ -229,7 +233,7 @@ async fn grant_memberships(session: &mut SqlSession, role: &RoleSpec) -> Result<
             let grant =
                 format!("GRANT {} TO {}", quote::identifier(group), quote::identifier(&role.name));
             session.query(&grant).await?;
-            info!(role = %role.name, %group, "a role became a member of another");
+            info!(role = %role.name, %group, "granted role membership");
         }
     }
     Ok(())
@@ -248,7 +252,7 @@ async fn create_database(session: &mut SqlSession, database: &DatabaseSpec) -> R
         Err(Error::Server { code, .. }) if code == "42P04" => Ok(()),
         Err(e) => Err(e),
         Ok(_) => {
-            info!(database = %database.name, "a database was made");
+            info!(database = %database.name, "created database");
             Ok(())
         }
     }
@@ -261,7 +265,7 @@ async fn create_extension(session: &mut SqlSession, extension: &str) -> Result<(
     let statement =
         format!("CREATE EXTENSION IF NOT EXISTS {} CASCADE", quote::identifier(extension));
     session.query(&statement).await?;
-    info!(%extension, "an extension was made");
+    info!(%extension, "created extension");
     Ok(())
 }
 
@@ -303,7 +307,7 @@ mod tests {
         let own = SettingsReport { preloaded: loaded.clone(), ..Default::default() };
         let messages = waiting(&duty, &own);
         assert_eq!(messages.len(), 1);
-        assert!(messages[0].1.contains("until b runs"), "{messages:?}");
+        assert!(messages[0].1.contains("is preloaded on b;"), "{messages:?}");
         duty.peers[0].preloaded = loaded;
         assert_eq!(waiting(&duty, &own), vec![]);
         assert_eq!(waiting(&duty, &SettingsReport::default()).len(), 1, "itself lacks it");

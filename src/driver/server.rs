@@ -66,7 +66,10 @@ impl steps::Server for PgServer<'_> {
         match self.session.query("SELECT 1").await {
             Ok(_) => Ok(true),
             Err(error) if is_session_rejected(&error) => {
-                warn!(%error, "no session can be had: it is stopped without asking the standbys");
+                warn!(
+                    %error,
+                    "could not connect to PostgreSQL; stopping it without waiting for the standbys"
+                );
                 Ok(false)
             }
             Err(error) => Err(error::sql(error)),

@@ -31,7 +31,7 @@ pub enum Error {
     /// A path in the member's PostgreSQL directory layout is invalid.
     #[error(transparent)]
     Layout(#[from] layout::Error),
-    #[error("the path of this program is not known: {0}")]
+    #[error("could not determine the path of the hanode executable: {0}")]
     Program(std::io::Error),
 }
 

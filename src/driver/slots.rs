@@ -51,9 +51,9 @@ fn archive_slot_action(
 
 fn reserved_prefix_alarm(name: &str) -> Alarm {
     let text = format!(
-        "slot {name} has the reserved prefix {SLOT_PREFIX} and belongs to no member, so it is not copied \
-         to standbys and a failover loses it; create it under another name, then run SELECT \
-         pg_drop_replication_slot('{name}')"
+        "replication slot {name} has the reserved prefix {SLOT_PREFIX} but belongs to no member, \
+         so it is not copied to standbys and a failover would lose it; create it under another \
+         name, then run SELECT pg_drop_replication_slot('{name}')"
     );
     Alarm::with_subject(AlarmCode::SlotHoldsWal, format!("reserved name {name}"), text)
 }
@@ -121,7 +121,9 @@ impl PgDatabase {
                 .await;
         result.alarms.extend(foreign.iter().map(|name| reserved_prefix_alarm(name)));
         if let Err(e) = self.maintain_archive_slot(session, status, replay, duty).await {
-            result.problems.push(format!("slot {ARCHIVE_SLOT} is not kept: {e}"));
+            result
+                .problems
+                .push(format!("could not maintain replication slot {ARCHIVE_SLOT}: {e}"));
         }
     }
 
@@ -147,8 +149,8 @@ impl PgDatabase {
             SlotAction::Drop => {
                 session.drop_slot(ARCHIVE_SLOT).await?;
                 if retention != WalRetention::Nothing && replay.is_some() {
-                    let text = "there is no room left: WAL that is not archived yet is kept on the \
-                                primary alone";
+                    let text = "out of disk space: WAL that is not archived yet is now retained \
+                                only on the primary";
                     self.queue_notice(NoticeCode::SlotDropped, text.to_owned());
                 }
             }

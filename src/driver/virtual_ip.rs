@@ -100,7 +100,10 @@ fn run(link: &VirtualAddress, (wanted, wakeup): &(Mutex<VirtualIpState>, Condvar
         let done = match open {
             true if seconds > 0 => VirtualIpLink(link).assign(seconds).and_then(|()| {
                 if !held {
-                    info!(address = %link.address, interface = link.interface, "this machine has it");
+                    info!(
+                        address = %link.address, interface = link.interface,
+                        "assigned the virtual IP"
+                    );
                     (held, announcements) = (true, ANNOUNCEMENTS);
                 }
                 if announcements > 0 {
@@ -113,7 +116,10 @@ fn run(link: &VirtualAddress, (wanted, wakeup): &(Mutex<VirtualIpState>, Condvar
             true => Ok(()),
             false if held => {
                 held = false;
-                info!(address = %link.address, interface = link.interface, "this machine gives it up");
+                info!(
+                    address = %link.address, interface = link.interface,
+                    "releasing the virtual IP"
+                );
                 VirtualIpLink(link).remove()
             }
             false => Ok(()),
@@ -121,7 +127,10 @@ fn run(link: &VirtualAddress, (wanted, wakeup): &(Mutex<VirtualIpState>, Condvar
         let problem = done.err().map(|error| error.to_string());
         let mut now = wanted.lock_unpoisoned();
         if problem.is_some() && now.problem != problem {
-            warn!(address = %link.address, interface = link.interface, ?problem, "an address");
+            warn!(
+                address = %link.address, interface = link.interface, ?problem,
+                "could not update the virtual IP"
+            );
         }
         now.problem = problem;
     }
@@ -140,8 +149,8 @@ impl PgDatabase {
         let link = self.settings.virtual_address.as_ref()?;
         let problem = self.virtual_ip.as_ref()?.problem()?;
         let text = format!(
-            "the address {} cannot be held on {}: {problem}; clients that know the primary by it do not \
-             find it",
+            "could not assign virtual IP {} to interface {}: {problem}; clients that use this \
+             address cannot reach the primary",
             link.address, link.interface
         );
         Some(Alarm::new(AlarmCode::AddressMissing, text))

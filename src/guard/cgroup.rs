@@ -97,7 +97,7 @@ pub fn is_populated(events: &File) -> io::Result<bool> {
     match text.lines().find_map(|line| line.strip_prefix("populated ")) {
         Some("0") => Ok(false),
         Some("1") => Ok(true),
-        _ => Err(io::Error::other("cgroup.events does not tell whether the cgroup is populated")),
+        _ => Err(io::Error::other("cgroup.events has no valid \"populated\" field")),
     }
 }
 

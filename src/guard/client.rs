@@ -49,32 +49,33 @@ pub enum Error {
     #[error(transparent)]
     Refused(#[from] GuardRefusal),
     /// The request timed out. The guard may or may not have executed it.
-    #[error("the guard did not answer within {after:?}")]
+    #[error("the guard did not respond within {after:?}")]
     TimedOut { after: Duration },
     /// The connection closed. It is unknown whether the guard is alive or executed the request.
-    #[error("the connection to the guard is lost")]
+    #[error("lost the connection to the guard")]
     Lost,
     /// Another guard, or its init, is running in the run directory. Attach to it instead.
-    #[error("another guard is alive in {}", run_dir.display())]
+    #[error("another guard is running in {}", run_dir.display())]
     AnotherGuard { run_dir: PathBuf },
     /// The process tree of a previous guard is not proven empty. See [`prove_empty`].
-    #[error("an earlier process tree may be alive, see {}", log.display())]
+    #[error("PostgreSQL processes of a previous guard may still be running; see {}", log.display())]
     EarlierTree { log: PathBuf },
-    #[error("the guard did not start (exit code {code:?}), see {}", log.display())]
+    #[error("the guard failed to start (exit code {code:?}); see {}", log.display())]
     NotStarted {
         /// Exit code of `hanode guard`, or `None` if a signal killed it.
         code: Option<i32>,
         log: PathBuf,
     },
-    #[error("the request has {bytes} bytes, more than {PACKET_BYTES_MAX}")]
+    #[error("the guard request is too large ({bytes} bytes, maximum {PACKET_BYTES_MAX})")]
     TooLong { bytes: usize },
-    #[error("the guard gave an answer that does not fit the request")]
+    #[error("unexpected reply from the guard")]
     Protocol,
-    #[error("the process tree is not empty after {after:?}")]
+    #[error("PostgreSQL processes are still running after {after:?}")]
     NotEmpty { after: Duration },
     /// With best-effort fencing, only a running guard can report that the tree is empty.
     #[error(
-        "no proof that the process tree is empty: fencing is best-effort and the guard is lost"
+        "cannot verify that all PostgreSQL processes have exited: fencing is best-effort, and \
+         the connection to the guard is lost"
     )]
     NoProof,
     /// A system call or file operation failed.
@@ -141,12 +142,12 @@ impl GuardClient {
     async fn spawn_inner(binary: &Path, run_dir: &Path) -> Result<GuardClient, Error> {
         let mut random = [0u8; 16];
         getrandom::fill(&mut random).map_err(|e| Error::Io {
-            what: "drawing a guard id",
+            what: "could not generate a guard ID",
             source: io::Error::other(e.to_string()),
         })?;
         let guard_id = GuardId::from_bytes(random);
         let log = run_dir.join(LOG_FILE);
-        let stderr = open_log(&log).map_err(io_error("opening the guard's log"))?;
+        let stderr = open_log(&log).map_err(io_error("could not open the guard's log file"))?;
         // Clear the environment: it may contain secrets, and the guard does not need it.
         let status = Command::new(binary)
             .arg("guard")
@@ -161,7 +162,7 @@ impl GuardClient {
             .kill_on_drop(true)
             .status()
             .await
-            .map_err(io_error("executing the guard"))?;
+            .map_err(io_error("could not execute the guard"))?;
         match status.code() {
             Some(0) => {}
             Some(exit_code::LOCKED) => {
@@ -197,12 +198,12 @@ impl GuardClient {
             {
                 return Ok(None);
             }
-            Err(e) => return Err(io_error("connecting to the guard")(e)),
+            Err(e) => return Err(io_error("could not connect to the guard")(e)),
         };
         let shared = Arc::new(ClientState {
             // SAFETY: an `OwnedFd` holds one descriptor, which stays open for its whole lifetime.
             fd: unsafe { AsyncFd::register(fd) }
-                .map_err(|e| io_error("watching the guard's socket")(e.into()))?,
+                .map_err(|e| io_error("could not poll the guard's socket")(e.into()))?,
             pending: Mutex::new(Some(BTreeMap::new())),
             tree: watch::Sender::new(TreeState::Idle),
             next_id: AtomicU32::new(EVENT_ID),
@@ -309,7 +310,7 @@ impl GuardClient {
                 pidfd
                     .readable()
                     .await
-                    .map_err(io_error("waiting for the init's end"))?
+                    .map_err(io_error("could not wait for the guard's init process"))?
                     .retain_ready();
                 Ok(())
             }
@@ -351,7 +352,7 @@ impl GuardClient {
             if kind == FencingKind::Cgroup { Interest::PRIORITY } else { Interest::READABLE };
         // SAFETY: an `OwnedFd` holds one descriptor, which stays open for its whole lifetime.
         let fd = unsafe { AsyncFd::register_with_interest(fd, interest) }
-            .map_err(|e| io_error("watching the init's descriptor")(e.into()))?;
+            .map_err(|e| io_error("could not poll the guard's init process")(e.into()))?;
         let proof = (kind, Arc::new(fd));
         *self.shared.proof.lock_unpoisoned() = Some(proof.clone());
         Ok(Some(proof))
@@ -404,7 +405,7 @@ impl ClientState {
                 // The sender is dropped when the connection closes.
                 Ok(()) => receiver.await.map_err(|_| Error::Lost),
                 Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::Lost),
-                Err(e) => Err(io_error("sending to the guard")(e)),
+                Err(e) => Err(io_error("could not send a request to the guard")(e)),
             }
         })
         .await;

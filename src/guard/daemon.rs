@@ -38,7 +38,7 @@ pub fn main(args: &[OsString]) -> i32 {
     // `hanode` excludes its memory from core dumps, and its children inherit that setting. Restore
     // the default: these processes hold no node secret, and a PostgreSQL core dump is useful.
     if let Err(e) = std::fs::write(crate::DUMP_FILTER, crate::DEFAULT_DUMP_FILTER) {
-        sys::log(&format!("core dumps: {e}"));
+        sys::log(&format!("could not reset the core dump filter: {e}"));
     }
     // Close descriptors leaked by the parent, which would otherwise stay open for a long time.
     // SAFETY: this process has not yet opened anything that it uses later.
@@ -46,11 +46,11 @@ pub fn main(args: &[OsString]) -> i32 {
     // The parent waits for one byte: the exit code it returns.
     let (reader, writer) = match nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC) {
         Ok(pipe) => pipe,
-        Err(e) => return fail(exit_code::FAILED, &format!("pipe: {e}")),
+        Err(e) => return fail(exit_code::FAILED, &format!("could not create a pipe: {e}")),
     };
     // SAFETY: no other thread exists yet.
     match unsafe { nix::unistd::fork() } {
-        Err(e) => fail(exit_code::FAILED, &format!("fork: {e}")),
+        Err(e) => fail(exit_code::FAILED, &format!("could not fork: {e}")),
         Ok(nix::unistd::ForkResult::Parent { .. }) => {
             drop(writer);
             let mut code = [0u8; 1];
@@ -145,11 +145,11 @@ pub fn lock(path: &Path) -> Result<Flock<File>, i32> {
         .truncate(false)
         .mode(0o600)
         .open(path)
-        .map_err(|e| fail(exit_code::FAILED, &format!("guard.lock: {e}")))?;
+        .map_err(|e| fail(exit_code::FAILED, &format!("could not open guard.lock: {e}")))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, e)| match e {
         nix::errno::Errno::EWOULDBLOCK => {
-            fail(exit_code::LOCKED, "another guard or its init holds guard.lock")
+            fail(exit_code::LOCKED, "guard.lock is held by another guard or its init process")
         }
-        e => fail(exit_code::FAILED, &format!("guard.lock: {e}")),
+        e => fail(exit_code::FAILED, &format!("could not lock guard.lock: {e}")),
     })
 }

@@ -38,10 +38,10 @@ pub enum TreeExitProof {
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The previous guard is alive and could still start PostgreSQL.
-    #[error("guard {pid} is alive")]
+    #[error("a guard is still running (PID {pid})")]
     GuardAlive { pid: i32 },
     /// Some PostgreSQL processes of the previous guard were still running when the wait timed out.
-    #[error("processes of the tree of init {pid} are still alive")]
+    #[error("PostgreSQL processes are still running under the guard's init process (PID {pid})")]
     TreeAlive {
         /// PID of the init process, the postmaster's parent.
         pid: i32,

@@ -39,7 +39,7 @@ impl GuardRecord {
     /// PostgreSQL yet.
     pub fn for_current_process(guard_id: GuardId) -> io::Result<GuardRecord> {
         let guard_pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
-        let gone = || io::Error::other("this process is not in /proc");
+        let gone = || io::Error::other("could not find this process in /proc");
         Ok(GuardRecord {
             guard_id,
             boot_id: sys::boot_id()?,
@@ -77,7 +77,7 @@ impl GuardRecord {
         if self.guard_pid > 0 && init_ok {
             Ok(())
         } else {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "the record contradicts itself"))
+            Err(io::Error::new(io::ErrorKind::InvalidData, "inconsistent guard record"))
         }
     }
 

@@ -54,15 +54,15 @@ impl StartStage {
     fn description(self) -> &'static str {
         match self {
             StartStage::Clone => "creating the init process",
-            StartStage::UserMap => "writing the maps of the user namespace",
+            StartStage::UserMap => "writing the ID maps of the user namespace",
             StartStage::Cgroup => "preparing the cgroup",
-            StartStage::Init => "talking to the init process",
+            StartStage::Init => "communicating with the init process",
             StartStage::Record => "writing guard.json",
             StartStage::Fork => "forking the postmaster",
-            StartStage::Credentials => "changing to the postmaster's user and groups",
+            StartStage::Credentials => "switching to the postmaster's user and groups",
             StartStage::WorkingDirectory => "changing to the working directory",
             StartStage::LogFile => "opening the postmaster's log file",
-            StartStage::Exec => "executing the postmaster's program",
+            StartStage::Exec => "executing the postmaster",
         }
     }
 }
@@ -72,42 +72,45 @@ impl StartStage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GuardRefusal {
     /// The packet cannot be decoded.
-    #[error("the guard cannot read the request")]
+    #[error("the guard could not decode the request")]
     Malformed,
     /// The guard is too old to know this request.
-    #[error("the guard does not know this kind of request")]
+    #[error("the guard does not support this request")]
     Unsupported,
     /// A guard starts only one process tree.
-    #[error("the guard has started its process tree already; a new tree needs a new guard")]
+    #[error("this guard has already started PostgreSQL; each start needs a new guard")]
     AlreadyStarted,
     /// The guard has not started a process tree, or the postmaster is not running.
-    #[error("the postmaster does not run under this guard")]
+    #[error("the postmaster is not running under this guard")]
     NotRunning,
     /// The PostgreSQL process tree has exited permanently, so no lease can depend on it.
-    #[error("the guard's process tree has ended")]
+    #[error("the guard's PostgreSQL processes have exited")]
     TreeEnded,
     /// The guard refuses to exit while any of its PostgreSQL processes is running.
-    #[error("processes of the guard's tree are still alive")]
+    #[error("the guard's PostgreSQL processes are still running")]
     TreeAlive,
-    #[error("the deadline has passed")]
+    #[error("the fencing deadline has passed")]
     DeadlinePassed,
     /// The requested fencing deadline is more than an hour away, which is treated as a mistake.
-    #[error("the deadline is more than an hour away")]
+    #[error("the fencing deadline is more than an hour away")]
     DeadlineTooFar,
     /// The requested fencing deadline is earlier than the current one, which can only be extended.
-    #[error("the deadline is earlier than the one in force, {} ns after boot", in_force.as_nanos())]
+    #[error(
+        "the fencing deadline is earlier than the current one ({} ns after boot)",
+        in_force.as_nanos()
+    )]
     DeadlineBackwards {
         /// The fencing deadline that stays in force.
         in_force: BootTime,
     },
     /// A system call failed, such as setting the timer or sending a signal.
-    #[error("the system refused: {}", io::Error::from_raw_os_error(*errno))]
+    #[error("system call failed: {}", io::Error::from_raw_os_error(*errno))]
     System { errno: i32 },
     /// No permitted fencing method works on this host. Nothing was started, and the start can be
     /// retried.
     #[error(
-        "no fencing is possible: PID namespace: {}; with a user namespace: {}; cgroup: {}; \
-         allow PID namespaces, delegate a cgroup, or accept best-effort fencing",
+        "no fencing method is available (PID namespace: {}; PID namespace in a user namespace: \
+         {}; cgroup: {}); allow PID namespaces, delegate a cgroup, or accept best-effort fencing",
         describe_errno(*pid_namespace), describe_errno(*user_namespace), describe_errno(*cgroup)
     )]
     NoFencing {

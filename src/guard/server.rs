@@ -57,20 +57,27 @@ impl GuardServer {
         };
         let lock = daemon::lock(&run_dir.join(LOCK_FILE))?;
         if let Err(e) = exit_proof::prove_holding_lock(&run_dir) {
-            return Err(daemon::fail(exit_code::EARLIER_TREE, &format!("an earlier tree: {e}")));
+            return Err(daemon::fail(
+                exit_code::EARLIER_TREE,
+                &format!(
+                    "could not verify that the previous PostgreSQL processes have exited: {e}"
+                ),
+            ));
         }
-        let record = GuardRecord::for_current_process(guard_id).map_err(failed("/proc"))?;
-        record.write(&run_dir).map_err(failed("guard.json"))?;
+        let record =
+            GuardRecord::for_current_process(guard_id).map_err(failed("could not read /proc"))?;
+        record.write(&run_dir).map_err(failed("could not write guard.json"))?;
         let path = run_dir.join(SOCKET_FILE);
         // We hold the lock, so a leftover socket cannot belong to a running guard.
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                return Err(failed("removing an old socket")(e));
+                return Err(failed("could not remove the old socket")(e));
             }
             _ => {}
         }
-        let listener = socket::listen(&path).map_err(failed("guard.sock"))?;
-        let deadline = FenceTimer::new().map_err(|e| failed("timer")(e.into()))?;
+        let listener = socket::listen(&path).map_err(failed("could not listen on guard.sock"))?;
+        let deadline = FenceTimer::new()
+            .map_err(|e| failed("could not create the fencing timer")(e.into()))?;
         let oom_score_adj = daemon::protect_from_oom();
         let guard = GuardServer {
             run_dir,
@@ -90,7 +97,7 @@ impl GuardServer {
         priority::raise_thread(priority::GUARD_NICE);
         priority::raise_session(priority::GUARD_NICE);
         if let Err(e) = sys::lock_memory() {
-            sys::log(&format!("memory is not locked: {e}"));
+            sys::log(&format!("could not lock memory: {e}"));
         }
         Ok(guard)
     }
@@ -98,12 +105,12 @@ impl GuardServer {
     /// Serves requests until asked to exit or until the idle timeout expires. Returns the exit
     /// code.
     pub fn run(&mut self) -> i32 {
-        sys::log(&format!("ready as {}", self.record.guard_id));
+        sys::log(&format!("ready, guard ID {}", self.record.guard_id));
         while !self.should_exit {
             self.poll_once();
         }
         let _ = fs::remove_file(self.run_dir.join(SOCKET_FILE));
-        sys::log("left: nothing to guard");
+        sys::log("exiting: no PostgreSQL processes to guard");
         0
     }
 
@@ -145,7 +152,10 @@ impl GuardServer {
         } else if watcher && let Some(tree) = &self.tree {
             // Kill before logging: the log file may be on a hung disk.
             let _ = tree.kill();
-            sys::log("the watcher is dead: without it nothing fences, so the tree is killed");
+            sys::log(
+                "the fencing watcher process exited; killed PostgreSQL because it could no \
+                 longer be fenced",
+            );
         }
         if listener {
             self.accept();
@@ -187,7 +197,7 @@ impl GuardServer {
                 self.client = Some(client);
                 self.pending_start = None;
             }
-            _ => sys::log("a connection of another user was refused"),
+            _ => sys::log("rejected a connection from another user"),
         }
     }
 
@@ -276,7 +286,11 @@ impl GuardServer {
             oom_score_adj: self.oom_score_adj.as_deref(),
         };
         let tree = process_tree::start(spec, &context)?;
-        sys::log(&format!("init {} started, fencing by {}", tree.init_pid(), tree.kind()));
+        sys::log(&format!(
+            "started init process {}, fencing method: {}",
+            tree.init_pid(),
+            tree.kind()
+        ));
         self.tree = Some(tree);
         Ok(())
     }
@@ -341,8 +355,10 @@ impl GuardServer {
             self.deadline.disarm();
             self.idle_since = boot_now();
             match exit {
-                Some(exit) => sys::log(&format!("tree empty; postmaster: {exit}")),
-                None => sys::log("tree empty; killed"),
+                Some(exit) => {
+                    sys::log(&format!("all PostgreSQL processes have exited; postmaster: {exit}"))
+                }
+                None => sys::log("all PostgreSQL processes were killed"),
             }
             if let Some(id) = self.pending_start.take() {
                 // The init died before it could report the cause.

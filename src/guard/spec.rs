@@ -20,7 +20,8 @@ impl Credentials {
     /// Looks up `user` in the system's user and group databases. This may block on files or a
     /// directory service, so the guard never calls it.
     pub fn for_user(user: &str) -> io::Result<Credentials> {
-        let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("no such user: {user}"));
+        let unknown =
+            || io::Error::new(io::ErrorKind::NotFound, format!("OS user {user} does not exist"));
         let entry = nix::unistd::User::from_name(user)?.ok_or_else(unknown)?;
         let name = CString::new(user)?;
         let groups = nix::unistd::getgrouplist(&name, entry.gid)?;

@@ -139,7 +139,9 @@ pub fn start_ticks(pid: i32) -> io::Result<Option<u64>> {
         .rsplit_once(')')
         .and_then(|(_, rest)| rest.split_ascii_whitespace().nth(19))
         .and_then(|field| field.parse().ok());
-    ticks.map(Some).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat has no field 22")))
+    ticks.map(Some).ok_or_else(|| {
+        io::Error::other(format!("could not parse the start time in /proc/{pid}/stat"))
+    })
 }
 
 /// Returns the kernel's boot ID.

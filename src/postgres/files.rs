@@ -15,7 +15,7 @@ use crate::process::os_user::OsUser;
 
 /// A failed file operation.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {action} {}: {source}", path.display())]
+#[error("could not {action} {}: {source}", path.display())]
 pub struct Error {
     /// The attempted operation, such as "write".
     pub action: &'static str,
@@ -138,7 +138,7 @@ pub fn as_user<T: Send, E: From<Error> + Send>(
     work: impl FnOnce() -> Result<T, E> + Send,
 ) -> Result<T, E> {
     user.run_as(work).unwrap_or_else(|e| {
-        Err(Error::new("take the rights of PostgreSQL's user for", path, e).into())
+        Err(Error::new("switch to the PostgreSQL OS user to access", path, e).into())
     })
 }
 
@@ -152,9 +152,9 @@ pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(Error::new("open", path, e)),
     };
-    let meta = file.metadata().map_err(|e| Error::new("look at", path, e))?;
+    let meta = file.metadata().map_err(|e| Error::new("stat", path, e))?;
     if !meta.is_file() {
-        let source = io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file");
+        let source = io::Error::new(io::ErrorKind::InvalidInput, "not a regular file");
         return Err(Error::new("read", path, source));
     }
     let mut content = Vec::new();
@@ -177,7 +177,7 @@ pub fn exists(path: &Path) -> Result<bool, Error> {
     match fs::symlink_metadata(path) {
         Ok(_) => Ok(true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(e) => Err(Error::new("look at", path, e)),
+        Err(e) => Err(Error::new("stat", path, e)),
     }
 }
 
@@ -188,7 +188,7 @@ pub fn create_dir_if_missing(path: &Path, mode: u32, user: &OsUser) -> Result<()
         Ok(meta) if meta.is_dir() => Ok(()),
         Ok(_) => Err(Error::new("use", path, io::ErrorKind::NotADirectory.into())),
         Err(e) if e.kind() == io::ErrorKind::NotFound => ensure_dir(path, mode, user),
-        Err(e) => Err(Error::new("look at", path, e)),
+        Err(e) => Err(Error::new("stat", path, e)),
     }
 }
 
@@ -220,7 +220,7 @@ pub fn ensure_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
         .map_err(|e| Error::new("open", path, e))?;
     set_owner(&dir, path, user)?;
     dir.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))
-        .map_err(|e| Error::new("change the mode of", path, e))
+        .map_err(|e| Error::new("set permissions of", path, e))
 }
 
 /// Renames durably. `to` must not exist, except as an empty directory.

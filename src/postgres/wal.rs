@@ -27,9 +27,9 @@ pub(super) const FIRST_HEADER_BYTES: u64 = 40;
 /// Error from determining the timeline of an LSN.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("no WAL segment in {} holds the bytes before {lsn}", wal_dir.display())]
+    #[error("no WAL segment in {} contains the WAL before LSN {lsn}", wal_dir.display())]
     NoSegment { wal_dir: PathBuf, lsn: Lsn },
-    #[error("WAL of timeline {timeline} is there, but not its history file")]
+    #[error("found WAL of timeline {timeline}, but no history file for it")]
     NoHistory { timeline: Timeline },
     #[error(transparent)]
     History(#[from] timeline_history::Error),

@@ -14,7 +14,7 @@ pub trait DataImport: Send + Sync + 'static {
     /// Describes a stopped data directory that Quorate did not create, with any obstacles to
     /// adopting it.
     fn inspect_for_adoption(&self) -> impl Future<Output = Result<AdoptableData>> + Send {
-        async { Err(Error::Host("nothing can be adopted here".to_owned())) }
+        async { Err(Error::Host("adoption is not supported".to_owned())) }
     }
 
     /// Saves the original configuration of adopted data, once, before Quorate's is written.
@@ -43,20 +43,20 @@ pub trait DataImport: Send + Sync + 'static {
     /// original configuration.
     fn adopt(&self, system_id: SystemId, epoch: Epoch) -> impl Future<Output = Result<()>> + Send {
         let _ = (system_id, epoch);
-        async { Err(Error::Host("nothing can be adopted here".to_owned())) }
+        async { Err(Error::Host("adoption is not supported".to_owned())) }
     }
 
     /// Checks that restored data is ready to replace the member's data. The error gives the reason
     /// if not.
     fn check_restored_data(&self) -> impl Future<Output = Result<()>> + Send {
-        async { Err(Error::Failed("nothing can be restored here".to_owned())) }
+        async { Err(Error::Failed("in-place restore is not supported".to_owned())) }
     }
 
     /// Sets the stopped data directory aside and moves the restored data into its place. A repeated
     /// call for the same operation resumes where it was interrupted.
     fn install_restored_data(&self, operation: u64) -> impl Future<Output = Result<()>> + Send {
         let _ = operation;
-        async { Err(Error::Failed("nothing can be restored here".to_owned())) }
+        async { Err(Error::Failed("in-place restore is not supported".to_owned())) }
     }
 
     /// Rolls back an in-place restore by putting back the previous data directory. Returns `false`

@@ -100,7 +100,7 @@ pub trait Monitoring: Send + Sync + 'static {
 
     /// Lists every setting that the running PostgreSQL supports.
     fn catalog(&self) -> impl Future<Output = Result<SettingsCatalog>> + Send {
-        async { Err(Error::NotReady("no settings can be asked for".to_owned())) }
+        async { Err(Error::NotReady("listing parameters is not supported".to_owned())) }
     }
 
     /// Returns the version of the running server, or else of the installed programs, such as

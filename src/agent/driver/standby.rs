@@ -80,7 +80,7 @@ pub trait StandbyRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send {
         let _ = (duty, standby, spec);
-        async { Err(Error::NotReady("no standby can be asked".to_owned())) }
+        async { Err(Error::NotReady("querying a standby is not supported".to_owned())) }
     }
 
     /// Makes the running standby follow the duty's upstream, which was checked before, or else the

@@ -32,14 +32,15 @@ pub enum Error {
     Standby,
     /// The new `synchronous_standby_names` did not take effect in time.
     #[error(
-        "synchronous_standby_names is {found:?} and did not become {expected:?} in {deadline:?}"
+        "synchronous_standby_names is still {found:?} after {deadline:?}, expected {expected:?}"
     )]
     NotInEffect { found: String, expected: String, deadline: Duration },
-    #[error("walsenders with the old setting did not end within {0:?}")]
+    #[error("walsenders with the old synchronous_standby_names did not exit within {0:?}")]
     Walsenders(Duration),
     /// Too few standbys acknowledged the barrier's LSN in time.
     #[error(
-        "{} of the {wanted} members needed confirmed {lsn} within {deadline:?}", acknowledged.len()
+        "waiting for synchronous standbys: {} of {wanted} acknowledged LSN {lsn} within \
+         {deadline:?}", acknowledged.len()
     )]
     Unacknowledged {
         lsn: Lsn,
@@ -50,7 +51,7 @@ pub enum Error {
         deadline: Duration,
     },
     /// More acknowledgments are required than there are standbys that can give one.
-    #[error("{wanted} members must confirm, but only {given} can")]
+    #[error("not enough synchronous standbys: {wanted} required, {given} available")]
     Impossible {
         /// Number of standbys that must acknowledge the barrier's LSN.
         wanted: usize,

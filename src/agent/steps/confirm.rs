@@ -36,7 +36,9 @@ pub async fn confirm<RT: Runtime, D: Driver>(
     let found = server.current_timeline().await?;
     let any_timeline = without(Mutant::TimelineNotEpoch);
     if found != epoch.timeline() && !any_timeline {
-        return Err(Error::Failed(format!("the server writes timeline {found}, not {epoch}")));
+        return Err(Error::Failed(format!(
+            "the server is on timeline {found}, expected timeline {epoch}"
+        )));
     }
     let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
     let known = driver.walsenders(|known| known.is_applied(&refreshed));
@@ -61,7 +63,10 @@ pub async fn confirm<RT: Runtime, D: Driver>(
             let (names, stale) = (&refreshed.names, &mut refreshing.old);
             barrier::refresh_walsenders::<RT, _>(server, names, stale, BARRIER_TIMEOUT).await?
         };
-        info!(%sync, ended = terminated.len(), "every walsender runs with the configuration");
+        info!(
+            %sync, ended = terminated.len(),
+            "all walsenders use the new synchronous_standby_names"
+        );
         // Do this once per setting: a retry of the barrier must not disconnect the standbys again.
         driver.walsenders(|known| known.mark_applied(refreshed.clone()));
     }
@@ -84,7 +89,9 @@ pub async fn confirm<RT: Runtime, D: Driver>(
     let status = server.primary_status().await?;
     let on_own_timeline = status.timeline == Some(epoch.timeline()) || any_timeline;
     if status.in_recovery || !on_own_timeline {
-        return Err(Error::Failed("the server is not the primary of this epoch".to_owned()));
+        return Err(Error::Failed(
+            "the server is not the primary of the expected timeline".to_owned(),
+        ));
     }
     if status.synchronous_standby_names != refreshed.names {
         driver.walsenders(|known| known.invalidate(NAMES_CHANGED));

@@ -114,7 +114,7 @@ impl FollowProgress {
     /// record at once, and ends each new WAL receiver before that has overwritten it.
     pub fn restart_reason(&self, now: MonotonicTime) -> Option<String> {
         (self.can_refetch && now.saturating_sub(self.stalled_since) >= STUCK_REPLAY_TIMEOUT).then(
-            || format!("its WAL is unreadable after {}, and has to be fetched again", self.replay),
+            || format!("WAL after LSN {} is unreadable and must be streamed again", self.replay),
         )
     }
 
@@ -182,15 +182,15 @@ async fn diagnose_missing_wal(
         // This WAL came from a server that was promoted outside the control plane: no later epoch
         // is granted while a primary writes.
         return Ok(Some(format!(
-            "its log is of timeline {own}, and {address} writes {}",
+            "this standby has WAL of timeline {own}, but {address} is on timeline {}",
             writes.timeline
         )));
     }
     let segment_bytes = querier.segment_bytes().await?;
     if awaits_unfinished_record(flushed, writes.flush, segment_bytes) {
         return Ok(Some(format!(
-            "its log ends in a part of a record, whose rest it awaits at {flushed}, and {address} has \
-             never written that"
+            "this standby's WAL ends with an incomplete record at LSN {flushed}, and {address} \
+             never wrote the rest of it"
         )));
     }
     // A walreceiver requests WAL from the start of a segment.
@@ -198,7 +198,7 @@ async fn diagnose_missing_wal(
     if writes.flush.0 >= segment_end
         && !querier.has_wal(&remote, flushed, UPSTREAM_QUERY_TIMEOUT).await?
     {
-        return Ok(Some(format!("{address} does not have WAL of {flushed} any more")));
+        return Ok(Some(format!("WAL at LSN {flushed} has already been removed on {address}")));
     }
     Ok(None)
 }

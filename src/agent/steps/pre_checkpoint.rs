@@ -107,13 +107,13 @@ pub async fn prepare_shutdown<RT: Runtime, P: Postmaster>(
         postmaster.with_pre_checkpoint(|state| *state = None);
         return match ended {
             Ok(Some((_, done))) => done.map(|()| None),
-            _ => Err(Error::NotReady("the checkpoint was left".to_owned())),
+            _ => Err(Error::NotReady("the checkpoint was canceled".to_owned())),
         };
     }
     let (sample, now) = (postmaster.sample_checkpoint().await, clock.now());
     postmaster.with_pre_checkpoint(|state| {
         let Some(run) = state else {
-            return Err(Error::NotReady("PostgreSQL has ended".to_owned()));
+            return Err(Error::NotReady("PostgreSQL has exited".to_owned()));
         };
         let is_progressing = sample.has_progressed(&run.last_sample);
         run.last_sample = sample;
@@ -121,13 +121,13 @@ pub async fn prepare_shutdown<RT: Runtime, P: Postmaster>(
             run.progressed_at = now;
         } else if now.since(run.progressed_at) >= STALL_TIMEOUT {
             *state = None;
-            let description = "the checkpoint before the stop, whose process does nothing,";
+            let description = "waiting for the stalled checkpoint before shutdown";
             return Err(timed_out(description, STALL_TIMEOUT));
         }
         let seconds = now.since(run.started).as_secs();
         let description = format!(
-            "before PostgreSQL is stopped a checkpoint is written, for {seconds} s by now: it goes on \
-             serving meanwhile"
+            "before PostgreSQL is stopped a checkpoint is written ({seconds} s so far); clients \
+             are still being served"
         );
         Ok(Some(PendingShutdown { description, is_progressing }))
     })

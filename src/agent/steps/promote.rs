@@ -29,19 +29,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The server to promote is already a primary, on a different timeline than requested.
-    #[error("the server is a primary already, on timeline {found}")]
+    #[error("the server is already a primary, on timeline {found}")]
     AlreadyPrimary { found: Timeline },
     /// The standby cannot be promoted because it still receives WAL.
-    #[error("the standby is not sealed: its walreceiver is there")]
+    #[error("the standby has not stopped streaming: its WAL receiver is still running")]
     NotSealed,
     /// PostgreSQL chose another timeline ID. The server must be killed, because two timelines could
     /// get the same ID.
-    #[error("the server was promoted to timeline {found} and not to {wanted}")]
+    #[error("the server was promoted to timeline {found}, expected timeline {wanted}")]
     WrongTimeline { found: Timeline, wanted: Timeline },
     #[error("timeline {0} has no history file")]
     NoHistory(Timeline),
     /// The promotion timed out. Whether the server is now a primary is unknown.
-    #[error("the promotion did not end within {0:?}")]
+    #[error("promotion did not finish within {0:?}")]
     Deadline(Duration),
     /// A call to PostgreSQL failed during the promotion.
     #[error(transparent)]
@@ -55,7 +55,7 @@ impl From<Error> for driver::Error {
         match error {
             Error::Server(error @ (Self::NotReady(_) | Self::Failed(_) | Self::Host(_))) => error,
             Error::Deadline(_) | Error::NoHistory(_) | Error::Server(_) => {
-                timed_out(format!("the promotion ({error})"), PROMOTE_TIMEOUT)
+                timed_out(format!("promotion ({error})"), PROMOTE_TIMEOUT)
             }
             other => Self::Failed(other.to_string()),
         }
@@ -86,7 +86,7 @@ pub async fn promote<RT: Runtime, D: Driver>(
         Ok(lineage) => lineage,
         Err(e @ Error::WrongTimeline { .. }) => {
             // Two timelines could get this ID, so this one must never become visible.
-            error!(error = %e, "PostgreSQL took another timeline: it is killed");
+            error!(error = %e, "PostgreSQL was promoted to an unexpected timeline; killing it");
             driver.kill().await?;
             return Err(e.into());
         }
@@ -118,7 +118,7 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<
             return Ok(());
         }
         if server.now().since(started) >= WALSENDER_EXIT_TIMEOUT {
-            return Err(timed_out("the end of the walsenders of before", WALSENDER_EXIT_TIMEOUT));
+            return Err(timed_out("waiting for old walsenders to exit", WALSENDER_EXIT_TIMEOUT));
         }
         RT::sleep(POLL_INTERVAL).await;
     }

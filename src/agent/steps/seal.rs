@@ -67,10 +67,13 @@ pub async fn seal<RT: Runtime, D: Driver>(
             && driver.is_making_progress(last).await
         {
             let at = last.replay.unwrap_or_default();
-            return Err(Error::NotReady(format!("it replays a long record, at {at}")));
+            return Err(Error::NotReady(format!("replaying a long WAL record at LSN {at}")));
         }
-        let state = last.as_ref().map_or("no answer".to_owned(), describe);
-        return Err(timed_out(format!("the seal ({state})"), SEAL_TIMEOUT));
+        let state = last.as_ref().map_or("no response".to_owned(), describe);
+        return Err(timed_out(
+            format!("waiting for streaming and replay to stop ({state})"),
+            SEAL_TIMEOUT,
+        ));
     };
     let lsn = replay_end?;
     let timeline = driver.timeline_at(lsn).await?;
@@ -89,7 +92,7 @@ pub async fn seal<RT: Runtime, D: Driver>(
         // The verdict is durable, and a starved startup process may just not have read the WAL yet.
         RT::sleep(UNREADABLE_CONFIRM_DELAY).await;
         if server.standby_status().await?.replay != Some(lsn) {
-            return Err(Error::NotReady(format!("replay has continued past {lsn}")));
+            return Err(Error::NotReady(format!("replay has continued past LSN {lsn}")));
         }
     }
     Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable })
@@ -131,7 +134,7 @@ pub async fn await_replay_end<RT: Runtime, S: Server>(
     loop {
         let status = server.standby_status().await?;
         if !status.in_recovery {
-            let why = "the server is a primary and cannot be sealed while it runs";
+            let why = "cannot stop streaming for a failover: the server is running as a primary";
             return Err(Error::Failed(why.to_owned()));
         }
         if let (Some(replay), true) = (status.replay, without(Mutant::NoSeal)) {
@@ -195,11 +198,12 @@ fn has_recovery_conflict(status: &StandbyStatus) -> bool {
 
 fn describe(status: &StandbyStatus) -> String {
     format!(
-        "replayed to {}, walreceiver {}, startup process waits for {}, settings of {} {}",
-        status.replay.map_or("nothing".to_owned(), |l| l.to_string()),
-        if status.has_receiver { "present" } else { "gone" },
-        status.startup_wait.as_deref().unwrap_or("nothing"),
-        status.role.as_deref().unwrap_or("nobody"),
+        "replay LSN: {}, WAL receiver: {}, startup process wait event: {}, configured role: {}, \
+         timeline: {}",
+        status.replay.map_or("none".to_owned(), |l| l.to_string()),
+        if status.has_receiver { "running" } else { "stopped" },
+        status.startup_wait.as_deref().unwrap_or("none"),
+        status.role.as_deref().unwrap_or("none"),
         status.epoch.map_or("-".to_owned(), |e| e.to_string()),
     )
 }

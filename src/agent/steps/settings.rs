@@ -42,7 +42,7 @@ pub(super) async fn apply_primary_settings<RT: Runtime, D: Driver>(
     let started = server.now();
     while driver.effective_settings().await? != wanted {
         if server.now().since(started) >= RELOAD_TIMEOUT {
-            return Err(timed_out("the reload of the settings", RELOAD_TIMEOUT));
+            return Err(timed_out("reloading the configuration", RELOAD_TIMEOUT));
         }
         RT::sleep(POLL_INTERVAL).await;
     }

@@ -204,7 +204,7 @@ pub async fn maintain<S: SlotOps>(
             Ok(()) => {}
             // The member has just reconnected.
             Err(e) if S::is_in_use(&e) => {}
-            Err(e) => problems.push(format!("slot {name} is not kept: {e}")),
+            Err(e) => problems.push(format!("could not maintain replication slot {name}: {e}")),
         }
     }
     let wanted: BTreeSet<_> = duty.peers.iter().map(|o| o.member.slot_name()).collect();
@@ -222,10 +222,14 @@ pub async fn maintain<S: SlotOps>(
         });
     for slot in obsolete.into_iter().filter(|slot| slot.active_pid.is_none()).collect::<Vec<_>>() {
         match slots.remove(&slot.name).await {
-            Ok(_) => tracing::info!(slot = %slot.name, "dropped the slot of a former member"),
-            Err(e) => {
-                problems.push(format!("slot {} is nobody's and was not dropped: {e}", slot.name))
+            Ok(_) => {
+                tracing::info!(
+                    slot = %slot.name,
+                    "dropped the replication slot of a removed member"
+                )
             }
+            Err(e) => problems
+                .push(format!("could not drop obsolete replication slot {}: {e}", slot.name)),
         }
         slots.with_state(|state| {
             state.seen.remove(&slot.name);
@@ -255,16 +259,20 @@ async fn apply_action<S: SlotOps>(
                 slots.with_state(|w| (!w.seen.insert(name.to_owned()), w.dropped.remove(name)));
             // Creating a member's first slot is not worth a notice.
             if dropped {
-                let text = format!("{member} is heard of again: its slot was made again");
+                let text =
+                    format!("recreated the replication slot of {member}, which is reachable again");
                 slots.note(NoticeCode::SlotMade, text);
             } else if seen {
-                let text = format!("the slot of {member} was gone, and was made again");
+                let text = format!("recreated the missing replication slot of {member}");
                 slots.note(NoticeCode::SlotMade, text);
             }
         }
         SlotAction::Recreate => {
             slots.recreate(name).await?;
-            let text = format!("the slot of {member} had lost its WAL, and was made anew");
+            let text = format!(
+                "recreated the replication slot of {member}, which had been invalidated (WAL \
+                 removed)"
+            );
             slots.note(NoticeCode::SlotMade, text);
         }
         SlotAction::Drop => {
@@ -274,14 +282,17 @@ async fn apply_action<S: SlotOps>(
             slots.with_state(|state| state.dropped.insert(name.to_owned()));
             let since_report = peer.since_last_report.as_secs();
             let text = format!(
-                "{member} is away for {since_report} s: its slot was dropped, and no WAL is kept for it"
+                "dropped the replication slot of {member}, which has been unreachable for \
+                 {since_report} s; WAL is no longer retained for it"
             );
             slots.note(NoticeCode::SlotDropped, text);
         }
         SlotAction::ReleaseXmin => {
             slots.release_xmin(name).await?;
-            let text =
-                format!("the slot of {member} is not used: it holds no dead rows back any more");
+            let text = format!(
+                "cleared the xmin of the inactive replication slot of {member}, so that it \
+                     does not hold back vacuum"
+            );
             slots.note(NoticeCode::SlotReleased, text);
         }
     }

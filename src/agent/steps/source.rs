@@ -88,7 +88,7 @@ pub async fn check_standby(
     let behind = primary.0.saturating_sub(end.0);
     if behind > spec.sync_lag_bytes_max {
         let member = &standby.member;
-        return Err(Error::NotReady(format!("{member} itself is {behind} bytes behind")));
+        return Err(Error::NotReady(format!("{member} is {behind} bytes behind the primary")));
     }
     Ok(())
 }
@@ -104,18 +104,21 @@ pub async fn check_promise(
     let info =
         querier.query_upstream_info(&querier.remote(&standby.address)?, QUERY_TIMEOUT).await?;
     check_system_id(querier, info.system_id).await?;
-    let role = info.role.as_deref().unwrap_or("nothing");
+    let role = info.role.as_deref().unwrap_or("none");
     let epoch = info.epoch.unwrap_or(0);
     let reason = if !info.in_recovery {
-        "it is no standby".to_owned()
+        "it is not a standby".to_owned()
     } else if role != "standby" || epoch != duty.epoch.0 {
-        format!("it is {role} of epoch {epoch}, not standby of epoch {}", duty.epoch)
+        format!(
+            "it has role {role} on timeline {epoch}, expected standby on timeline {}",
+            duty.epoch
+        )
     } else if !info.receives {
-        "it does not stream itself".to_owned()
+        "it is not streaming".to_owned()
     } else {
         return Ok(info.end.unwrap_or_default());
     };
-    Err(Error::NotReady(format!("{} cannot serve: {reason}", standby.member)))
+    Err(Error::NotReady(format!("cannot use {} as a source: {reason}", standby.member)))
 }
 
 /// Queries the primary for its current epoch and end of WAL. See
@@ -127,7 +130,10 @@ pub async fn primary_lsn(querier: &impl RemoteQuery, duty: &StandbyDuty) -> Resu
         Some(writes) if writes.timeline == duty.epoch.timeline() => Ok((duty.epoch, writes.flush)),
         Some(writes) => {
             let (primary, found) = (&duty.primary, writes.timeline);
-            Err(Error::NotReady(format!("{primary} writes timeline {found}, not {}", duty.epoch)))
+            Err(Error::NotReady(format!(
+                "{primary} is on timeline {found}, expected timeline {}",
+                duty.epoch
+            )))
         }
         None => Err(Error::NotReady(format!("{} is a standby", duty.primary))),
     }
@@ -149,10 +155,10 @@ pub async fn await_primary<RT: Runtime>(
         {
             Ok(wal_position) => match wal_position.writes {
                 Some(w) if w.timeline != wanted => {
-                    format!("it writes timeline {}, not {wanted}", w.timeline)
+                    format!("it is on timeline {}, expected timeline {wanted}", w.timeline)
                 }
                 Some(_) if checkpoint && wal_position.checkpoint_timeline != wanted => {
-                    "it has not done a checkpoint in its epoch".to_owned()
+                    "it has not completed a checkpoint since its promotion".to_owned()
                 }
                 Some(_) => return Ok(wal_position),
                 None => "it is a standby".to_owned(),
@@ -161,7 +167,9 @@ pub async fn await_primary<RT: Runtime>(
         };
         if querier.now().saturating_sub(started) >= PRIMARY_WAIT_TIMEOUT {
             let primary = &duty.primary;
-            return Err(Error::NotReady(format!("{primary} cannot be copied from yet: {reason}")));
+            return Err(Error::NotReady(format!(
+                "cannot clone or rewind from {primary} yet: {reason}"
+            )));
         }
         RT::sleep(PRIMARY_POLL_INTERVAL).await;
     }
@@ -171,7 +179,7 @@ pub async fn await_primary<RT: Runtime>(
 pub async fn check_system_id(querier: &impl RemoteQuery, found: SystemId) -> Result<()> {
     match querier.system_id().await? {
         Some(expected) if expected != found => Err(Error::Failed(format!(
-            "the primary has system identifier {found}, but this member belongs to {expected}"
+            "the primary has system identifier {found}, but this member has {expected}"
         ))),
         _ => Ok(()),
     }

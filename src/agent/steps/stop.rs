@@ -50,12 +50,14 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     }
     if !still_wanted() {
         // The operation ended during the wait, so the primary keeps running.
-        return Err(Error::NotReady("the primary is to go on".to_owned()));
+        return Err(Error::NotReady(
+            "the switchover was canceled; the primary keeps running".to_owned(),
+        ));
     }
     // The shutdown would terminate the agent's sessions anyway.
     server.close_session();
     postmaster.begin_stop().await?;
-    info!(%target, "PostgreSQL stops in order");
+    info!(%target, "shutting down PostgreSQL for the switchover");
     await_stop(postmaster, SWITCHOVER_SHUTDOWN_TIMEOUT).await
 }
 
@@ -89,7 +91,7 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
         let waited = server.now().since(started);
         if reached && (behind.is_empty() || waited >= OTHERS_ACK_TIMEOUT) {
             for pid in behind {
-                warn!(pid, "a standby does not answer: its walsender is ended");
+                warn!(pid, "standby is not responding; terminating its walsender");
                 server.terminate_walsender(pid).await?;
             }
             return Ok(());
@@ -97,7 +99,7 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
         if waited >= TARGET_ACK_TIMEOUT {
             // Nothing has been stopped.
             return Err(Error::Failed(format!(
-                "{target} did not confirm {lsn} within {} s, so nothing was stopped",
+                "{target} did not acknowledge LSN {lsn} within {} s; the primary was not stopped",
                 TARGET_ACK_TIMEOUT.as_secs()
             )));
         }
@@ -121,9 +123,9 @@ async fn await_stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()>
     if stopped {
         return Ok(());
     }
-    warn!("a standby or the disk holds the stop up: the process tree is killed");
+    warn!("shutdown is blocked by a standby or the disk; killing PostgreSQL");
     postmaster.kill_and_wait().await.map_err(|e| match e {
-        Error::TimedOut { .. } => timed_out("the stop", SHUTDOWN_STALL_TIMEOUT),
+        Error::TimedOut { .. } => timed_out("shutting down PostgreSQL", SHUTDOWN_STALL_TIMEOUT),
         other => other,
     })
 }

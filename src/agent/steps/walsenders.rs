@@ -10,7 +10,7 @@ use super::{Driver, Result};
 use crate::driver::Error;
 
 /// Reason for reconfirming the synchronous configuration after a manual change.
-pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed by hand: it is put right";
+pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed manually; restoring it";
 
 /// A `synchronous_standby_names` value that all walsenders under one guard process use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +76,10 @@ impl WalsenderState {
 pub(super) fn ensure_config_applied(driver: &impl Driver, wanted: &WalsenderConfig) -> Result<()> {
     match driver.walsenders(|state| state.is_applied(wanted)) {
         true => Ok(()),
-        false => Err(Error::Unconfirmed(format!("{:?} may not be in force", wanted.names))),
+        false => Err(Error::Unconfirmed(format!(
+            "synchronous_standby_names = {:?} may not be in effect",
+            wanted.names
+        ))),
     }
 }
 

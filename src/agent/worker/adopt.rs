@@ -31,7 +31,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let found = self
             .with_timeout(
-                "looking for another server",
+                "checking for an unmanaged PostgreSQL server",
                 SHORT_OP_TIMEOUT,
                 self.shared.database.foreign_postmaster_pid(),
             )
@@ -47,9 +47,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             && self.snapshots.borrow().clusters.get(cluster).is_none_or(awaits);
         let alarm = pid.filter(|_| !follows).map(|pid| {
             let text = format!(
-                "a PostgreSQL that Quorate did not start runs on this member's data directory \
-                 (process {pid}): it is left alone, and the member waits until it is stopped, with \
-                 pg_ctl stop or kill -INT {pid}"
+                "a PostgreSQL server that Quorate did not start is running on this member's data \
+                 directory (PID {pid}); Quorate will not touch it, and the member waits until it \
+                 is stopped; stop it with `pg_ctl stop` or `kill -INT {pid}`"
             );
             Alarm::with_subject(AlarmCode::ForeignServer, String::new(), text)
         });
@@ -68,7 +68,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let database = self.shared.database.clone();
         let result = self
             .with_timeout(
-                "asking how the data follows",
+                "checking the standby cluster's replication",
                 SHORT_OP_TIMEOUT,
                 database.standby_cluster_problems(),
             )
@@ -77,7 +77,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let problem = (!problems.is_empty()).then(|| problems.join("; "));
         self.shared.set_problem(PROBLEM_KEY, problem);
         // A restore in progress has no control file.
-        match self.with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect()).await {
+        match self
+            .with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, database.inspect())
+            .await
+        {
             Ok(DataDirState::Present { .. }) => None,
             _ => {
                 self.shared.update_if(|inner| inner.busy.take());
@@ -101,7 +104,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let database = self.shared.database.clone();
         let data = match self
-            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect())
+            .with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, database.inspect())
             .await
         {
             Ok(data) => data,
@@ -113,7 +116,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Some(StepDelay::For(INSPECT_INTERVAL));
         }
         let result = self
-            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect_for_adoption())
+            .with_timeout(
+                "inspecting the data directory",
+                SHORT_OP_TIMEOUT,
+                database.inspect_for_adoption(),
+            )
             .await;
         let found = match result {
             Ok(found) => found,
@@ -148,19 +155,21 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     async fn reset_for_adopted(&mut self, adopted: &AdoptedData) -> Result<(), Error> {
         let database = self.shared.database.clone();
-        let data =
-            self.with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect()).await?;
+        let data = self
+            .with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, database.inspect())
+            .await?;
         let system_id = match &data {
             DataDirState::Present { system_id } => Some(*system_id),
             DataDirState::Unknown => {
-                return Err(Error::Failed("the data cannot be read".to_owned()));
+                return Err(Error::Failed("could not read the data directory".to_owned()));
             }
             DataDirState::Empty | DataDirState::Incomplete => None,
         };
         // Data of another cluster is left unchanged and reported.
         if self.shared.member.adopt && system_id == Some(adopted.system_id) {
             let work = database.save_original_config();
-            self.with_timeout("keeping the configuration aside", SHORT_OP_TIMEOUT, work).await?;
+            self.with_timeout("saving the original configuration files", SHORT_OP_TIMEOUT, work)
+                .await?;
             self.disable_autostart().await?;
         }
         let first = adopted.base.next();
@@ -188,7 +197,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         })
         .await?;
-        info!(member = %self.shared.member.name, ?mark, "it begins anew in an adopted cluster");
+        info!(
+            member = %self.shared.member.name, ?mark,
+            "reset the member record for the adopted cluster"
+        );
         self.shared.lock().data = data;
         Ok(())
     }
@@ -196,9 +208,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Disables other ways of starting a server on the data directory.
     async fn disable_autostart(&mut self) -> Result<(), Error> {
         let work = self.shared.database.disable_autostart();
-        let done = self
-            .with_timeout("turning off what would start the server", LONG_OP_TIMEOUT, work)
-            .await?;
+        let done =
+            self.with_timeout("disabling PostgreSQL autostart", LONG_OP_TIMEOUT, work).await?;
         if let Some(done) = done {
             self.shared.notice(NoticeCode::StartTurnedOff, done);
         }
@@ -209,13 +220,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     async fn is_prefix_of(&mut self, adopted: &AdoptedData) -> Result<bool, Error> {
         let database = self.shared.database.clone();
         let own = self
-            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect_for_adoption())
+            .with_timeout(
+                "inspecting the data directory",
+                SHORT_OP_TIMEOUT,
+                database.inspect_for_adoption(),
+            )
             .await?;
         let Some(until) = adopted.shared_until(own.epoch).filter(|_| adopted.contains(&own)) else {
             return Ok(false);
         };
         let work = database.holds_wal_from(own.epoch, until);
-        Ok(!self.with_timeout("looking at the WAL", LONG_OP_TIMEOUT, work).await?)
+        Ok(!self.with_timeout("inspecting the WAL", LONG_OP_TIMEOUT, work).await?)
     }
 
     /// Checks, from the record and the data directory, whether the data was adopted before an agent
@@ -226,7 +241,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return false;
         }
         let found = self
-            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, self.shared.database.inspect())
+            .with_timeout(
+                "inspecting the data directory",
+                SHORT_OP_TIMEOUT,
+                self.shared.database.inspect(),
+            )
             .await;
         found.is_ok_and(|data| data == DataDirState::Present { system_id: adopted.system_id })
     }
@@ -238,21 +257,26 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         (base, incarnation): (Epoch, u64),
     ) -> Result<(), Error> {
         if !self.shared.member.adopt {
-            let reason = "its data is not to be taken over: set adopt = true in its [[member]] again, \
-                       or remove the cluster";
+            let reason = "adoption is not enabled for this member; set adopt = true in its \
+                          [[member]] section again, or remove the cluster";
             return Err(Error::Failed(reason.to_owned()));
         }
         // Check first, so that nothing is changed for data that would be refused.
         let database = self.shared.database.clone();
         let found = self
-            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect_for_adoption())
+            .with_timeout(
+                "inspecting the data directory",
+                SHORT_OP_TIMEOUT,
+                database.inspect_for_adoption(),
+            )
             .await?;
         if let Some(reason) = found.refusal(system_id, epoch) {
             return Err(Error::Failed(reason));
         }
         self.disable_autostart().await?;
         let work = database.adopt(system_id, epoch);
-        self.with_timeout("taking over the data", LONG_OP_TIMEOUT.saturating_mul(6), work).await?;
+        self.with_timeout("adopting the data directory", LONG_OP_TIMEOUT.saturating_mul(6), work)
+            .await?;
         self.reset_record(Some(system_id), |r| {
             // This timeline had no primary under this control plane, and all its WAL is here.
             (r.held, r.ended, r.life) = (base, base, incarnation);
@@ -273,7 +297,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if !self.is_already_adopted(state).await {
             self.shared.update(|inner| inner.busy = Some(MemberCondition::Initialising));
             if let Err(error) = self.adopt_data(system_id, epoch, (base, incarnation)).await {
-                error!(member = %self.shared.member.name, %error, "the data was not taken over");
+                error!(
+                    member = %self.shared.member.name, %error,
+                    "could not adopt the data directory"
+                );
                 let reason = error.to_string();
                 self.shared.update(|inner| {
                     inner.busy = Some(MemberCondition::BootstrapFailed { why: reason })
@@ -281,7 +308,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return StepDelay::Backoff(BACKOFF_MAX);
             }
         }
-        info!(member = %self.shared.member.name, %system_id, "the data is taken over");
+        info!(member = %self.shared.member.name, %system_id, "adoption finished");
         self.adopted = Some((system_id, incarnation));
         self.shared.update(|inner| {
             inner.data = DataDirState::Present { system_id };

@@ -31,9 +31,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let work =
             database.maintain_archive(state.epoch, is_active_primary, archived, snapshot.level);
         if let Err(error) =
-            self.interruptible("looking after the archive", SHORT_OP_TIMEOUT, work).await
+            self.interruptible("maintaining WAL archiving", SHORT_OP_TIMEOUT, work).await
         {
-            tracing::debug!(%error, "the archive is not looked after");
+            tracing::debug!(%error, "could not maintain WAL archiving");
         }
     }
 }

@@ -38,25 +38,36 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return None;
         }
         let (source, lsn) = (&order.source.member, order.source.lsn);
-        info!(member = %self.shared.member.name, %source, %lsn, "catching up");
+        info!(
+            member = %self.shared.member.name, %source, %lsn,
+            "fetching missing WAL from another standby"
+        );
         self.shared.update(|inner| {
             inner.process = ProcessState::Sealed { promise, position: None };
             inner.postmaster.status = None;
         });
         let work = self.shared.database.follow(&duty, &state.spec);
-        let outcome =
-            match self.with_timeout("connecting to the source", SHORT_OP_TIMEOUT, work).await {
-                Ok(()) => self.await_replay(order).await,
-                Err(error) => Err(error),
-            };
+        let outcome = match self
+            .with_timeout("connecting to the source standby", SHORT_OP_TIMEOUT, work)
+            .await
+        {
+            Ok(()) => self.await_replay(order).await,
+            Err(error) => Err(error),
+        };
         match outcome {
             Ok(false) => {}
             Ok(true) => {
-                let text = format!("fetched WAL up to {lsn} from {source} to be promoted instead");
+                let text = format!(
+                    "fetched WAL up to LSN {lsn} from {source}, in order to be promoted instead \
+                     of it"
+                );
                 self.shared.notice(NoticeCode::CaughtUp, text);
             }
             Err(error) => {
-                warn!(member = %self.shared.member.name, %source, %error, "catch-up failed");
+                warn!(
+                    member = %self.shared.member.name, %source, %error,
+                    "could not fetch missing WAL from another standby"
+                );
                 self.catch_up_at = self.shared.clock.now().plus(RETRY_BACKOFF);
             }
         }
@@ -85,7 +96,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
             }
             if now.since(moved_at) >= STALL_TIMEOUT {
-                let what = format!("the catch-up, stalled at {},", reached.0);
+                let what = format!("fetching missing WAL (stalled at LSN {})", reached.0);
                 return Err(Error::TimedOut { what, seconds: STALL_TIMEOUT.as_secs() });
             }
         }

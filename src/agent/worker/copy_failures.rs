@@ -89,7 +89,7 @@ impl CopyFailures {
     pub(super) fn summary(&self) -> Option<String> {
         let persistent = self.sources.iter().filter(|(_, failures)| failures.repeats > 0);
         let errors: Vec<_> = persistent
-            .map(|(source, failures)| format!("cannot copy from {source}: {}", failures.error))
+            .map(|(source, failures)| format!("could not clone from {source}: {}", failures.error))
             .collect();
         (!errors.is_empty()).then(|| errors.join("; "))
     }
@@ -109,7 +109,7 @@ mod tests {
         failures.record(&a, "bad block 1", Duration::ZERO, at(0));
         assert!(!failures.is_backing_off(&a, at(0)) && failures.summary().is_none());
         failures.record(&a, "bad block 27", Duration::ZERO, at(1));
-        assert_eq!(failures.summary().unwrap(), "cannot copy from a: bad block 27");
+        assert_eq!(failures.summary().unwrap(), "could not clone from a: bad block 27");
         assert!(failures.is_backing_off(&a, at(10)) && !failures.is_backing_off(&a, at(11)));
         failures.record(&a, "bad block 27", Duration::ZERO, at(11));
         assert!(failures.is_backing_off(&a, at(30)) && !failures.is_backing_off(&a, at(31)));

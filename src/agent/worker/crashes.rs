@@ -55,7 +55,7 @@ impl CrashHistory {
         };
         match self.consecutive {
             0 | 1 => reason,
-            times => format!("{times} times in a row, the last time: {reason}"),
+            times => format!("{times} times in a row, most recently: {reason}"),
         }
     }
 }
@@ -71,10 +71,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         let database = self.shared.database.clone();
         let fatal_error = self
-            .with_timeout("reading PostgreSQL's log", SHORT_OP_TIMEOUT, database.last_fatal_error())
+            .with_timeout("reading the server log", SHORT_OP_TIMEOUT, database.last_fatal_error())
             .await;
         let fatal_error = fatal_error.unwrap_or_else(|error| {
-            debug!(%error, "what PostgreSQL gave up with is not known");
+            debug!(%error, "could not read the last fatal error from the server log");
             None
         });
         let text = self.crashes.describe(&exit_status, fatal_error.as_deref());
@@ -85,10 +85,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             .set_problem(PROBLEM_KEY, Some(bounded(&format!("PostgreSQL has ended: {text}"))));
 
         let out_of_space_logged = self
-            .with_timeout("reading PostgreSQL's log", SHORT_OP_TIMEOUT, database.logged_disk_full())
+            .with_timeout("reading the server log", SHORT_OP_TIMEOUT, database.logged_disk_full())
             .await;
         let out_of_space_logged = out_of_space_logged.unwrap_or_else(|error| {
-            warn!(member = %self.shared.member.name, %error, "why PostgreSQL ended is not known");
+            warn!(
+                member = %self.shared.member.name, %error,
+                "could not determine why PostgreSQL exited"
+            );
             false
         });
         let member = &self.shared.member.name;
@@ -101,7 +104,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if out_of_space_logged || full {
             self.crashes.out_of_space = self.crashes.out_of_space.saturating_add(1);
             self.shared.lock().findings.failing_since = now;
-            warn!(%member, "PostgreSQL has ended for want of room: it is tried again");
+            warn!(%member, "PostgreSQL ran out of disk space and exited; retrying");
             self.shared.wake_disk_scanner.notify_one();
             return;
         }
@@ -117,14 +120,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let work = database.is_data_corrupt();
         if self
-            .with_timeout("reading PostgreSQL's log", SHORT_OP_TIMEOUT, work)
+            .with_timeout("reading the server log", SHORT_OP_TIMEOUT, work)
             .await
             .unwrap_or(false)
         {
-            error!(%member, "PostgreSQL cannot start from this data");
+            error!(%member, "PostgreSQL cannot start because the data directory is damaged");
             self.shared.lock().findings.unstartable = true;
         } else {
-            warn!(%member, "PostgreSQL does not start, and its data is not proven to be why: it stays");
+            warn!(
+                %member,
+                "PostgreSQL fails to start; keeping the data directory because there is no \
+                 evidence of corruption"
+            );
         }
     }
 

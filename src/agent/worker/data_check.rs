@@ -87,7 +87,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn check_data(&self, record: &MemberRecord) -> DataCheck {
         let database = &self.shared.database;
         let data = match self
-            .with_timeout("looking at the data", SHORT_OP_TIMEOUT, database.inspect())
+            .with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, database.inspect())
             .await
         {
             Ok(data) => data,
@@ -109,7 +109,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return DataCheck::new(data);
         }
         match self
-            .with_timeout("looking where the data lies", SHORT_OP_TIMEOUT, database.data_location())
+            .with_timeout(
+                "identifying the data directory's file system",
+                SHORT_OP_TIMEOUT,
+                database.data_location(),
+            )
             .await
         {
             Ok((_, true)) => DataCheck::new(data),
@@ -120,14 +124,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let recorded = record.place.as_ref().filter(|recorded| !recorded.source.is_empty());
                 let was = recorded.map_or(String::new(), |recorded| {
                     let at =
-                        |volume: &VolumeIdentity| format!("{} of {}", volume.path, volume.source);
-                    format!(" (it was at {}, and this is {})", at(recorded), at(&volume))
+                        |volume: &VolumeIdentity| format!("{} on {}", volume.path, volume.source);
+                    format!(" (previously {}, now {})", at(recorded), at(&volume))
                 });
                 DataCheck::unavailable(
                     format!(
-                        "it has had data, and there is none at its data directory{was}: is a file \
-                         system not mounted? Nothing is copied or made in its place, and the member \
-                         goes on by itself once the data is there; {}",
+                        "the data directory is missing or empty, but this member had data{was}; \
+                         check that its file system is mounted. The member is not re-cloned or \
+                         initialized, and starts automatically when the data is back; {}",
                         self.data_lost_hint(record)
                     ),
                     OperatorOverride::DataLost,
@@ -141,7 +145,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     async fn check_external_dirs(&self, record: &MemberRecord, data: DataDirState) -> DataCheck {
         let work = self.shared.database.external_dirs();
         let parts = match self
-            .with_timeout("looking where parts of the data lie", SHORT_OP_TIMEOUT, work)
+            .with_timeout("checking the WAL and tablespace directories", SHORT_OP_TIMEOUT, work)
             .await
         {
             Ok(parts) => parts,
@@ -150,10 +154,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         let Some(part) = find_unmounted(record, &parts) else { return DataCheck::new(data) };
-        let what = if part.wal { "its WAL" } else { "a tablespace" };
+        let what = if part.wal { "WAL" } else { "tablespace" };
         let reason = format!(
-            "{what} lies in {}, and nothing is there: is a file system not mounted? PostgreSQL is \
-             started once it is there; {}",
+            "{what} directory {} is missing or empty; check that its file system is mounted. \
+             PostgreSQL starts automatically when the directory is back; {}",
             part.dir,
             self.data_lost_hint(record)
         );
@@ -162,10 +166,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Returns the hint on how to declare missing data permanently lost.
     fn data_lost_hint(&self, record: &MemberRecord) -> String {
-        let text = format!("if it is gone for good, say so: `hactl reinit {}`", record.member);
+        let text = format!("if the data is permanently lost, run `hactl reinit {}`", record.member);
         match self.shared.database.record_path() {
             path if path.is_empty() => text,
-            path => format!("{text}, or, where no primary is open for writes, remove {path}"),
+            path => format!("{text} or, if no primary accepts writes, remove {path}"),
         }
     }
 
@@ -238,10 +242,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if check.allowed_override != OperatorOverride::Nothing
             && may_discard_data(desired, &record, absent)
         {
-            info!(member = %record.member, "its data is replaced, as the operator asked");
+            info!(
+                member = %record.member,
+                "replacing the data directory at the operator's request"
+            );
             check = DataCheck::new(DataDirState::Incomplete);
         } else if absent && self.is_record_deleted().await {
-            info!(member = %record.member, "its record was removed: it begins anew");
+            info!(
+                member = %record.member,
+                "the member record was removed; starting as a new member"
+            );
             let part_gone = check.allowed_override == OperatorOverride::ExternalDirLost;
             let renewed = self.reset_record(None, |r| {
                 if part_gone {
@@ -250,7 +260,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
             });
             if let Err(error) = renewed.await {
-                return warn!(%error, "the new record is not written yet");
+                return warn!(%error, "could not write the new member record");
             }
             check = DataCheck::new(if part_gone {
                 DataDirState::Incomplete
@@ -259,7 +269,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             });
         }
         if let Err(error) = self.sync_record_with_data(&mut check, &record, desired).await {
-            warn!(%error, "what is known of the data is not written down yet");
+            warn!(%error, "could not update the member record to match the data directory");
             check = DataCheck::unavailable(error.to_string(), OperatorOverride::Nothing);
         }
         self.apply_data_check(check);
@@ -270,7 +280,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     async fn is_record_deleted(&self) -> bool {
         let work = self.shared.database.load_record();
         matches!(
-            self.with_timeout("reading the member's record", SHORT_OP_TIMEOUT, work).await,
+            self.with_timeout("reading the member record", SHORT_OP_TIMEOUT, work).await,
             Ok(None)
         )
     }
@@ -301,8 +311,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             && !initializing
             && !record.has_bootstrapped(system_id)
         {
-            let reason = "it is to make the data of a new cluster, and there is data now that it has not \
-                       made: move that away, or set adopt = true in its [[member]] and have it adopted";
+            let reason = "cannot initialize a new cluster: the data directory contains data that \
+                          this member did not create; move it away, or set adopt = true in the \
+                          [[member]] section to adopt it";
             *check = DataCheck::unavailable(reason.to_owned(), OperatorOverride::Nothing);
             return Ok(());
         }
@@ -339,7 +350,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return Ok(());
             }
         }
-        info!(member = %self.shared.member.name, "its data is started for the operator to choose from");
+        info!(
+            member = %self.shared.member.name,
+            "starting PostgreSQL so that the operator can choose this member for a forced failover"
+        );
         self.update_record(|r| r.offered = true).await
     }
 
@@ -371,7 +385,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if !due || !sealed {
             return Ok(());
         }
-        warn!(member = %self.shared.member.name, "its data counts, since the operator accepts loss");
+        warn!(
+            member = %self.shared.member.name,
+            "counting this member in the failover quorum because the operator accepted data loss"
+        );
         self.update_record(|r| r.mark_intact(&data)).await
     }
 
@@ -379,7 +396,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let already_reported =
             self.shared.lock().problems.get(PROBLEM_KEY) == check.reason.as_ref();
         if let (Some(reason), false) = (&check.reason, already_reported) {
-            warn!(member = %self.shared.member.name, why = %reason, "the data is not to be seen");
+            warn!(
+                member = %self.shared.member.name, why = %reason,
+                "data directory is unavailable"
+            );
         }
         self.shared.set_problem(PROBLEM_KEY, check.reason);
         self.shared.update_if(|inner| (inner.data != check.data).then(|| inner.data = check.data));

@@ -22,13 +22,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let critical = |space: &DiskSpace| space.level() == SpaceLevel::Critical;
         let text = match disks.data.is_some_and(|data| critical(&data)) {
-            true => "its disk is as good as full, and a rewind needs room: make some, and it is \
-                     rewound"
-                .to_owned(),
+            true => {
+                "not enough disk space to run pg_rewind: the data disk is almost full; free disk \
+                 space, and the rewind starts automatically"
+                    .to_owned()
+            }
             false => format!(
-                "its WAL disk is as good as full, and the disk of its data has no room for that WAL \
-                 while it is rewound: make some there, and it is rewound; `hactl reinit {}` copies it \
-                 instead, and needs less where the database is small",
+                "not enough disk space to run pg_rewind: the WAL disk is almost full, and the \
+                 data disk cannot hold that WAL during the rewind; free space on the data disk, \
+                 and the rewind starts automatically, or re-clone with `hactl reinit {}`, which \
+                 needs less space if the database is small",
                 self.shared.member.name
             ),
         };
@@ -42,11 +45,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // Not interruptible: every removal must be reported, and none may overlap with another
         // action.
         let CopySpace { needed_bytes, free_bytes, path, removed } =
-            self.with_timeout("looking for room for a copy", LONG_OP_TIMEOUT, work).await?;
+            self.with_timeout("checking disk space for a re-clone", LONG_OP_TIMEOUT, work).await?;
         for path in removed {
             self.shared.notice(
                 NoticeCode::AsideRemoved,
-                format!("{path} is removed: a copy needs its room, and the bounds allow it"),
+                format!(
+                    "removed old data directory {path} to free disk space for a re-clone, as the \
+                     retention options allow"
+                ),
             );
         }
         if free_bytes >= needed_bytes {
@@ -55,9 +61,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let aside: u64 = self.shared.lock().aside.iter().map(|a| a.bytes).sum();
         let text = format!(
-            "a copy of {} needs {} MiB beside {path}, and {} MiB are free: make room, or remove \
-             what is kept aside ({} MiB), or move the old data directory away; nothing was touched, \
-             and the copy begins once there is room",
+            "not enough disk space to clone {}: {} MiB needed next to {path}, {} MiB free; free \
+             disk space, remove old data directories ({} MiB, see `hactl old-data`), or move the \
+             current data directory away. Nothing was changed, and cloning starts automatically \
+             when there is enough space",
             duty.primary,
             needed_bytes.div_ceil(MIB),
             free_bytes / MIB,

@@ -26,11 +26,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Ok(()) => {
                 info!(
                     member = %self.shared.member.name, before = %accepted, now = %generation,
-                    "the control plane was recovered: a new generation is obeyed from now on"
+                    "the control plane was recovered; switching to its new generation"
                 );
                 let text = format!(
-                    "generation {generation} of the control plane is obeyed from now on, and none \
-                     before it"
+                    "switched to control plane generation {generation}; older generations are \
+                     ignored from now on"
                 );
                 self.shared.notice(NoticeCode::GenerationObeyed, text);
                 self.shared.set_problem("generation", None);
@@ -38,10 +38,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 true
             }
             Err(error) => {
-                error!(member = %self.shared.member.name, %error, "a new generation is not obeyed yet");
+                error!(
+                    member = %self.shared.member.name, %error,
+                    "could not switch to the new control plane generation"
+                );
                 let text = format!(
-                    "generation {generation} of the control plane cannot be obeyed yet, since that \
-                     could not be written down: {error}"
+                    "could not switch to control plane generation {generation}: could not write \
+                     the member record: {error}"
                 );
                 self.shared.set_problem("generation", Some(text));
                 false

@@ -33,24 +33,25 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let call = HookCall::BeforePromotion(epoch);
         let run = async { Ok(hooks.run(call).await) };
-        let outcome = match self
-            .interruptible(call.hook().name(), BEFORE_PROMOTION_TIMEOUT_MAX, run)
-            .await
-        {
-            Ok(outcome) => outcome,
-            Err(Error::TimedOut { seconds, .. }) => {
-                Err(format!("it did not end within {seconds} s, and was killed"))
-            }
-            Err(_) => {
-                warn!(member = %self.shared.member.name, %epoch, "{call} is left: it is too late");
-                return HookVerdict::Reevaluate;
-            }
-        };
+        let outcome =
+            match self.interruptible(call.hook().name(), BEFORE_PROMOTION_TIMEOUT_MAX, run).await {
+                Ok(outcome) => outcome,
+                Err(Error::TimedOut { seconds, .. }) => {
+                    Err(format!("timed out after {seconds} s and was killed"))
+                }
+                Err(_) => {
+                    warn!(
+                        member = %self.shared.member.name, %epoch,
+                        "{call} canceled: the promotion is no longer possible"
+                    );
+                    return HookVerdict::Reevaluate;
+                }
+            };
         self.shared.lock().epoch_memory.promotion_hook_epoch = Some(epoch);
         self.shared.record_hook_outcome(call, &outcome);
         match outcome {
             Err(reason) if hooks.is_required() => {
-                HookVerdict::Abort(format!("{call}, which is required, failed: {reason}"))
+                HookVerdict::Abort(format!("required {call} failed: {reason}"))
             }
             _ => HookVerdict::Proceed,
         }
@@ -86,7 +87,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.update_record(|r| r.bootstrap_hook = false).await?;
         if !done {
             // Running it on a promotion years later would surprise the operator.
-            let text = "hook after_bootstrap does not run: another member is the first primary";
+            let text = "hook after_bootstrap skipped: another member became the first primary";
             self.shared.notice(NoticeCode::HookFailed, text);
         }
         Ok(())

@@ -142,8 +142,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             runtime::first_of(vec![
                 Box::pin(async {
                     watcher.await_superseded::<RT>().await;
-                    tracing::debug!(member = %self.shared.member.name, what, "left: overtaken");
-                    Err(Error::NotReady(format!("{what}: something else has to be done first")))
+                    tracing::debug!(
+                        member = %self.shared.member.name, what,
+                        "interrupted by a more urgent action"
+                    );
+                    Err(Error::NotReady(format!("{what}: interrupted by a more urgent action")))
                 }),
                 Box::pin(work),
             ]),

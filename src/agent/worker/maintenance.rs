@@ -55,7 +55,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 && let Err(error) =
                     self.verify_copy_caught_up(duty, source, until, status.as_ref()).await
             {
-                tracing::debug!(%error, "the copy is not proven yet");
+                tracing::debug!(%error, "could not verify that the standby has caught up");
             }
             self.apply_stream_options(duty, state).await;
         }
@@ -127,14 +127,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             let work = database.advance_slots(&cascaded);
             if !cascaded.is_empty()
                 && let Err(error) =
-                    self.interruptible("moving slots forward", SHORT_OP_TIMEOUT, work).await
+                    self.interruptible("advancing replication slots", SHORT_OP_TIMEOUT, work).await
             {
-                tracing::debug!(%error, "slots of cascaded members were not moved");
+                tracing::debug!(
+                    %error,
+                    "could not advance the replication slots of cascading standbys"
+                );
             }
         }
         match self
             .interruptible(
-                "looking after slots",
+                "maintaining replication slots",
                 SHORT_OP_TIMEOUT,
                 database.maintain(&maintenance_duty),
             )
@@ -194,7 +197,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     let data = self.shared.lock().data.clone();
                     self.update_record(|r| r.mark_intact(&data)).await?;
                     self.used_sources.clear();
-                    let text = format!("it has all of {} up to {lsn}: it counts again", duty.epoch);
+                    let text = format!(
+                        "caught up on timeline {} (LSN {lsn}) and counts toward the failover \
+                         quorum again",
+                        duty.epoch
+                    );
                     self.shared.notice(NoticeCode::CopyProven, text);
                 }
                 Ok(())
@@ -202,7 +209,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => {
                 let work = self.shared.database.primary_lsn(duty);
                 let (source, lsn) =
-                    self.interruptible("asking the primary", SHORT_OP_TIMEOUT, work).await?;
+                    self.interruptible("querying the primary", SHORT_OP_TIMEOUT, work).await?;
                 self.update_record(|r| r.data = DataMark::Copied { source, until: Some(lsn) })
                     .await?;
                 self.shared.wake.notify_one();
@@ -230,15 +237,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return;
         }
         let work = self.shared.database.reload(&state.spec);
-        let problem = match self
-            .interruptible("reading the configuration again", SHORT_OP_TIMEOUT, work)
-            .await
-        {
-            Ok(problem) => problem.unwrap_or_default(),
-            // The server is not ready. The next step retries.
-            Err(Error::NotReady(_)) => return,
-            Err(error) => error.to_string(),
-        };
+        let problem =
+            match self.interruptible("reloading the configuration", SHORT_OP_TIMEOUT, work).await {
+                Ok(problem) => problem.unwrap_or_default(),
+                // The server is not ready. The next step retries.
+                Err(Error::NotReady(_)) => return,
+                Err(error) => error.to_string(),
+            };
         self.shared.update(|inner| {
             inner.epoch_memory.reloaded = Some(ReloadResult { operation, problem })
         });

@@ -43,8 +43,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         if needs_volume {
             let work = self.shared.database.data_location();
-            if let Ok((volume, true)) =
-                self.interruptible("looking where the data lies", SHORT_OP_TIMEOUT, work).await
+            if let Ok((volume, true)) = self
+                .interruptible(
+                    "identifying the data directory's file system",
+                    SHORT_OP_TIMEOUT,
+                    work,
+                )
+                .await
             {
                 self.running.volume_persisted =
                     self.update_record(|r| r.place = Some(volume)).await.is_ok();
@@ -55,7 +60,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.persist_dirs_at = now.plus(PERSIST_INTERVAL);
             let work = self.shared.database.external_dirs();
             let dirs = self
-                .interruptible("looking where parts of the data lie", SHORT_OP_TIMEOUT, work)
+                .interruptible(
+                    "checking the WAL and tablespace directories",
+                    SHORT_OP_TIMEOUT,
+                    work,
+                )
                 .await;
             let record = self.shared.lock().record.clone();
             if let Ok(dirs) = dirs
@@ -64,7 +73,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let dirs: Vec<ExternalVolume> =
                     dirs.iter().map(ExternalVolume::to_persisted).collect();
                 if let Err(error) = self.update_record(|r| r.parts = dirs).await {
-                    debug!(%error, "where parts of the data lie was not written down");
+                    debug!(%error, "could not record the WAL and tablespace directories");
                 }
             }
         }
@@ -81,7 +90,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.persist_lsn_at = now.plus(PERSIST_INTERVAL);
         if let Err(error) = self.update_record(|r| r.reached = Some(durable)).await {
-            debug!(%error, "how far the data is was not written down");
+            debug!(%error, "could not record the durable LSN");
         }
     }
 
@@ -180,10 +189,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             missed.or_else(|| self.missed_flush(wal_epoch, lsn)),
         ) {
             (Some(evidence), _) => format!(
-                "its WAL cannot be replayed past {lsn} of epoch {wal_epoch}, but {evidence}: \
-                 acknowledged commits may be missing, so it counts in no quorum until it has caught \
-                 up with a primary; check its disk and its server log; if there is no primary, start \
-                 the old one, or accept the loss with `hactl failover --accept-data-loss`"
+                "cannot replay WAL past LSN {lsn} on timeline {wal_epoch}, although {evidence}; \
+                 acknowledged commits may be missing, so this member is excluded from quorums \
+                 until it has caught up with a primary; check its disk and server log; if there \
+                 is no primary, start the old one, or accept the loss with `hactl failover \
+                 --accept-data-loss`"
             ),
             (None, Some(mark)) => reverted_message(wal_epoch, lsn, mark),
             (None, None) => return Ok(()),
@@ -206,10 +216,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
 fn reverted_message(wal_epoch: Epoch, lsn: Lsn, mark: DurableLsn) -> String {
     format!(
-        "its data ends at {lsn} of epoch {wal_epoch}, and has been at {} of epoch {}: it is older than \
-         it was, so it counts in no quorum until it has caught up with a primary; check for a wrong \
-         volume, a reverted snapshot, deleted WAL or a clone of this member; if there is no primary, \
-         start the old one, or accept the loss with `hactl failover --accept-data-loss`",
+        "WAL ends at LSN {lsn} on timeline {wal_epoch}, but had reached {} on timeline {}; the \
+         data is older than it was, so this member is excluded from quorums until it has caught \
+         up with a primary; check for a wrong volume, a reverted snapshot, deleted WAL or a \
+         clone of this member; if there is no primary, start the old one, or accept the loss \
+         with `hactl failover --accept-data-loss`",
         mark.lsn, mark.epoch
     )
 }

@@ -42,11 +42,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             && let Err(error) = self.open_writes(epoch, &sync, state).await
         {
             // This failure may be the reason for the switchover.
-            tracing::debug!(%error, "it is not open for writes, and gets ready to stop all the same");
+            tracing::debug!(%error, "could not enable writes; preparing for shutdown anyway");
         }
         match self
             .interruptible(
-                "getting ready to stop",
+                "preparing for shutdown",
                 SHORT_OP_TIMEOUT,
                 self.shared.database.prepare_shutdown(),
             )
@@ -67,7 +67,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         match self.action_before_switchover(state) {
             Action::ConfirmSync { syncs } => {
                 if let Err(error) = self.confirm_sync(syncs, state).await {
-                    tracing::debug!(%error, "the configuration is not confirmed yet");
+                    tracing::debug!(
+                        %error,
+                        "could not confirm the synchronous replication configuration"
+                    );
                 }
             }
             // The next step follows soon, so the delay is ignored.
@@ -90,7 +93,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // Clients have written since the last checkpoint. The shutdown follows regardless of
             // the result.
             let work = self.shared.database.prepare_shutdown();
-            let _ = self.interruptible("getting ready to stop", SHORT_OP_TIMEOUT, work).await;
+            let _ = self.interruptible("preparing for shutdown", SHORT_OP_TIMEOUT, work).await;
         }
         Ok(())
     }
@@ -108,7 +111,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 && let Action::ConfirmSync { syncs } = self.action_before_switchover(&state)
                 && let Err(error) = self.confirm_sync(syncs, &state).await
             {
-                tracing::debug!(%error, "the configuration is not confirmed yet");
+                tracing::debug!(
+                    %error,
+                    "could not confirm the synchronous replication configuration"
+                );
             }
             request.waited_ms = clock.now().since(started).as_millis() as u64;
             let call = async { Ok(self.client.drain(&request, DRAIN_REQUEST_TIMEOUT).await) };
@@ -118,7 +124,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 Ok(reply) if !reply.proxies.is_empty() => {
                     (saw_proxies, failing_since) = (true, None);
                     let what = format!(
-                        "open transactions get their time before PostgreSQL is stopped: drain_ms of the proxy on {}",
+                        "waiting for open transactions to finish before stopping PostgreSQL, up \
+                         to drain_ms of the proxy on {}",
                         reply.proxies.join(", ")
                     );
                     self.report_shutdown_wait(Some(PendingShutdown {
@@ -168,7 +175,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             {}
         };
         if RT::timeout(PRE_CHECKPOINT_TIMEOUT, work).await.is_err() {
-            tracing::info!(member = %self.shared.member.name, "much is left to write at the end");
+            tracing::info!(
+                member = %self.shared.member.name,
+                "the checkpoint before shutdown timed out; shutting down anyway"
+            );
         }
     }
 

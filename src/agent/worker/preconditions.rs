@@ -57,9 +57,9 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             DesiredState::Removed => {
                 Precondition::Leave(match bound_elsewhere(state, name, node) {
                     Some(other) => format!(
-                        "member {name} of cluster {cluster} belongs to node {other}, and this is node \
-                     {node}: {DATA_KEPT_MESSAGE}; give the member of this node another name, or remove the \
-                     other one first"
+                        "member {name} of cluster {cluster} belongs to node {other}, but this is \
+                         node {node}: {DATA_KEPT_MESSAGE}; rename the member on this node, or \
+                         remove the other one first with `hactl member remove {name}`"
                     ),
                     None => format!(
                         "this member was removed from cluster {cluster}: {DATA_KEPT_MESSAGE}"

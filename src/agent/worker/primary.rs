@@ -26,7 +26,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         })
         .await?;
         let Some(guard) = self.guard() else {
-            return Err(Error::NotReady("PostgreSQL has ended".to_owned()));
+            return Err(Error::NotReady("PostgreSQL has exited".to_owned()));
         };
         self.shared.update(|inner| {
             inner.process = ProcessState::Primary {
@@ -63,7 +63,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // Check the lease again right before promoting, because time may have passed.
         let lease = self.shared.lock().postmaster.lease;
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
-            return Err(Error::Failed("the lease ran out before the promotion".to_owned()));
+            return Err(Error::Failed("the lease expired before the promotion".to_owned()));
         }
         let work = self.shared.database.promote(epoch, sync, &state.spec);
         let lineage = self.with_timeout("promotion", LONG_OP_TIMEOUT, work).await?;
@@ -89,7 +89,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         let Some(newest) = syncs.last().cloned() else { return Ok(()) };
         let work = self.shared.database.confirm_sync(epoch, &newest, writes_open, &state.spec);
-        let postmaster_start_us = self.interruptible("the barrier", SHORT_OP_TIMEOUT, work).await?;
+        let postmaster_start_us =
+            self.interruptible("waiting for synchronous standbys", SHORT_OP_TIMEOUT, work).await?;
         self.shared.update(|inner| {
             if let ProcessState::Primary { confirmed, .. } = &mut inner.process {
                 *confirmed = Some(ConfirmedSync { syncs, postmaster_start_us });
@@ -107,10 +108,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> Result<(), Error> {
         let lease = self.shared.lock().postmaster.lease;
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
-            return Err(Error::Failed("the lease ran out before writes were opened".to_owned()));
+            return Err(Error::Failed("the lease expired before writes were enabled".to_owned()));
         }
         let work = self.shared.database.open_writes(epoch, sync, &state.spec);
-        match self.interruptible("opening for writes", SHORT_OP_TIMEOUT, work).await {
+        match self.interruptible("enabling writes", SHORT_OP_TIMEOUT, work).await {
             Err(Error::Unconfirmed(reason)) => {
                 // The recorded confirmation is stale. Repeat the barrier, then retry.
                 self.shared.update(|inner| {

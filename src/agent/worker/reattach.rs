@@ -27,10 +27,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 Ok(()) => break,
                 Err(_) if *self.stop.borrow() => break,
                 Err(error) => {
-                    error!(member = %self.shared.member.name, %error, "the member cannot be taken on");
+                    error!(
+                        member = %self.shared.member.name, %error,
+                        "could not start managing the member"
+                    );
                     self.shared.set_problem(
                         "start",
-                        Some(format!("the member cannot be taken on: {error}")),
+                        Some(format!("could not start managing the member: {error}")),
                     );
                     RT::sleep(Duration::from_secs(1)).await;
                 }
@@ -60,8 +63,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         if record.cluster != member.cluster || record.member != member.name {
             return Err(Error::Host(format!(
-                "the record in this member's directory belongs to member {} of cluster {}: this \
-                 directory is another member's",
+                "the state directory belongs to another member: its record is for member {} of \
+                 cluster {}",
                 record.member, record.cluster
             )));
         }
@@ -78,7 +81,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         });
         if attached.is_some() && !known_run {
             // The server's role was not persisted, or it must not run. Terminate it.
-            warn!(member = %member.name, "a process tree that is not known is ended");
+            warn!(
+                member = %member.name,
+                "killing PostgreSQL processes that do not match the member record"
+            );
             database.kill().await?;
             exit_proof = database.prove_empty().await?;
             attached = None;
@@ -123,7 +129,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Some(attached) = attached
             && let Some(run) = attached.run
         {
-            info!(member = %member.name, guard = ?attached.guard, "took over the running PostgreSQL");
+            info!(
+                member = %member.name, guard = ?attached.guard,
+                "reattached to the running PostgreSQL server"
+            );
             self.running.state = Some(run.clone());
             let mut postmaster = PostmasterState {
                 guard: Some(attached.guard.clone()),

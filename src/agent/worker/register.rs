@@ -60,7 +60,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.shared.set_problem("registration", None);
                 let differences = (!reply.differences.is_empty()).then(|| {
                     format!(
-                        "{CONFIGURATION_DIFFERS} from what the cluster agreed on, which holds: {}",
+                        "{CONFIGURATION_DIFFERS} from the cluster configuration, which takes \
+                         precedence: {}",
                         reply.differences.join(", ")
                     )
                 });
@@ -72,7 +73,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     self.shared.lock().problems.get("registration") == Some(&text);
                 if !already_reported {
                     // Log only once, because registration is retried every two seconds.
-                    error!(member = %member.name, rule = rejection.rule().name, %rejection, "registration refused");
+                    error!(
+                        member = %member.name, rule = rejection.rule().name, %rejection,
+                        "registration refused"
+                    );
                 }
                 self.shared.set_problem("registration", Some(text));
                 self.register_at = now.plus(Duration::from_secs(2));

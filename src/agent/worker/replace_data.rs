@@ -92,7 +92,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let database = self.shared.database.clone();
         // Detect an unsuitable source before anything is modified.
         let work = self.unless_duty_changes(duty, database.may_rewind(duty));
-        if let Err(error) = self.with_timeout("asking the primary", LONG_OP_TIMEOUT, work).await {
+        if let Err(error) = self.with_timeout("querying the primary", LONG_OP_TIMEOUT, work).await {
             return Err(self.with_backoff(error));
         }
         self.shared.update(|inner| inner.busy = Some(MemberCondition::Rewinding));
@@ -115,7 +115,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let source = duty.epoch;
                 self.update_record(|r| r.data = DataMark::Copied { source, until: None }).await?;
                 self.shared.set_problem("data", None);
-                let text = format!("it was rewound to epoch {source} of {}", duty.primary);
+                let text = format!(
+                    "rewound with pg_rewind to follow {} on timeline {source}",
+                    duty.primary
+                );
                 self.shared.notice(NoticeCode::Rewound, text);
                 Ok(())
             }
@@ -143,7 +146,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     fn fall_back_to_copy(&self, reason: &str) -> Result<(), Error> {
-        warn!(member = %self.shared.member.name, why = %reason, "rewind is impossible: copying instead");
+        warn!(
+            member = %self.shared.member.name, why = %reason,
+            "cannot rewind; re-cloning instead"
+        );
         self.shared.lock().findings.rewind_failed = true;
         Ok(())
     }
@@ -176,10 +182,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 continue;
             }
             let work = self.shared.database.check_standby(duty, source, spec);
-            match self.interruptible("asking a standby", SOURCE_CHECK_TIMEOUT, work).await {
+            match self.interruptible("querying a standby", SOURCE_CHECK_TIMEOUT, work).await {
                 Ok(()) => return Some(source.clone()),
                 Err(error) => {
-                    info!(source = %source.member, %error, "it is not copied from this standby");
+                    info!(source = %source.member, %error, "cannot clone from this standby");
                 }
             }
         }
@@ -236,7 +242,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let is_final = fallbacks.is_empty() || failures.since_last(now) >= FALLBACK_TIMEOUT;
         for standby in fallbacks {
             let work = self.shared.database.check_standby(duty, &standby, spec);
-            if self.interruptible("asking a standby", SOURCE_CHECK_TIMEOUT, work).await.is_ok() {
+            if self.interruptible("querying a standby", SOURCE_CHECK_TIMEOUT, work).await.is_ok() {
                 return CopySource::Standby(standby);
             }
         }
@@ -245,7 +251,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Fails a `hactl reinit`, so that the member streams again with its old data.
     async fn abandon_copy(&mut self, operation: u64, error: &str) -> Result<(), Error> {
-        warn!(member = %self.shared.member.name, %error, "reinitialization abandoned; keeping the old data");
+        warn!(
+            member = %self.shared.member.name, %error,
+            "re-clone aborted; keeping the old data directory"
+        );
         // Set first: a report with only the new `copied_for` would mean success.
         self.shared.lock().epoch_memory.abandoned_copy =
             Some(AbandonedCopy { operation, error: bounded(error) });
@@ -272,7 +281,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // Also needed when copying a standby: only the primary knows what the copy lacks and when
         // it can count in a quorum.
         let work = database.primary_lsn(duty);
-        if let Err(error) = self.interruptible("asking the primary", SHORT_OP_TIMEOUT, work).await {
+        if let Err(error) = self.interruptible("querying the primary", SHORT_OP_TIMEOUT, work).await
+        {
             return Err(self.with_backoff(error));
         }
         self.check_space_for_copy(duty).await.map_err(|error| self.with_backoff(error))?;
@@ -281,7 +291,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let source = self.choose_source(duty, spec, optional.is_some()).await;
         if self.is_superseded() {
             // Nothing has been modified yet.
-            return Err(Error::NotReady("the copy is not asked for any more".to_owned()));
+            return Err(Error::NotReady("the re-clone is no longer needed".to_owned()));
         }
         let standby = match source {
             CopySource::Primary => None,
@@ -308,7 +318,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // Stopping the server can reveal that its data is not usable after all.
         let optional = optional.and(self.optional_copy(duty));
         self.begin_replacing(duty).await?;
-        info!(member = %self.shared.member.name, source = %from, "a copy is begun");
+        info!(member = %self.shared.member.name, source = %from, "cloning started");
         let shared = self.shared.clone();
         let progress = Arc::new(move |done, total| {
             shared.update(|inner| inner.busy = Some(cloning(done, total)));
@@ -319,7 +329,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.unless_duty_changes(duty, D::clone_from(&database, &job, spec, progress));
         // A copy can take hours, and starts over after a stop anyway.
         let copied = self.unless_stopped(copying).await;
-        let copied = copied.unwrap_or_else(|| Err(Error::NotReady("the agent stops".to_owned())));
+        let copied =
+            copied.unwrap_or_else(|| Err(Error::NotReady("hanode is shutting down".to_owned())));
         if let Err(Error::CopyFailed(error)) = &copied {
             self.note_copy_failure(&from, error, self.shared.clock.now().since(started));
             if optional.is_some() {
@@ -356,7 +367,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         })
         .await?;
         self.shared.set_problem("data", None);
-        let text = format!("it was copied from {from}, in epoch {}", duty.epoch);
+        let text = format!("cloned from {from} on timeline {}", duty.epoch);
         self.shared.notice(NoticeCode::Copied, text);
         Ok(())
     }

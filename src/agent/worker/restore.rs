@@ -55,7 +55,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return;
         }
         let work = self.shared.database.check_restored_data();
-        let found = self.with_timeout("looking for restored data", SHORT_OP_TIMEOUT, work).await;
+        let found = self.with_timeout("checking the restored data", SHORT_OP_TIMEOUT, work).await;
         self.report_restored(operation, found.err().map_or_else(String::new, |e| e.to_string()));
     }
 
@@ -68,26 +68,36 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.stop_server().await?;
         self.update_record(|r| r.displace(operation)).await?;
         let work = self.shared.database.install_restored_data(operation);
-        self.with_timeout("putting restored data into place", LONG_OP_TIMEOUT, work).await?;
+        self.with_timeout("installing the restored data directory", LONG_OP_TIMEOUT, work).await?;
         self.reinspect_after_swap().await;
         let data = self.shared.lock().data.clone();
         self.update_record(|r| r.record_restored(&data)).await?;
-        info!(member = %self.shared.member.name, operation, "restored data is in its place");
+        info!(
+            member = %self.shared.member.name, operation,
+            "installed the restored data directory"
+        );
         Ok(())
     }
 
     async fn roll_back_restore(&mut self, operation: u64) -> Result<(), Error> {
         self.stop_server().await?;
         let work = self.shared.database.undo_restore(operation);
-        let is_back = self.with_timeout("putting the own data back", LONG_OP_TIMEOUT, work).await?;
+        let is_back =
+            self.with_timeout("moving the old data directory back", LONG_OP_TIMEOUT, work).await?;
         self.update_record(|r| r.undo_restore(is_back)).await?;
         self.reinspect_after_swap().await;
         match is_back {
-            true => info!(member = %self.shared.member.name, operation, "its own data is back"),
+            true => {
+                info!(
+                    member = %self.shared.member.name, operation,
+                    "restore rolled back; the old data directory is back in place"
+                )
+            }
             false => warn!(
                 member = %self.shared.member.name,
                 operation,
-                "what was kept aside for the restore is gone: its data is copied anew"
+                "the old data directory from before the restore is missing; the member will be \
+                 re-cloned"
             ),
         }
         Ok(())

@@ -20,7 +20,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let already_reported = self.shared.lock().problems.get("membership") == Some(&reason);
         if !already_reported {
             // Controllers reject reports from non-members, so log the reason locally too.
-            warn!(member = %self.shared.member.name, why = %reason, "this member is not to run");
+            warn!(member = %self.shared.member.name, why = %reason, "stopping this member");
         }
         self.shared.set_problem("membership", Some(reason));
         // The old registration is void if the name is permitted again.
@@ -43,7 +43,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             down && inner.record.is_for_other_cluster(&inner.data, state.system_id)
         };
         if stale && let Err(error) = self.reset_record(None, |_| ()).await {
-            warn!(%error, "the record of another life of the cluster is not replaced yet");
+            warn!(
+                %error,
+                "could not reset the member record left by an earlier cluster of the same name"
+            );
         }
     }
 
@@ -56,7 +59,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 if let Err(error) =
                     self.with_timeout("stopping PostgreSQL", LONG_OP_TIMEOUT, work).await
                 {
-                    warn!(%error, "the ordered stop failed: PostgreSQL is killed");
+                    warn!(%error, "clean shutdown failed; killing PostgreSQL");
                 }
                 self.mark_stopping(false);
                 self.prove_exit().await

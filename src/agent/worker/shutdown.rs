@@ -73,10 +73,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Err(error) =
             self.with_timeout("killing PostgreSQL", SHORT_OP_TIMEOUT, database.kill()).await
         {
-            warn!(%error, "the guard was not reached: waiting for its timer");
+            warn!(%error, "could not reach the guard; waiting for its fencing timer");
         }
         let work = database.prove_empty();
-        self.with_timeout("proving that PostgreSQL has ended", LONG_OP_TIMEOUT, work).await
+        self.with_timeout("verifying that PostgreSQL has exited", LONG_OP_TIMEOUT, work).await
     }
 
     /// Marks the server as stopping. No further lease renewal is sent for its epoch.
@@ -88,7 +88,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Ends an epoch: stops lease renewals, kills the process tree, then proves and persists its
     /// exit. The end is reported only after that.
     pub(super) async fn end_epoch(&mut self, epoch: Epoch, why: EndReason) -> StepDelay {
-        warn!(member = %self.shared.member.name, %epoch, ?why, "ending the epoch");
+        warn!(member = %self.shared.member.name, %epoch, ?why, "demoting the primary");
         self.mark_stopping(why == EndReason::Hung);
         self.prove_exit().await
     }
@@ -129,7 +129,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 // Nothing was stopped: the primary keeps running, and the operation times out.
                 return self.handle_outcome(Err(error));
             }
-            warn!(%epoch, %error, "the ordered stop failed");
+            warn!(%epoch, %error, "clean shutdown failed");
         }
         self.mark_stopping(false);
         self.prove_exit().await
@@ -156,7 +156,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     if self.failures >= STOP_ATTEMPTS
                         && *self.tree.borrow() != ProcessTree::Running =>
                 {
-                    warn!(member = %self.shared.member.name, %error, "PostgreSQL has exited; stopping without recording it");
+                    warn!(
+                        member = %self.shared.member.name, %error,
+                        "PostgreSQL has exited; stopping without recording it"
+                    );
                     return true;
                 }
                 Err(error) => self.handle_outcome(Err(error)),

@@ -87,11 +87,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// mistaken for its output.
     async fn clean_up_failed_initdb(&self) {
         let inspected = self.shared.database.inspect();
-        let left = self.with_timeout("looking at the data", SHORT_OP_TIMEOUT, inspected).await;
+        let left =
+            self.with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, inspected).await;
         if matches!(left, Ok(DataDirState::Empty))
             && let Err(error) = self.update_record(|r| r.data = DataMark::Intact).await
         {
-            warn!(%error, "that nothing was made is not written down");
+            warn!(%error, "could not update the member record after the failed initdb");
         }
     }
 
@@ -104,7 +105,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let StartMode::Sealed { .. } = &mode
             && let Some(epoch) = self.externally_promoted_epoch().await?
         {
-            let reason = format!("it was made the primary of epoch {epoch} by hand");
+            let reason = format!("PostgreSQL was promoted manually to timeline {epoch}");
             self.shared.notice(NoticeCode::PromotedByHand, reason.clone());
             return self.distrust_data(&reason).await;
         }
@@ -183,7 +184,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         self.running.sealing = Some(SealProgress { promise, since, replay });
         let work = self.shared.database.seal(promise, &state.spec);
-        let position = match self.interruptible("sealing", SEAL_TIMEOUT, work).await {
+        let position = match self
+            .interruptible("stopping streaming for the failover", SEAL_TIMEOUT, work)
+            .await
+        {
             Ok(position) => position,
             Err(Error::NotReady(reason)) => {
                 // The server is starting or busy. Restart the stall timer.
@@ -191,14 +195,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return Err(Error::NotReady(reason));
             }
             Err(error @ Error::WrongTimeline(_)) => {
-                warn!(member = %self.shared.member.name, %error, "the standby is stopped");
+                warn!(member = %self.shared.member.name, %error, "stopping the standby");
                 return self.stop_server().await;
             }
             Err(error) => {
                 self.note_flushed_before_restart();
                 if self.shared.clock.now().since(since) >= SEAL_STALL_TIMEOUT {
                     // The server may be hung. After a restart it is sealed from the beginning.
-                    warn!(member = %self.shared.member.name, %error, "it cannot be sealed: killed");
+                    warn!(
+                        member = %self.shared.member.name, %error,
+                        "the standby did not stop streaming and replay for the failover; killing \
+                         it"
+                    );
                     let inner = &mut *self.shared.lock();
                     // If the end of a copy's WAL cannot be determined, a new copy is just as good.
                     let copied = matches!(inner.record.data, DataMark::Copied { .. });
@@ -218,11 +226,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // The member may be a failover candidate now, so refresh its disk usage.
         self.shared.wake_disk_scanner.notify_one();
         if position.wal_epoch > self.shared.lock().record.promised {
-            return self.distrust_data("it holds WAL of an epoch that it never promised").await;
+            return self
+                .distrust_data(
+                    "this standby has WAL from a newer timeline than the control plane assigned to \
+                 it",
+                )
+                .await;
         }
         self.check_durable_lsn(&position).await?;
         let Some(guard) = self.guard() else {
-            return Err(Error::NotReady("PostgreSQL has ended".to_owned()));
+            return Err(Error::NotReady("PostgreSQL has exited".to_owned()));
         };
         self.shared.update(|inner| {
             let sealed = SealedState {
@@ -252,8 +265,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.running.idle_at = None;
         let work = self.shared.database.idle_sealed(promise, &state.spec);
-        if let Err(error) = self.interruptible("letting it rest", SHORT_OP_TIMEOUT, work).await {
-            tracing::debug!(%error, "the sealed standby does not rest yet");
+        if let Err(error) = self
+            .interruptible("reducing the idle standby's WAL polling", SHORT_OP_TIMEOUT, work)
+            .await
+        {
+            tracing::debug!(%error, "could not reduce the idle standby's WAL polling");
             self.running.idle_at = Some(now.plus(SEALED_IDLE_DELAY));
         }
     }
@@ -273,9 +289,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             false => duty.without_upstream(),
         };
         let work = self.shared.database.follow(&stream, &state.spec);
-        match self.interruptible("changing how it streams", SHORT_OP_TIMEOUT, work).await {
+        match self.interruptible("changing the streaming settings", SHORT_OP_TIMEOUT, work).await {
             Ok(()) => self.running.stream = Some(desired),
-            Err(error) => tracing::debug!(%error, "it does not stream as it should yet"),
+            Err(error) => tracing::debug!(%error, "could not change the streaming settings"),
         }
     }
 
@@ -305,9 +321,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             inner.postmaster.status = None;
         });
         let work = self.shared.database.follow(duty, &state.spec);
-        match self.interruptible("following the primary", SHORT_OP_TIMEOUT, work).await {
+        match self
+            .interruptible("configuring streaming from the primary", SHORT_OP_TIMEOUT, work)
+            .await
+        {
             Err(error @ Error::WrongTimeline(_)) => {
-                warn!(member = %self.shared.member.name, %error, "the standby is stopped");
+                warn!(member = %self.shared.member.name, %error, "stopping the standby");
                 {
                     let symptoms = &mut self.shared.lock().findings;
                     symptoms.wrong_timeline_count += 1;
@@ -336,7 +355,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let Some(upstream) = &duty.upstream else { return true };
         let work = self.shared.database.check_standby(duty, upstream, &state.spec);
         let Err(error) =
-            self.interruptible("asking the upstream", UPSTREAM_CHECK_TIMEOUT, work).await
+            self.interruptible("querying the upstream standby", UPSTREAM_CHECK_TIMEOUT, work).await
         else {
             return true;
         };
@@ -344,7 +363,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // An interruption is not the upstream's failure.
             return false;
         }
-        warn!(upstream = %upstream.member, %error, "the upstream is not followed");
+        warn!(upstream = %upstream.member, %error, "cannot stream from the upstream standby");
         let now = self.shared.clock.now();
         self.shared.lock().upstream.mark_lost(now);
         false
@@ -359,7 +378,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let work = self.shared.database.control_info();
         let control_info =
-            self.with_timeout("looking into the data directory", SHORT_OP_TIMEOUT, work).await?;
+            self.with_timeout("reading the control file", SHORT_OP_TIMEOUT, work).await?;
         Ok(control_info.primary_epoch.filter(|led| record.was_promoted_externally(*led)))
     }
 
@@ -368,8 +387,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// a primary.
     pub(super) async fn distrust_data(&mut self, reason: &str) -> Result<(), Error> {
         let member = &self.shared.member.name;
-        error!(%member, why = reason, "its data is not trusted any more");
-        let text = format!("{reason}: its data will be rewound, or replaced by a copy");
+        error!(
+            %member, why = reason,
+            "the data directory may have diverged and is excluded from quorums"
+        );
+        let text = format!("{reason}; this member will be rewound or re-cloned");
         self.shared.set_problem("data", Some(text));
         if self.shared.lock().process != ProcessState::Down {
             self.mark_stopping(false);

@@ -171,7 +171,7 @@ impl ArchiveBackfill {
                     }
                 }
                 record.hole = backlog.missing.map(|(first, last)| {
-                    warn!(?first, ?last, "WAL that was not archived is not there any more");
+                    warn!(?first, ?last, "WAL was removed before it was archived");
                     let behind = Segment { number: last.number + 1, ..last };
                     let start = |segment: Segment| segment.start(self.segment_bytes);
                     ArchiveGap { from: start(first), end: start(behind) }
@@ -205,7 +205,11 @@ impl ArchiveBackfill {
             // A member clone is not a backup.
             let ours = format!("LABEL: {}", basebackup::APPLICATION_NAME);
             if !String::from_utf8_lossy(&about).lines().any(|line| line == ours) {
-                info!(backup = name, "no recovery needs the WAL that the archive lacks any more");
+                info!(
+                    backup = name,
+                    "a newer base backup exists; recovery no longer needs the WAL that is \
+                     missing from the archive"
+                );
                 record.hole = None;
                 break;
             }
@@ -230,7 +234,11 @@ impl ArchiveBackfill {
                 continue;
             }
             if let Err(e) = self.save_rejected_file(record, &name) {
-                warn!(file = %name, error = %e, "it is not kept aside, so it is offered again");
+                warn!(
+                    file = %name, error = %e,
+                    "could not save a copy of a WAL file that the archive rejected; archiving \
+                     will be retried"
+                );
                 marks.remove(&name);
                 record.doubts.add([name].iter());
             }
@@ -293,19 +301,23 @@ impl ArchiveBackfill {
                 archive_dir.segment_file(&history, hole.from.0 / bytes),
                 archive_dir.segment_file(&history, (hole.end.0 / bytes).saturating_sub(1)),
             );
-            let when = if self.clones_labeled { "" } else { " once all nodes have this version" };
+            let when = if self.clones_labeled {
+                ""
+            } else {
+                " after all nodes are upgraded to this version"
+            };
             let text = format!(
-                "the archive lacks WAL that this primary does not have: {names}; a recovery from the \
-                 archive ends there. Take a new base backup{when}, or switch over to a member that \
-                 says it still has it"
+                "WAL is missing from both the archive and this primary: {names}; recovery from \
+                 the archive stops at the gap. Take a new base backup{when}, or switch over to a \
+                 member whose alarm says that it still has this WAL"
             );
             alarms.push(about("hole", text));
         }
         if let Some(names) = record.doubts.rejected_segments() {
             let text = format!(
-                "the archive takes other files, and refuses these, which another primary may have \
-                 archived before: {names}; see that the archive has them whole. They are kept, and \
-                 offered again for some minutes"
+                "archiving fails for these WAL files but works for others, so a previous primary \
+                 may already have archived them: {names}; check that the archived copies are \
+                 complete. The files are kept, and retried for a few minutes"
             );
             alarms.push(about("refused", text));
         }
@@ -321,9 +333,9 @@ impl ArchiveBackfill {
         let mut alarms = self.rejected_files_alarm(record)?;
         alarms.extend(held.map(|names| {
             let text = format!(
-                "this member still has WAL that neither the archive nor the primary has: {names}; it \
-                 keeps it, and all later WAL, until it is the primary and archives it, or until a \
-                 new base backup was taken"
+                "this member still has WAL that is missing from both the archive and the \
+                 primary: {names}; it retains this and all later WAL until it becomes primary \
+                 and archives it, or until a new base backup is taken"
             );
             Alarm::with_subject(AlarmCode::ArchiveFailing, "hole", text)
         }));
@@ -339,8 +351,9 @@ impl ArchiveBackfill {
             return Ok(Vec::new());
         }
         let text = format!(
-            "the archive has refused the files in {}, since it has others of these names, which may be \
-             torn: compare them, see that the archive has the whole ones, and remove the directory",
+            "the archive rejected the WAL files saved in {}, because it has different, possibly \
+             incomplete files with the same names; compare them, make sure that the archive has \
+             the complete ones, then remove the directory",
             dir.display()
         );
         Ok(vec![Alarm::with_subject(AlarmCode::ArchiveFailing, "kept", text)])
@@ -655,7 +668,7 @@ mod tests {
         old.close_hole(&mut record, Epoch(6)).unwrap();
         assert!(record.hole.is_some());
         let text = &old.primary_alarms(&mut record, Epoch(6)).unwrap()[0].text;
-        assert!(text.contains("once all nodes have this version"), "{text}");
+        assert!(text.contains("after all nodes are upgraded"), "{text}");
         // All nodes are upgraded now, but the clone's backup history file remains.
         backfill.record_unlabeled_clones(&mut record, None);
         backfill.close_hole(&mut record, Epoch(6)).unwrap();

@@ -34,7 +34,11 @@ impl PgDatabase {
                 if files::exists(&path)? {
                     files::remove_if_exists(&old)?;
                     files::rename(&path, &old)?;
-                    warn!(name, "a backup was under way when this primary ended");
+                    warn!(
+                        name,
+                        "renamed a file left by a backup that was in progress when the primary \
+                         stopped"
+                    );
                 }
             }
             Ok(())

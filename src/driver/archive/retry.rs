@@ -146,7 +146,11 @@ impl MaybeArchived {
         let due = self.files.iter().find(due).map(|(name, d)| (name.clone(), d.is_archived(name)));
         match due {
             Some((name, true)) => {
-                warn!(file = %name, "the archive refuses it, and takes others: it is there already");
+                warn!(
+                    file = %name,
+                    "archiving fails for this file but works for others; assuming that it is \
+                     already archived"
+                );
                 self.files.remove(&name);
                 StatusChanges::from([(name, Some(ArchiveStatus::Done))])
             }

@@ -55,24 +55,25 @@ fn slot_alarm(slot: &ReplicationSlot, end: Lsn) -> Option<Alarm> {
     let name = &slot.name;
     if slot.wal_status.as_deref() == Some("lost") {
         return about(format!(
-            "slot {name} has lost the WAL that it was to keep: its consumer has to begin anew"
+            "replication slot {name} is invalidated because the WAL that it needs was removed; \
+             its consumer must be resynchronized"
         ));
     }
     let retained = end.0.saturating_sub(slot.restart_lsn?.0);
-    let used = if slot.active_pid.is_some() { "in use" } else { "not in use" };
+    let used = if slot.active_pid.is_some() { "active" } else { "inactive" };
     if retained <= SLOT_BYTES_MAX {
         return None;
     }
     if name == ARCHIVE_SLOT {
         return about(format!(
-            "more than {} GiB of WAL are kept since the primary has not archived them: mend its \
-             archive_command or the target of that",
+            "more than {} GiB of WAL is retained because the primary has not archived it; check \
+             archive_command and its destination",
             SLOT_BYTES_MAX >> 30
         ));
     }
     about(format!(
-        "slot {name}, which is {used}, keeps more than {} GiB of WAL: see that its consumer reads on, \
-         or drop it if nobody needs it",
+        "{used} replication slot {name} retains more than {} GiB of WAL; check that its consumer \
+         is making progress, or drop the slot if it is no longer needed",
         SLOT_BYTES_MAX >> 30
     ))
 }
@@ -84,8 +85,9 @@ fn archiver_alarm(row: &Row) -> std::result::Result<Option<Alarm>, connection::E
     let wal = row.optional("last_failed_wal")?.unwrap_or_default();
     let (at, failed) = (row.optional("last_failed")?, row.optional("failed")?);
     let text = format!(
-        "WAL is not archived: {wal} failed last at {} UTC ({} failures in all); WAL is kept until it \
-         is archived and fills the disk: mend archive_command or its target, see PostgreSQL's log",
+        "WAL archiving is failing: the last attempt for {wal} failed at {} UTC (total failures: \
+         {}); WAL accumulates on disk until it is archived; check archive_command, its \
+         destination, and the server log (`hactl logs`)",
         at.unwrap_or("?"),
         failed.unwrap_or("?"),
     );
@@ -116,6 +118,6 @@ mod tests {
         let much = slot_alarm(&slot(Some((5 << 30) - 1), "extended"), end).unwrap();
         assert!(much.subject == "quorate_b" && much.text.contains("4 GiB"), "{much:?}");
         let lost = slot_alarm(&slot(None, "lost"), end).unwrap();
-        assert!(lost.text.contains("has lost"), "{lost:?}");
+        assert!(lost.text.contains("is invalidated"), "{lost:?}");
     }
 }

@@ -31,7 +31,9 @@ impl PgDatabase {
         let (dirs, user, agent_user) = (layout.clone(), self.user.clone(), self.owner.clone());
         let timeline = control.newest_timeline();
         let Some(mark) = ScanGuard::acquire(&self.disk_scanner, |s| &s.adopting) else {
-            return Err(Error::NotReady("an earlier look at the data hangs".to_owned()));
+            return Err(Error::NotReady(
+                "an earlier inspection of the data directory is still blocked".to_owned(),
+            ));
         };
         let ((mut problems, steps), found, timelines, listed) = blocking(move || {
             let _mark = mark;
@@ -51,24 +53,26 @@ impl PgDatabase {
         .await?;
         if self.binaries.major() < MAJOR_MIN {
             problems.push(format!(
-                "it is PostgreSQL {}, and {MAJOR_MIN} is the oldest that can be managed",
+                "PostgreSQL {} is not supported; the oldest supported version is {MAJOR_MIN}",
                 self.binaries.major()
             ));
         }
         let locked = files::exists(&layout.pgdata.join("postmaster.pid")).unwrap_or(true);
         if !control.state.is_clean() && locked {
             problems.push(
-                "it was not shut down cleanly and its postmaster.pid is there, so it may run, in a \
-                 container or on another machine as well: stop it; where it is certain that it \
-                 crashed, remove postmaster.pid"
+                "the server was not shut down cleanly and postmaster.pid exists, so it may still \
+                 be running, possibly in a container or on another host; stop it, or remove \
+                 postmaster.pid if you are certain that it crashed"
                     .to_owned(),
             );
         }
         if control.backup_end_required {
-            problems.push("it is a base backup that was never finished: make it anew".to_owned());
+            problems.push(
+                "the data directory is an incomplete base backup; take the backup again".to_owned(),
+            );
         }
         let mut found = found.unwrap_or_else(|e| {
-            problems.push(format!("its configuration cannot be read: {e}"));
+            problems.push(format!("could not read the PostgreSQL configuration: {e}"));
             adopt::AdoptedConfig::default()
         });
         problems.append(&mut found.problems);
@@ -78,13 +82,15 @@ impl PgDatabase {
         let [superuser, replication, rewind] = users;
         found.skip_generated_rules(superuser, replication, rewind);
         if found.parameters.len().max(found.hba.len()).max(found.ident.len()) > IMPORTED_MAX {
-            problems.push(format!("it has more than {IMPORTED_MAX} settings or rules"));
+            problems.push(format!(
+                "the configuration has more than {IMPORTED_MAX} parameters or rules"
+            ));
         }
         let timelines = timelines.map_err(|e| Error::Failed(e.to_string()))?;
         if timelines.is_none() && timeline.0 > 1 {
             problems.push(format!(
-                "its pg_wal lacks the history file of timeline {timeline}: restore it from the \
-                 archive"
+                "the history file of timeline {timeline} is missing from pg_wal; restore it from \
+                 the archive"
             ));
         }
         let listed = listed.map_err(|e| Error::Failed(e.to_string()))?;
@@ -99,7 +105,8 @@ impl PgDatabase {
         };
         if stored.as_ref().is_some_and(|json| !is_valid(json)) {
             problems.push(format!(
-                "{STORED_SPEC_FILE} is not a cluster configuration: restore again, or remove the file"
+                "{STORED_SPEC_FILE} is not a valid cluster configuration; repeat the restore, or \
+                 remove the file"
             ));
         }
         let stored = stored.filter(is_valid);
@@ -160,7 +167,7 @@ impl PgDatabase {
         .await
         .map_err(failed)?;
         self.clear_config_files().await?;
-        info!(%system_id, timeline = %epoch, "a data directory is taken over");
+        info!(%system_id, timeline = %epoch, "adopted the data directory");
         Ok(())
     }
 
@@ -191,7 +198,7 @@ impl PgDatabase {
     pub(crate) async fn disable_autostart(&self) -> Result<Option<String>> {
         // Another server may have been started in the meantime. Do not disrupt it.
         if let Some(pid) = self.foreign_postmaster_pid().await? {
-            return Err(Error::Failed(format!("PostgreSQL runs (process {pid}): stop it")));
+            return Err(Error::Failed(format!("PostgreSQL is running (PID {pid}); stop it first")));
         }
         let aside = self.settings.state_dir.join("adopted");
         let pgdata = &self.settings.layout.pgdata;
@@ -253,7 +260,7 @@ fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
     match start::unmanaged_postmaster_pid(layout) {
         Ok(None) => {}
         Ok(Some(pid)) => problems.push(format!(
-            "PostgreSQL runs on {} (process {pid}): {}",
+            "PostgreSQL is running on {} (PID {pid}); {}",
             pgdata.display(),
             HostServices::default().stop_hint(pgdata, user)
         )),
@@ -261,7 +268,7 @@ fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
     }
     for file in ["backup_label", "recovery.signal"] {
         if files::exists(&pgdata.join(file)).unwrap_or(true) {
-            problems.push(format!("{file} is in it: let its recovery end first"));
+            problems.push(format!("the data directory contains {file}; let recovery finish first"));
         }
     }
     match std::fs::metadata(pgdata) {
@@ -269,8 +276,8 @@ fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
             use std::os::unix::fs::MetadataExt;
             if meta.uid() != user.uid() {
                 problems.push(format!(
-                    "{} belongs to user {}, and PostgreSQL runs as {}: set run_as, or change the \
-                     owner",
+                    "{} is owned by user ID {}, but PostgreSQL runs as {}; set run_as, or change \
+                     the owner",
                     pgdata.display(),
                     meta.uid(),
                     user.name()

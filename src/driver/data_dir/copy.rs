@@ -64,12 +64,12 @@ impl PgDatabase {
             }
             match copied {
                 Ok(system_id) => {
-                    let text = "its files came from the backups, which spares the other members";
+                    let text = "cloned from the backup repository, to avoid load on other members";
                     self.queue_notice(NoticeCode::Copied, text.to_owned());
                     return Ok(system_id);
                 }
                 Err(error) => {
-                    info!(%error, "the backups do not serve for a copy");
+                    info!(%error, "could not clone from the backup repository");
                     // Other errors can come after the old data directory was replaced.
                     is_untouched = matches!(error, Error::CopyFailed(_));
                 }
@@ -180,7 +180,7 @@ impl PgDatabase {
             biased;
             copied = copy => copied.map_err(error::copy)?,
             () = await_idle(&progress_count), if from_backups => {
-                return Err(Error::Failed("nothing comes from the backups".to_owned()));
+                return Err(Error::Failed("timed out waiting for data from the backup repository".to_owned()));
             }
             reason = await_stall(&remote, &progress_count) => return Err(Error::Failed(reason)),
         };
@@ -193,7 +193,9 @@ impl PgDatabase {
         }
         if copied.timeline > duty.epoch.timeline() {
             let found = copied.timeline;
-            return Err(Error::Failed(format!("the copy is of timeline {found}: it is not used")));
+            return Err(Error::Failed(format!(
+                "discarded the clone because it is on unexpected timeline {found}"
+            )));
         }
         let (start, end, aside) = (copied.start, copied.end, copied.old_data_dir);
         info!(%start, %end, ?aside, from = address, "copied");
@@ -237,13 +239,12 @@ impl PgDatabase {
             Ok(removed) => {
                 for aside in removed {
                     let path = aside.path.display();
-                    let text =
-                        format!("{path}, of {} bytes, was kept aside, and is gone", aside.bytes);
+                    let text = format!("removed old data directory {path} ({} bytes)", aside.bytes);
                     info!("{text}");
                     memory.lock_unpoisoned().notices.push_back((NoticeCode::AsideRemoved, text));
                 }
             }
-            Err(e) => warn!(error = %e, "what is kept aside was not pruned"),
+            Err(e) => warn!(error = %e, "could not remove old data directories"),
         });
     }
 }
@@ -275,7 +276,7 @@ async fn await_stall(remote: &RemoteServer, progress_count: &AtomicU64) -> Strin
         } else {
             unanswered += 1;
             if unanswered >= STALLS_MAX {
-                return format!("the copy does not move, and {} does not answer", remote.host);
+                return format!("cloning has stalled, and {} is not responding", remote.host);
             }
         }
     }

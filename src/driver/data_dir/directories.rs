@@ -47,7 +47,7 @@ impl ResolvedSettings {
         match settings.layout.resolve_symlink() {
             Ok(layout) => settings.layout = layout,
             // The error is reported again when the data directory is inspected.
-            Err(error) => warn!(%error, "where the data directory is cannot be told"),
+            Err(error) => warn!(%error, "could not resolve the data directory path"),
         }
         Self { configured_pgdata: configured, settings, moved: OnceLock::new() }
     }
@@ -63,7 +63,7 @@ impl ResolvedSettings {
     /// Switches to the data directory of `layout`.
     pub fn move_to(&self, layout: Layout) {
         if layout != self.layout {
-            info!(pgdata = %layout.pgdata.display(), "the data directory is here");
+            info!(pgdata = %layout.pgdata.display(), "using data directory");
             let last = self.latest();
             let settings = Settings { layout, ..last.settings.clone() };
             let moved = ResolvedSettings {
@@ -196,7 +196,7 @@ fn create_parents(path: &Path) -> std::result::Result<(), files::Error> {
     for dir in missing.into_iter().rev() {
         std::fs::create_dir(dir).map_err(|e| files::Error::new("create", dir, e))?;
         std::fs::set_permissions(dir, Permissions::from_mode(0o755))
-            .map_err(|e| files::Error::new("change the mode of", dir, e))?;
+            .map_err(|e| files::Error::new("set permissions of", dir, e))?;
     }
     Ok(())
 }
@@ -208,8 +208,8 @@ fn check_reachable(path: &Path, user: &OsUser) -> Result<()> {
         return Ok(());
     }
     for dir in path.ancestors().skip(1) {
-        let meta = std::fs::metadata(dir)
-            .map_err(|e| error::file(files::Error::new("look at", dir, e)))?;
+        let meta =
+            std::fs::metadata(dir).map_err(|e| error::file(files::Error::new("stat", dir, e)))?;
         let bit = if meta.uid() == user.uid() {
             0o100
         } else if meta.gid() == user.gid() || user.groups().contains(&meta.gid()) {
@@ -219,7 +219,7 @@ fn check_reachable(path: &Path, user: &OsUser) -> Result<()> {
         };
         if meta.mode() & bit == 0 {
             return Err(Error::Host(format!(
-                "user {} does not get to {}: {} has mode {:04o}; run: chmod o+x {}",
+                "user {} cannot access {}: {} has mode {:04o}; run: chmod o+x {}",
                 user.name(),
                 path.display(),
                 dir.display(),

@@ -82,7 +82,9 @@ impl PgDatabase {
             let removed =
                 layout.free_aside_space(count_max, &user, enough).map_err(error::directory)?;
             let worst = demands.iter().max_by_key(|demand| demand.shortfall());
-            let worst = worst.ok_or_else(|| Error::Failed("a copy goes nowhere".to_owned()))?;
+            let worst = worst.ok_or_else(|| {
+                Error::Failed("could not determine the target directory of the clone".to_owned())
+            })?;
             Ok(CopySpace {
                 needed_bytes: worst.needed(),
                 free_bytes: worst.free(),
@@ -113,7 +115,7 @@ impl PgDatabase {
                 size
             }
             Err(error) => {
-                warn!(%error, "how much room a copy needs is not known");
+                warn!(%error, "could not determine the disk space needed for cloning");
                 SourceSize { address, at, bytes: BTreeMap::new(), tablespaces }
             }
         })
@@ -182,7 +184,7 @@ pub(crate) fn free_wal_disk(
     user: &OsUser,
 ) -> std::result::Result<(), files::Error> {
     let Some(dir) = full_wal_disk(old) else { return Ok(()) };
-    info!(dir = %dir.display(), "the WAL disk is full: its WAL moves to the disk of the data");
+    info!(dir = %dir.display(), "the WAL disk is full; moving WAL to the data disk");
     layout.record_wal_disk(&dir, user)?;
     external_dirs::move_wal(old, None, user)
 }
@@ -208,11 +210,14 @@ pub(crate) fn move_wal_back(
         let bytes = external_dirs::tree_bytes(&layout.wal_dir()) + CRITICAL_BYTES_MIN;
         if (DiskDemand { path: to.clone(), bytes }).shortfall() > 0 {
             external_dirs::remove_if_unused(&to, user);
-            warn!(dir = %dir.display(), "the WAL stays on the disk of the data: its own has no room");
+            warn!(
+                dir = %dir.display(),
+                "not enough space on the WAL disk; leaving WAL on the data disk"
+            );
             return Ok(());
         }
         external_dirs::move_wal(&layout.pgdata, Some(&to), user)?;
-        info!(dir = %to.display(), "the WAL is on its own disk again");
+        info!(dir = %to.display(), "moved WAL back to the WAL disk");
     }
     layout.clear_wal_disk()
 }

@@ -109,7 +109,7 @@ impl Drop for ScanGuard {
 impl PgDatabase {
     pub(crate) async fn scan_disks(&self) -> Result<DiskUsage> {
         let Some(guard) = ScanGuard::acquire(&self.disk_scanner, |s| &s.scanning) else {
-            return Err(Error::NotReady("an earlier look at the disks hangs".to_owned()));
+            return Err(Error::NotReady("an earlier disk space check is still blocked".to_owned()));
         };
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let found = blocking(move || {
@@ -121,7 +121,7 @@ impl PgDatabase {
                 && disks.level() > SpaceLevel::Critical
                 && let Err(error) = disk_reserve::ensure(&layout.pgdata, &user)
             {
-                debug!(%error, "no reserve is kept in the data directory");
+                debug!(%error, "could not create the disk space reserve in the data directory");
             }
             layout.list_aside_names().map(|aside| (disks, aside, has_data))
         });
@@ -192,7 +192,7 @@ impl PgDatabase {
                     let sizes = all.into_iter().map(|a| (a.path, a.bytes)).collect();
                     *guard.0.sizes.lock_unpoisoned() = sizes;
                 }
-                Err(error) => warn!(%error, "what is kept aside cannot be counted"),
+                Err(error) => warn!(%error, "could not measure the size of old data directories"),
             }
             drop(guard);
         }));

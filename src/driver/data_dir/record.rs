@@ -47,14 +47,16 @@ impl PgDatabase {
         let path = self.settings.record_file();
         let record: MemberRecord = serde_json::from_slice(&bytes).map_err(|e| {
             Error::Failed(format!(
-                "the member's record {} cannot be read: {e}; it holds promises that must not be \
-                 forgotten, so restore it, or have the member removed and its data copied anew",
+                "could not read member record {}: {e}; the record holds state that safe failover \
+                 depends on, so restore the file, or remove the member and add it again as a \
+                 fresh clone",
                 path.display()
             ))
         })?;
         if record.cluster != self.settings.cluster || record.member != self.settings.member {
             return Err(Error::Failed(format!(
-                "{} is the record of member {} of cluster {}, not of {} of {}",
+                "member record {} belongs to member {} of cluster {}, expected member {} of \
+                 cluster {}",
                 path.display(),
                 record.member,
                 record.cluster,

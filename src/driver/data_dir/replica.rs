@@ -55,7 +55,8 @@ impl PgDatabase {
                 volume::find_dangling_symlink(&self.settings.configured_pgdata)
         {
             return Err(Error::Host(format!(
-                "{} is a link to {}, and nothing is there: mount its file system, or make the directory",
+                "{} is a symbolic link to {}, which does not exist; mount its file system, or \
+                 create the directory",
                 link.display(),
                 to.display()
             )));
@@ -77,7 +78,7 @@ impl PgDatabase {
             }
             DataDirectory::OtherVersion { found } => {
                 return Err(Error::Host(format!(
-                    "{} was made by PostgreSQL {found}, but the programs are of version {}",
+                    "{} was initialized by PostgreSQL {found}, but the binaries are version {}",
                     layout.pgdata.display(),
                     self.binaries.major()
                 )));
@@ -111,13 +112,13 @@ impl PgDatabase {
         )
         .await
         .map_err(error::initdb)?;
-        info!(system_id = %control.system_id, "a data directory is made");
+        info!(system_id = %control.system_id, "initdb finished");
         Ok(control.system_id)
     }
 
     pub(crate) fn ensure_stopped(&self) -> Result<()> {
         match self.client() {
-            Some(_) => Err(Error::Failed("a process tree is there".to_owned())),
+            Some(_) => Err(Error::Failed("PostgreSQL processes are still running".to_owned())),
             None => Ok(()),
         }
     }
@@ -290,7 +291,7 @@ async fn await_standby_settings(session: &mut SqlSession, epoch: Epoch) -> Resul
             return Ok(());
         }
         if started.elapsed() >= RELOAD_TIMEOUT {
-            return Err(timed_out("the reload of the settings", RELOAD_TIMEOUT));
+            return Err(timed_out("reloading the configuration", RELOAD_TIMEOUT));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -20,7 +20,7 @@ impl PgDatabase {
         match found.await?.map_err(error::directory)? {
             (_, true) => Ok(()),
             (dir, false) => Err(Error::Failed(format!(
-                "there is no restored data in {}: `hactl restore --in-place` makes it ready",
+                "no restored data found in {}; `hactl restore --in-place` creates it",
                 dir.display()
             ))),
         }

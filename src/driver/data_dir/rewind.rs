@@ -50,7 +50,7 @@ impl DataDirChange {
         let ended =
             tokio::time::timeout(CANCEL_TIMEOUT, in_progress.wait_for(|in_progress| !in_progress))
                 .await;
-        ended.map(drop).map_err(|_| timed_out("the end of a rewind", CANCEL_TIMEOUT))
+        ended.map(drop).map_err(|_| timed_out("waiting for pg_rewind to exit", CANCEL_TIMEOUT))
     }
 
     pub(crate) fn begin(&self) -> DataDirChangeGuard {
@@ -128,7 +128,7 @@ impl PgDatabase {
         });
         let ready = task
             .await
-            .map_err(|e| Error::Failed(format!("the rewind was not prepared: {e}")))??;
+            .map_err(|e| Error::Failed(format!("could not prepare the rewind: {e}")))??;
         Ok(match ready {
             Ok(ready) => {
                 self.state.lock_unpoisoned().prepared_rewind = Some((duty.epoch, job, ready));
@@ -152,7 +152,9 @@ impl PgDatabase {
             },
         };
         let Some((_, job, ready)) = prepared else {
-            return Ok(RewindOutcome::Untouched { reason: "it is not prepared".to_owned() });
+            return Ok(RewindOutcome::Untouched {
+                reason: "the rewind has not been prepared".to_owned(),
+            });
         };
         self.ensure_stopped()?;
         self.rewind_task.finished().await?;
@@ -177,13 +179,12 @@ impl PgDatabase {
             restore_wal_disk(&layout, &user).await;
             outcome.map_err(error::rewind)
         });
-        let outcome = task
-            .await
-            .map_err(|e| Error::Failed(format!("the rewind was not finished: {e}")))??;
+        let outcome =
+            task.await.map_err(|e| Error::Failed(format!("the rewind was interrupted: {e}")))??;
         self.state.lock_unpoisoned().rewind_changed_data = false;
         Ok(match outcome {
             PgRewindOutcome::Rewound { diverged_at, timeline, saved } => {
-                info!(%diverged_at, %timeline, ?saved, "the data directory is rewound");
+                info!(%diverged_at, %timeline, ?saved, "pg_rewind finished");
                 self.prune_set_aside();
                 RewindOutcome::Done
             }
@@ -191,7 +192,7 @@ impl PgDatabase {
             // The rewind was requested because the lineages differ. If `pg_rewind` disagrees, the
             // directory is not what it appears to be.
             PgRewindOutcome::NotRequired => {
-                RewindOutcome::Impossible { reason: "pg_rewind sees no divergence".to_owned() }
+                RewindOutcome::Impossible { reason: "pg_rewind found no divergence".to_owned() }
             }
             PgRewindOutcome::Failed { reason, modified: true } => {
                 RewindOutcome::Impossible { reason }
@@ -221,9 +222,12 @@ impl PgDatabase {
         let lineage = crate::lifecycle::seal::lineage(own.timeline(), history.as_ref());
         let granted = duty.lineage.0.iter().any(|e| e.epoch == own);
         Ok(if granted {
-            Some(format!("its timeline {own} has the number of an epoch of the lineage"))
+            Some(format!(
+                "this member's timeline {own} has the same ID as a different timeline in the \
+                 cluster's history"
+            ))
         } else if history.is_none() || lineage.contradicts(&duty.lineage) {
-            Some(format!("how its timeline {own} came about is not known"))
+            Some(format!("the history of this member's timeline {own} is unknown"))
         } else {
             None
         })
@@ -235,6 +239,6 @@ async fn restore_wal_disk(layout: &Layout, user: &OsUser) {
     let (layout, user) = (layout.clone(), user.clone());
     let result = blocking(move || disk_space::move_wal_back(&layout, &user)).await;
     if let Err(error) = result.and_then(|result| result.map_err(error::file)) {
-        warn!(%error, "the WAL is not on its own disk again");
+        warn!(%error, "could not move WAL back to the WAL disk");
     }
 }

@@ -79,7 +79,7 @@ impl PgDatabase {
         let running = *self.tree.borrow() == ProcessTree::Running;
         self.client()
             .filter(|_| running)
-            .ok_or_else(|| Error::Failed("PostgreSQL does not run".to_owned()))
+            .ok_or_else(|| Error::Failed("PostgreSQL is not running".to_owned()))
     }
 
     /// Stores the guard's handle and publishes the state changes of its tree.
@@ -120,13 +120,16 @@ impl PgDatabase {
             Ok(Some(client)) => match client.status().await {
                 Ok(status) => Some((client, status)),
                 Err(e) => {
-                    warn!(error = %e, "the guard does not answer: its process tree is ended");
+                    warn!(
+                        error = %e,
+                        "the guard is not responding; killing its PostgreSQL processes"
+                    );
                     None
                 }
             },
             Ok(None) => None,
             Err(e) => {
-                warn!(error = %e, "the guard does not answer: its process tree is ended");
+                warn!(error = %e, "the guard is not responding; killing its PostgreSQL processes");
                 None
             }
         };
@@ -162,7 +165,7 @@ impl PgDatabase {
 
     pub(crate) async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
         if self.client().is_some() {
-            return Err(Error::Failed("a process tree is there already".to_owned()));
+            return Err(Error::Failed("PostgreSQL is already running".to_owned()));
         }
         let expected = self.load_record().await?.and_then(|r| r.system_id);
         let (role, following) = match mode {
@@ -187,7 +190,7 @@ impl PgDatabase {
         .map_err(error::start)?;
         self.record_absent_addresses().await?;
         if !removed.is_empty() {
-            info!(?removed, "history files of timelines that were never written are removed");
+            info!(?removed, "removed the history files of unused timelines");
         }
         self.record_final_archive_progress(control.segment_bytes).await;
         self.prepare_dirs().await?;
@@ -233,7 +236,11 @@ impl PgDatabase {
                 start::raise_to_floor(&self.binaries, &self.user, &settings.layout, &control);
             let raised = work.await.map_err(error::start)?;
             if !raised.is_empty() {
-                warn!(?raised, "settings are raised: a standby of this data needs as much");
+                warn!(
+                    ?raised,
+                    "raised parameters to the minimum that a standby of this data directory \
+                     requires"
+                );
             }
             self.state.lock_unpoisoned().raised = raised;
         }
@@ -261,10 +268,14 @@ impl PgDatabase {
                 *self.guarded.lock_unpoisoned() = Some(GuardHandle::new(client, fencing));
                 self.tree.send_replace(ProcessTree::Exiting { how: e.to_string() });
                 if let Err(e) = self.kill().await {
-                    warn!(error = %e, "a process tree that did not start could not be killed");
+                    warn!(error = %e, "could not kill PostgreSQL processes after a failed start");
                 }
                 if let Err(e) = self.prove_empty().await {
-                    warn!(error = %e, "a process tree that did not start is not proven empty");
+                    warn!(
+                        error = %e,
+                        "could not verify that all PostgreSQL processes exited after a failed \
+                         start"
+                    );
                 }
                 return Err(error::guard(e));
             }
@@ -313,7 +324,7 @@ impl PgDatabase {
 
     pub(crate) async fn arm(&self, guard: &GuardId, kill_at: BootTime) -> Result<()> {
         let Some(client) = self.client().filter(|client| client.guard_id() == guard) else {
-            return Err(Error::Failed(format!("no process tree of {guard:?} is there")));
+            return Err(Error::Failed(format!("PostgreSQL is not running under guard {guard:?}")));
         };
         match client.arm(kill_at).await {
             Ok(_) => {
@@ -337,7 +348,10 @@ impl PgDatabase {
                 GuardRefusal::NotRunning | GuardRefusal::TreeEnded,
             )) => Ok(()),
             Err(e) => {
-                warn!(error = %e, "the guard does not answer: it is killed with its tree");
+                warn!(
+                    error = %e,
+                    "the guard is not responding; killing it and its PostgreSQL processes"
+                );
                 let killed =
                     quorate_guard::prove_empty(&self.settings.guard_dir, true, Duration::ZERO)
                         .await;
@@ -384,15 +398,18 @@ impl PgDatabase {
                 self.remove_stale_locks().await?;
             }
             Err(quorate_guard::Error::NotEmpty { after }) => {
-                return Err(timed_out("the end of the process tree", after));
+                return Err(timed_out("waiting for PostgreSQL processes to exit", after));
             }
             Err(e) => {
-                warn!(error = %e, "the guard cannot tell whether its tree is empty");
+                warn!(
+                    error = %e,
+                    "the guard could not verify that all PostgreSQL processes have exited"
+                );
                 proof = self.prove_without_guard().await?;
             }
         }
         if let Err(e) = self.retire_backup_label(&guard).await {
-            warn!(error = %e, "what a backup has left was not looked for");
+            warn!(error = %e, "could not check for a leftover backup_label");
         }
         if let Some(gone) = self.guarded.lock_unpoisoned().take() {
             gone.current.store(false, Ordering::SeqCst);
@@ -423,11 +440,14 @@ impl PgDatabase {
                 // init ran in a PID namespace that is gone. In that case the kernel kills the
                 // descendants of init just after it releases init's lock.
                 tokio::time::sleep(ASSUMED_EXIT_DELAY).await;
-                warn!(dir = %dir.display(), "the end of an earlier process tree is assumed");
+                warn!(
+                    dir = %dir.display(),
+                    "assuming, without proof, that the previous PostgreSQL processes have exited"
+                );
                 Ok(ExitProof::Assumed)
             }
             Err(ProofError::TreeAlive { .. } | ProofError::GuardAlive { .. }) => {
-                Err(timed_out("the end of the process tree", EXIT_PROOF_TIMEOUT))
+                Err(timed_out("waiting for PostgreSQL processes to exit", EXIT_PROOF_TIMEOUT))
             }
             Err(e) => Err(Error::Host(e.to_string())),
         }
@@ -470,7 +490,7 @@ impl PgDatabase {
         if self.exits_within(EXIT_PROOF_TIMEOUT).await {
             Ok(())
         } else {
-            Err(timed_out("the end of the postmaster", EXIT_PROOF_TIMEOUT))
+            Err(timed_out("waiting for the postmaster to exit", EXIT_PROOF_TIMEOUT))
         }
     }
 
@@ -497,10 +517,10 @@ async fn await_exit(mut changes: watch::Receiver<TreeState>) -> (String, bool) {
     match changes.wait_for(over).await.as_deref() {
         Ok(TreeState::PostmasterExited(exit) | TreeState::Empty(Some(exit))) => {
             let killed = *exit == ProcessExit::Signal(libc::SIGKILL);
-            (format!("the postmaster ended with {exit}"), killed)
+            (format!("the postmaster terminated with {exit}"), killed)
         }
-        Ok(TreeState::Empty(None)) => ("the process tree was killed".to_owned(), true),
-        _ => ("the guard is lost".to_owned(), true),
+        Ok(TreeState::Empty(None)) => ("all PostgreSQL processes were killed".to_owned(), true),
+        _ => ("lost the connection to the guard".to_owned(), true),
     }
 }
 

@@ -85,7 +85,7 @@ impl PgDatabase {
         let memory = self.state.clone();
         tokio::spawn(async move {
             if let Err(e) = session.checkpoint(CHECKPOINT_TIMEOUT).await {
-                warn!(error = %e, "the checkpoint after the promotion was not done");
+                warn!(error = %e, "the checkpoint after promotion failed");
                 memory.lock_unpoisoned().process.checkpointed = false;
             }
         });

@@ -107,10 +107,10 @@ impl PgDatabase {
         let dir = self.settings.layout.log_dir.clone();
         let marks = self.state.lock_unpoisoned().log_marks.clone();
         let last_message = blocking(move || last_line(&dir, &marks)).await.ok().flatten();
-        let last_message = last_message.unwrap_or_else(|| "nothing".to_owned());
+        let last_message = last_message.unwrap_or_else(|| "none".to_owned());
         Some(format!(
-            "PostgreSQL has been starting for {} s, and does nothing for it since {} s; the last that \
-             it said: {last_message}",
+            "PostgreSQL has been starting for {} s and has made no progress for {} s; last \
+             server log message: {last_message}",
             elapsed.as_secs(),
             stalled_for.as_secs()
         ))

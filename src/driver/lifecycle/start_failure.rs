@@ -70,7 +70,7 @@ impl PgDatabase {
             // Either the clone has not started yet, or this directory is the clone.
             return Ok(discarded == data);
         }
-        warn!(why = %fatal.text, "PostgreSQL finds its data damaged");
+        warn!(why = %fatal.text, "PostgreSQL reports data corruption");
         self.update_settings_record(|kept| kept.given_up = data).await?;
         Ok(true)
     }

@@ -50,13 +50,13 @@ impl PgDatabase {
                     state.last_seen = Some(Instant::now());
                 }
                 Ok(_) => {}
-                Err(error) => debug!(%error, "cannot read the server log"),
+                Err(error) => debug!(%error, "could not read the server log"),
             }
         }
         let text = "a commit was canceled or terminated while it waited for synchronous standbys. \
-                    PostgreSQL shows such a commit at once, and a failover can lose it until a \
-                    standby has flushed it. Connect through the proxy, or make retries write \
-                    (ON CONFLICT DO UPDATE)";
+             PostgreSQL makes such a commit visible at once, and a failover can lose it until a \
+             standby has flushed it. Connect through the proxy, or make sure that retries write \
+             again (ON CONFLICT DO UPDATE)";
         let is_recent = state.last_seen.is_some_and(|at| at.elapsed() < ALARM_TTL);
         is_recent.then(|| Alarm::with_subject(AlarmCode::WeakenedCommits, "canceled commits", text))
     }

@@ -245,7 +245,7 @@ fn to_probe_result(outcome: ProbeOutcome) -> HealthProbeResult {
         // A server without free connections is alive. The new-connection probe reports that
         // condition.
         ProbeOutcome::TooManyConnections => {
-            HealthProbeResult::Refused("there is no free connection".to_owned())
+            HealthProbeResult::Refused("no connection slots are available".to_owned())
         }
         ProbeOutcome::Refused(reason) => HealthProbeResult::Refused(reason),
         ProbeOutcome::Barred(reason) => HealthProbeResult::AllSessionsRefused(reason),

@@ -206,7 +206,7 @@ fn build_primary_status(
     }
     let found = &status.synchronous_standby_names;
     let drift = confirmed.filter(|names| names != found).map(|names| {
-        format!("synchronous_standby_names is {found:?} and has to be {names:?}: it is put right")
+        format!("synchronous_standby_names is {found:?}, expected {names:?}; restoring it")
     });
     let drift = drift.or(doubted);
     ServerStatus::Primary { flushed: status.flush.unwrap_or_default(), standbys, drift }

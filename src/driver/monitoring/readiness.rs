@@ -112,7 +112,8 @@ impl PgDatabase {
             }
             Err(error) => Some(error.to_string()),
         };
-        Ok(error.map(|error| format!("the installed PostgreSQL would not start: {error}")))
+        Ok(error
+            .map(|error| format!("the installed PostgreSQL binaries would fail to start: {error}")))
     }
 
     /// See [`quorate_agent::driver::Monitoring::check_readiness`].

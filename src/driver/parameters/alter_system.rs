@@ -93,12 +93,12 @@ impl PgDatabase {
         };
         let before = blocking(save).await?.map_err(error::file)?;
         self.write_auto_conf(FILE_HEADER.to_vec()).await?;
-        warn!(why = %fatal.text, "PostgreSQL is started without what ALTER SYSTEM has set");
+        warn!(why = %fatal.text, "starting PostgreSQL without the ALTER SYSTEM settings");
         self.queue_notice(
             NoticeCode::SettingsRepaired,
             format!(
-                "PostgreSQL died {START_FAILURES_MAX} times with what ALTER SYSTEM has set here, and is \
-                 started without: it is kept in {}",
+                "PostgreSQL failed {START_FAILURES_MAX} times with this member's ALTER SYSTEM \
+                 settings; starting without them. They are saved in {}",
                 self.saved_auto_conf_file().display()
             ),
         );
@@ -135,8 +135,8 @@ impl PgDatabase {
         let now = differs(now);
         if !now.is_empty() {
             let text = format!(
-                "ALTER SYSTEM has set {} on this member alone, in {}: take it back with ALTER SYSTEM \
-                 RESET, or put it into the cluster's parameters",
+                "ALTER SYSTEM has set {} on this member only, in {}; undo it with ALTER SYSTEM \
+                 RESET, or set it for the whole cluster with `hactl config set`",
                 format_settings(&now, &duty.spec.parameters),
                 self.auto_conf_file().display()
             );
@@ -144,8 +144,8 @@ impl PgDatabase {
         }
         if let Some(aside) = aside {
             let text = format!(
-                "PostgreSQL did not start with what ALTER SYSTEM had set here, and runs without: {}; \
-                 remove {} once that is clear",
+                "PostgreSQL failed to start with this member's ALTER SYSTEM settings and is \
+                 running without them: {}; review them, then remove {} to clear this alarm",
                 format_settings(&differs(Some(aside)), &duty.spec.parameters),
                 self.saved_auto_conf_file().display()
             );
@@ -172,7 +172,7 @@ fn format_settings(set: &BTreeMap<String, String>, cluster: &BTreeMap<String, St
             new: Some(value.clone()),
         };
         let SpecChange { old, new, .. } = change.redacted();
-        let own = old.map(|old| format!(" (the cluster has {old})")).unwrap_or_default();
+        let own = old.map(|old| format!(" (cluster configuration: {old})")).unwrap_or_default();
         format!("{name} = {}{own}", new.unwrap_or_default())
     };
     let mut all: Vec<String> = set.iter().take(LISTED_MAX).map(one).collect();

@@ -48,7 +48,10 @@ impl PgDatabase {
         rejection: SettingsRejection,
     ) -> Result<()> {
         let guard = self.running()?;
-        warn!(why = %rejection.reason, "PostgreSQL refuses settings: the last good ones stay");
+        warn!(
+            why = %rejection.reason,
+            "PostgreSQL rejected the parameters; keeping the last valid ones"
+        );
         let files = {
             let memory = &mut *self.state.lock_unpoisoned();
             let fallback = memory.settings_validation.reject(running, rejection);
@@ -68,7 +71,7 @@ impl PgDatabase {
             Ok(())
         };
         let done = tokio::spawn(work).await;
-        done.map_err(|e| Error::Host(format!("settings were not taken back: {e}")))?
+        done.map_err(|e| Error::Host(format!("could not roll back the parameters: {e}")))?
     }
 
     /// Rolls back settings that block all sessions. This is needed if the session that first
@@ -100,7 +103,8 @@ impl PgDatabase {
                         .unwrap_or_default(),
                     setting => setting,
                 };
-                let reason = format!("with it PostgreSQL refuses every new session: {message}");
+                let reason =
+                    format!("with this value, PostgreSQL rejects all new connections: {message}");
                 Ok(Some(SettingsRejection { setting, reason }))
             }
             Ok(_) | Err(connection::Error::TooManyConnections(_)) => Ok(None),

@@ -65,7 +65,7 @@ pub(crate) fn synchronous(sync: &SyncConfig, names: &StandbyNames) -> SyncStandb
 
 /// Splits `host:port`; an IPv6 address is in brackets.
 pub(crate) fn host_and_port(address: &str) -> Result<(String, u16)> {
-    let invalid = || Error::Failed(format!("{address:?} is not an address"));
+    let invalid = || Error::Failed(format!("invalid address {address:?}, expected HOST:PORT"));
     let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
     let port = port.parse().map_err(|_| invalid())?;
     let host = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
@@ -291,7 +291,7 @@ impl PgDatabase {
         for name in &overridden {
             self.queue_notice(
                 NoticeCode::SettingsRepaired,
-                format!("{name} was set with ALTER SYSTEM, but is managed here: it was taken back"),
+                format!("reset {name}, which was set with ALTER SYSTEM but is managed by Quorate"),
             );
         }
         // Reload even if nothing changed: an earlier call may have been canceled between the write
@@ -331,8 +331,8 @@ impl PgDatabase {
             memory.process.reload_due = true;
             for name in edited {
                 let text = format!(
-                    "{name} was changed by hand: it was written again, and what it held is kept in \
-                     {name}.edited"
+                    "{name} was edited manually and has been regenerated; the edited version is \
+                     saved as {name}.edited"
                 );
                 memory.queue_notice(NoticeCode::SettingsRepaired, text);
             }

@@ -39,7 +39,8 @@ pub(crate) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>
         // Rounded, so that the text does not change with every transaction.
         let millions = row.parse::<u64>("age")? / 10_000_000 * 10;
         let text = format!(
-            "database {database} is over {millions} million {kind} IDs old; PostgreSQL refuses writes at about 2140 million"
+            "database {database} has a {kind} ID age of over {millions} million and is \
+             approaching wraparound; PostgreSQL refuses writes at about 2140 million"
         );
         Ok(Alarm::new(AlarmCode::Wraparound, text))
     };

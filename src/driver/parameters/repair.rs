@@ -29,9 +29,7 @@ impl PgDatabase {
             Ok(()) => Ok(None),
             Err(Error::Failed(reason) | Error::Host(reason)) => Ok(Some(Alarm::new(
                 AlarmCode::SettingsChanged,
-                format!(
-                    "settings differ from what they have to be, and are not put right: {reason}"
-                ),
+                format!("could not restore the managed PostgreSQL settings: {reason}"),
             ))),
             Err(e) => Err(e),
         }
@@ -102,7 +100,7 @@ impl PgDatabase {
         let wanted = self.config_files(role, last.settings.synchronous.clone(), &duty.spec).await?;
         if wanted != last || !was_installed {
             if was_installed {
-                info!("what the operator asks of the settings has changed");
+                info!("applying changed PostgreSQL settings");
             }
             self.record_existing_file_errors(session).await?;
             self.reconfigure(session, &wanted).await?;

@@ -72,7 +72,7 @@ impl PgDatabase {
         if let Some(good) = good {
             info!(
                 revision = good.revision,
-                "PostgreSQL runs with this revision of the specification"
+                "PostgreSQL is running with this revision of the cluster configuration"
             );
             self.update_settings_record(|kept| kept.good = Some(good)).await?;
         }
@@ -86,7 +86,9 @@ impl PgDatabase {
         let started = Instant::now();
         while pg_settings::conf_load_time_us(session).await.map_err(error::sql)? < requested_us {
             if started.elapsed() >= RELOAD_TIMEOUT {
-                return Err(Error::NotReady("the settings are not read again yet".to_owned()));
+                return Err(Error::NotReady(
+                    "the configuration reload has not finished yet".to_owned(),
+                ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -107,8 +109,8 @@ impl PgDatabase {
                 running: value.to_owned(),
                 wanted: wanted.clone(),
                 first: format!(
-                    "a primary of this cluster has run with {value}, and no member starts with \
-                     less: no restart lowers it; set it to {value}"
+                    "a primary of this cluster has run with {value}, and no member can start \
+                     with less, so a restart does not lower it; set it to {value}"
                 ),
             })
         });
@@ -148,8 +150,8 @@ impl PgDatabase {
             let running = running.and_then(|v| v.parse::<u64>().ok()).unwrap_or(u64::MAX);
             if running < *minimum {
                 return Ok(Some(format!(
-                    "{name} is {running}, and the primary runs with {minimum}: replay has stopped, \
-                     and a restart raises it"
+                    "replay has stopped because {name} is {running}, lower than the primary's \
+                     {minimum}; a restart raises it"
                 )));
             }
         }
@@ -162,7 +164,9 @@ impl PgDatabase {
 fn pending(found: pg_settings::PendingChange) -> PendingSetting {
     let pg_settings::PendingChange { name, running, wanted, from_alter_system: by_system } = found;
     let first = match by_system {
-        true => format!("{ALTER_SYSTEM} sets it on this member alone: {ALTER_SYSTEM} RESET {name}"),
+        true => {
+            format!("{ALTER_SYSTEM} sets it on this member only; run {ALTER_SYSTEM} RESET {name}")
+        }
         false => String::new(),
     };
     PendingSetting { name, running, wanted, first }
@@ -177,7 +181,11 @@ fn overridden_settings(wanted: &ServerSettings) -> impl Iterator<Item = PendingS
             name: name.clone(),
             running: running.to_owned(),
             wanted: value.clone(),
-            first: format!("it is not used any more: {}; remove it", former.reason),
+            first: format!(
+                "the configured value is now ignored ({}); remove it from the cluster \
+                 configuration",
+                former.reason
+            ),
         })
     })
 }
@@ -189,7 +197,7 @@ pub(crate) fn blocked_setting_alarms(
     // ALTER SYSTEM settings have their own alarm.
     let blocked = report.pending.iter().filter(|p| !p.first.is_empty());
     blocked.filter(|p| !p.first.starts_with(ALTER_SYSTEM)).map(|p| {
-        let text = format!("{} stays {}, and not {}: {}", p.name, p.running, p.wanted, p.first);
+        let text = format!("{} remains {} instead of {}: {}", p.name, p.running, p.wanted, p.first);
         Alarm::with_subject(AlarmCode::ParametersRefused, p.name.clone(), text)
     })
 }

@@ -94,7 +94,9 @@ impl PgDatabase {
             match failure {
                 Ok(failure) => (check.checked, check.error) = (true, failure),
                 // Keep the last result, and retry at the usual interval.
-                Err(error) => debug!(%error, "whether PostgreSQL would start again is not known"),
+                Err(error) => {
+                    debug!(%error, "could not check whether PostgreSQL would start again")
+                }
             }
             if let Some((_, at)) = &mut check.last_check {
                 *at = Instant::now();
@@ -122,8 +124,9 @@ impl PgDatabase {
     pub(crate) fn listen_address_alarm(&self) -> Option<Alarm> {
         let absent = self.state.lock_unpoisoned().absent_addresses.join(", ");
         let text = format!(
-            "PostgreSQL does not listen at {absent}, which this machine did not have when it was \
-             started: where an address moves, write listen_addresses = \"*\" in the [[member]]"
+            "PostgreSQL is not listening on {absent}, which this host did not have when the \
+             server started; for a virtual IP, set listen_addresses = \"*\" in the [[member]] \
+             section"
         );
         let alarm = Alarm::with_subject(AlarmCode::ParametersRefused, "listen_addresses", text);
         (!absent.is_empty()).then_some(alarm)
@@ -131,12 +134,12 @@ impl PgDatabase {
 }
 
 fn timeout_error() -> start::Error {
-    start::Error::Unknown { reason: format!("it took longer than {CHECK_TIMEOUT:?}") }
+    start::Error::Unknown { reason: format!("timed out after {CHECK_TIMEOUT:?}") }
 }
 
 fn alarm(failure: &str) -> Alarm {
     let text = format!(
-        "PostgreSQL runs, and would not start again: {failure}; put that right on this node before \
+        "PostgreSQL is running but would fail to restart: {failure}; fix this on the node before \
          PostgreSQL is stopped"
     );
     Alarm::new(AlarmCode::NextStart, text)
@@ -164,6 +167,6 @@ mod tests {
         assert!(check.is_due(&one, after(50)));
         assert!(!check.is_due(&other, after(50)), "other files");
         assert!(check.is_due(&other, after(80)));
-        assert!(alarm("x").text.contains("would not start again: x"));
+        assert!(alarm("x").text.contains("would fail to restart: x"));
     }
 }

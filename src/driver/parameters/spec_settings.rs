@@ -65,7 +65,7 @@ impl PgDatabase {
         let validation = match due {
             true => match tokio::time::timeout(timeout, self.validate_settings(&wanted)).await {
                 Ok(validation) => validation.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("it took longer than {timeout:?}")),
+                Err(_) => Err(format!("timed out after {timeout:?}")),
             },
             false => Ok(()),
         };
@@ -74,7 +74,7 @@ impl PgDatabase {
             if let Err(reason) = &validation
                 && !memory.settings_validation.is_validated(&wanted)
             {
-                warn!(why = %reason, "whether PostgreSQL takes the cluster's settings is not known");
+                warn!(why = %reason, "could not validate the cluster's PostgreSQL parameters");
             }
             let installed = memory.process.installed.as_ref().map(ConfigFiles::server_settings);
             memory.settings_validation.choose(&wanted, validation, installed)
@@ -155,7 +155,10 @@ impl PgDatabase {
             rejection,
             Instant::now(),
         ) {
-            warn!(why = %reason, "the cluster's settings are refused: the last good ones stay");
+            warn!(
+                why = %reason,
+                "the cluster's PostgreSQL parameters were rejected; keeping the last valid ones"
+            );
         }
         Ok(())
     }

@@ -92,7 +92,7 @@ struct StartFailure {
 
 impl StartFailure {
     fn rejection(&self) -> SettingsRejection {
-        let reason = format!("PostgreSQL does not start with it: {}", self.message);
+        let reason = format!("with this value, PostgreSQL fails to start: {}", self.message);
         SettingsRejection { setting: self.settings.parameter_in(&self.message), reason }
     }
 }

@@ -114,12 +114,13 @@ impl PgDatabase {
     fn record_terminated_impostor(&self, name: String, client: String, cloned: bool) {
         let text = match cloned {
             true => format!(
-                "a server at {client} streamed as {name} while {name} itself was not streaming: its \
-                 walsender was terminated"
+                "terminated the walsender of a server at {client} that streamed as {name} while \
+                 {name} itself was not streaming"
             ),
             false => format!(
-                "a replication connection from {client} called itself {name} without holding its \
-                 slot, so that its word would have confirmed commits: it was ended"
+                "terminated a replication connection from {client} that used the name {name} \
+                 without holding its slot, because it could have acknowledged commits as a \
+                 synchronous standby"
             ),
         };
         let already_reported = {
@@ -152,12 +153,13 @@ impl PgDatabase {
             let text = match e.cloned {
                 true => format!(
                     "a server at {client} streamed with the name and slot of {name} while {name} \
-                     itself was not streaming, and was disconnected {count} times: stop that copy \
-                     of {name}, or clear its primary_conninfo"
+                     itself was not streaming, and was disconnected (total: {count}); stop that \
+                     copy of {name}, or clear its primary_conninfo"
                 ),
                 false => format!(
-                    "somebody at {client} connects for replication with application_name={name}, \
-                     which is a member's, and was cut off {count} times: give it another name"
+                    "a replication client at {client} uses application_name={name}, which is the \
+                     name of a member, and was disconnected (total: {count}); give it another \
+                     application_name"
                 ),
             };
             // Use the member's name without the private suffix.

@@ -73,8 +73,8 @@ impl PgDatabase {
         match found {
             Ok(Ok(files)) => state.files = files,
             // Keep the previous state.
-            Ok(Err(error)) => warn!(%error, "the certificate of this member was not looked after"),
-            Err(_) => warn!("the certificate of this member is not found in time"),
+            Ok(Err(error)) => warn!(%error, "could not prepare this member's TLS certificate"),
+            Err(_) => warn!("timed out preparing this member's TLS certificate"),
         }
     }
 
@@ -102,7 +102,7 @@ impl PgDatabase {
         // is cached.
         let result = tls::is_supported(&self.binaries, &self.user, Path::new("/")).await;
         let built_in = result.map_err(error::run)?;
-        info!(built_in, "whether PostgreSQL can encrypt");
+        info!(built_in, "checked PostgreSQL for TLS support");
         self.state.lock_unpoisoned().encryption.built_in = Some(built_in);
         Ok(built_in)
     }

@@ -176,7 +176,7 @@ impl PgDatabase {
             changes.push(renew(&wanted.superuser));
         }
         session.query(&changes.concat()).await.map_err(error::sql)?;
-        info!("our roles have new passwords, made of the new secret");
+        info!("rotated the passwords of the internal roles to match the new secret");
         logins.finish_rotation();
         self.write_passfiles().await
     }
@@ -216,7 +216,9 @@ impl PgDatabase {
             && remote.login == self.settings.keyring.logins.active().rewind
             && self.swap_passwords().await?
         {
-            return Err(Error::NotReady(format!("another password is tried: {error}")));
+            return Err(Error::NotReady(format!(
+                "retrying with the other password of the secret rotation: {error}"
+            )));
         }
         result.map_err(error::sql)
     }

@@ -105,7 +105,7 @@ impl PgDatabase {
         let (credentials, major) = (self.settings.keyring.logins.target(), self.binaries.major());
         match repair_roles(&mut session, &credentials, major, &self.state).await {
             Ok(alarms) => self.state.lock_unpoisoned().process.logins.alarms = alarms,
-            Err(error) => warn!(%error, "our own roles were not looked at"),
+            Err(error) => warn!(%error, "could not check the internal roles"),
         }
     }
 
@@ -119,14 +119,16 @@ impl PgDatabase {
             match ensure_internal_database(&target, &credentials, major, &memory).await {
                 Ok(refused) => alarms.extend(refused),
                 Err(e) => {
-                    let text =
-                        format!("rewinds and copies need the database {DEFAULT_DATABASE}: {e}");
+                    let text = format!(
+                        "could not prepare database {DEFAULT_DATABASE}, which rewinding and \
+                             cloning need: {e}"
+                    );
                     alarms.push(login_alarm(DEFAULT_DATABASE, &text));
                 }
             }
             for (login, what) in [
-                (&credentials.replication, "no standby can follow, and none can be copied"),
-                (&credentials.rewind, "no member can be rewound or copied"),
+                (&credentials.replication, "standbys can neither stream nor be cloned"),
+                (&credentials.rewind, "members can be neither rewound nor cloned"),
             ] {
                 let tried = try_login(&target, &credentials, login, &memory).await;
                 alarms.extend(
@@ -153,17 +155,17 @@ async fn repair_roles(
     {
         let text = match session.query(&mend).await {
             Ok(_) if what == internal_roles::SETTINGS_MISSING => {
-                info!(%role, "its settings are its own now");
+                info!(%role, "applied the settings of an internal role");
                 continue;
             }
             Ok(_) if what == internal_roles::ROLE_MISSING => {
-                format!("role {role} was not there: no failover works without it, so it was made")
+                format!("created missing role {role}, which failover requires")
             }
             Ok(_) => {
-                format!("role {role} {what}: no failover works without it, so that was undone")
+                format!("role {role} {what}; repaired it, because failover requires this role")
             }
             Err(e) => {
-                let text = format!("role {role} {what}, which was not put right: {e}");
+                let text = format!("role {role} {what}, and could not be repaired: {e}");
                 alarms.push(login_alarm(&role, &text));
                 continue;
             }
@@ -198,11 +200,14 @@ async fn ensure_internal_database(
         }
     }
     if entrance != LoginDatabaseState::Open {
-        let was =
-            if entrance == LoginDatabaseState::Missing { "gone" } else { "closed to everybody" };
+        let was = if entrance == LoginDatabaseState::Missing {
+            "missing"
+        } else {
+            "not accepting connections"
+        };
         let text = format!(
-            "the database {DEFAULT_DATABASE} was {was}: rewinds and copies need it, so it is there again, \
-             for superusers and for them alone"
+            "database {DEFAULT_DATABASE} was {was}; restored it, with access for superusers and \
+             Quorate's internal roles only, because rewinding and cloning need it"
         );
         memory.lock_unpoisoned().queue_notice(NoticeCode::SettingsRepaired, text);
     }
@@ -234,7 +239,7 @@ async fn try_login(
         .query(&internal_roles::reset_password_sql(login))
         .await?;
     let text = format!(
-        "the password of role {} was not the one that members log in with: it was set to that again",
+        "reset the password of role {}, which differed from the one that members log in with",
         login.user()
     );
     memory.lock_unpoisoned().queue_notice(NoticeCode::SettingsRepaired, text);
@@ -263,16 +268,18 @@ fn diagnose_login_failure(
         }
         Error::Server { code, .. } if code.starts_with("57P") => return None,
         Error::Server { code, .. } if code == "58P01" => {
-            "install that library on this node, or take it out of session_preload_libraries"
+            "install that library on this node, or remove it from session_preload_libraries"
                 .to_owned()
         }
-        Error::Server { .. } => "undo what was changed last for all roles or databases".to_owned(),
+        Error::Server { .. } => {
+            "revert the most recent change that affects all roles or databases".to_owned()
+        }
         // Unknown or transient error.
         _ => return None,
     };
     let user = login.user();
     Some(login_alarm(
         user,
-        &format!("{user} cannot log in to {member}, so {consequence}: {error}; to do: {hint}"),
+        &format!("role {user} cannot log in to {member}, so {consequence}: {error}; hint: {hint}"),
     ))
 }

@@ -296,7 +296,9 @@ impl PgDatabase {
                 Ok(None) => {}
                 Ok(Some(alarm)) => alarms.push(alarm),
                 Err(e) => {
-                    let problem = format!("slot {name} is not kept as on the primary: {e}");
+                    let problem = format!(
+                        "could not synchronize replication slot {name} from the primary: {e}"
+                    );
                     result.problems.push(problem);
                     continue;
                 }
@@ -383,14 +385,15 @@ impl PgDatabase {
             }
             MirrorAction::DropCopy => {
                 session.drop_slot(name).await?;
-                let text = format!("the copy of the primary's slot {name} was dropped here");
+                let text =
+                    format!("dropped this standby's copy of the primary's replication slot {name}");
                 self.queue_notice(NoticeCode::SlotDropped, text);
             }
             MirrorAction::DropStale => {
                 session.drop_slot(name).await?;
                 let text = format!(
-                    "logical slot {name} was left from when this member was the primary: it was \
-                     dropped, and is copied from the primary again"
+                    "dropped logical replication slot {name}, left over from when this member \
+                     was primary; it will be synchronized from the current primary"
                 );
                 self.queue_notice(NoticeCode::SlotDropped, text);
             }
@@ -401,34 +404,36 @@ impl PgDatabase {
 
 fn no_free_slot_alarm(name: &str) -> Alarm {
     let text = format!(
-        "slot {name} of the primary has no copy here, since the places left in this member's table of \
-         slots are kept for members: after a failover to it, its consumer finds no slot. Raise \
-         max_replication_slots, or drop slots that nobody needs"
+        "the primary's replication slot {name} is not copied to this standby, because the \
+         remaining slots are reserved for members; a failover to this standby would lose it. \
+         Raise max_replication_slots, or drop unused slots"
     );
     Alarm::with_subject(AlarmCode::SlotHoldsWal, name, text)
 }
 
 fn orphan_alarm(name: &str) -> Alarm {
     let text = format!(
-        "slot {name} is on this standby alone and not in use, and keeps WAL here: if its consumer has \
-         to go on with the primary, make it there; if nobody needs it, drop it here"
+        "inactive replication slot {name} exists only on this standby and retains WAL here; \
+         create it on the primary if its consumer should continue there, or drop it here if it \
+         is no longer needed"
     );
     Alarm::with_subject(AlarmCode::SlotHoldsWal, name, text)
 }
 
 fn duplicate_alarm(name: &str) -> Alarm {
     let text = format!(
-        "slot {name} is on this standby, not in use, and keeps WAL here; it is no copy of the primary's \
-         slot of that name: drop it here if nobody reads from this standby by it, and a copy takes its \
-         place"
+        "inactive replication slot {name} retains WAL on this standby and is not a copy of the \
+         primary's slot of the same name; if no consumer uses it on this standby, drop it here, \
+         and it will be replaced by a copy"
     );
     Alarm::with_subject(AlarmCode::SlotHoldsWal, name, text)
 }
 
 fn unsynced_alarm(name: &str) -> Alarm {
     let text = format!(
-        "logical slot {name} is not copied to this standby yet, and is lost where it becomes the \
-         primary: it is copied once its consumer reads on; drop the slot if it has none any more"
+        "logical replication slot {name} is not synchronized to this standby yet, so a failover \
+         to this standby would lose it; it is synchronized once its consumer advances; drop the \
+         slot if it no longer has a consumer"
     );
     Alarm::with_subject(AlarmCode::LogicalSlots, name, text)
 }

@@ -58,7 +58,8 @@ impl PgDatabase {
         let Some(other) = choose_slot_to_evict(&slots, &copies, purpose) else { return Err(full) };
         session.drop_slot(&other.name).await?;
         let text = format!(
-            "all replication slots were in use: {} was dropped here to make room for {name}",
+            "all replication slots were in use; dropped {} on this member in order to create \
+             {name}",
             other.name
         );
         self.queue_notice(NoticeCode::SlotDropped, text);

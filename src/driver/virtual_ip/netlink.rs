@@ -142,7 +142,9 @@ fn parse_ack(reply: &[u8]) -> io::Result<()> {
     match (kind, code) {
         (Some(NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(NLMSG_ERROR), Some(code)) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is none")),
+        _ => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "invalid netlink reply from the kernel"))
+        }
     }
 }
 

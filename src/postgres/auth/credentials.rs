@@ -19,17 +19,17 @@ const PASSWORD_BYTES_MAX: usize = 512;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "{} has mode {mode:04o}, so others can read the password in it; run: chmod 600 {}",
+        "password file {} has group or world access (mode {mode:04o}); run: chmod 600 {}",
         path.display(), path.display()
     )]
     Mode { path: PathBuf, mode: u32 },
     #[error(
-        "{} holds no usable password: it must be one line of 1 to {PASSWORD_BYTES_MAX} bytes of \
-         UTF-8 without control characters", path.display()
+        "invalid password file {}: it must contain one line of 1 to {PASSWORD_BYTES_MAX} bytes \
+         of UTF-8 without control characters", path.display()
     )]
     Content { path: PathBuf },
     /// A user name that PostgreSQL would truncate or that would need quoting.
-    #[error("{name:?} is not a usable user name: 1 to 63 characters of a-z, 0-9 and '_'")]
+    #[error("invalid user name {name:?}: use 1 to 63 characters from a-z, 0-9 and '_'")]
     UserName { name: String },
     #[error(transparent)]
     File(#[from] files::Error),
@@ -61,7 +61,7 @@ impl Password {
             .custom_flags(libc::O_NONBLOCK)
             .open(path)
             .map_err(|e| error("open", e))?;
-        let meta = file.metadata().map_err(|e| error("look at", e))?;
+        let meta = file.metadata().map_err(|e| error("stat", e))?;
         let mode = meta.mode() & 0o7777;
         if mode & 0o077 != 0 {
             return Err(Error::Mode { path: path.to_owned(), mode });

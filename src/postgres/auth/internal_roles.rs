@@ -251,7 +251,7 @@ pub async fn find_problems(
         let function = row.text("name")?;
         found.push(RoleProblem {
             role: rewind.to_owned(),
-            description: format!("may not execute {function}"),
+            description: format!("has no EXECUTE privilege on {function}"),
             fix_sql: grant_function(function, rewind),
         });
     }
@@ -262,7 +262,7 @@ pub async fn find_problems(
     if !session.row(&sql).await?.flag("granted")? {
         found.push(RoleProblem {
             role: rewind.to_owned(),
-            description: "may not read pg_tablespace".to_owned(),
+            description: "has no SELECT privilege on pg_tablespace".to_owned(),
             fix_sql: format!("GRANT SELECT ON pg_catalog.pg_tablespace TO \"{rewind}\";"),
         });
     }
@@ -271,7 +271,7 @@ pub async fn find_problems(
 
 /// Problem description for an internal role that does not exist, because it was dropped or is new
 /// in this Quorate version.
-pub const ROLE_MISSING: &str = "is not there";
+pub const ROLE_MISSING: &str = "does not exist";
 
 /// Returns the query for a role's attributes, privileges and settings.
 fn role_status_sql(role: &InternalRole<'_>, settings: &[(&str, &str)]) -> String {
@@ -316,15 +316,15 @@ fn role_problems(
     if role.name == AGENT_ROLE && !row.flag("super")? {
         let fix_sql =
             format!("{} {} {}", evict_agent_impostor_sql(), role.create_sql(), role.alter_sql());
-        return Ok(vec![problem("is no superuser", fix_sql)]);
+        return Ok(vec![problem("is not a superuser", fix_sql)]);
     }
     let mut found = Vec::new();
     let replicates = role.attribute != "REPLICATION" || row.flag("replication")?;
     for (is_ok, description, fix_sql) in [
-        (row.flag("login")?, "may not log in", "LOGIN"),
-        (row.flag("unlimited")?, "has a limit of connections", "CONNECTION LIMIT -1"),
-        (row.flag("lasting")?, "has a password that expires", "VALID UNTIL 'infinity'"),
-        (replicates, "may not replicate", "REPLICATION"),
+        (row.flag("login")?, "has no LOGIN attribute", "LOGIN"),
+        (row.flag("unlimited")?, "has a connection limit", "CONNECTION LIMIT -1"),
+        (row.flag("lasting")?, "has a password expiration date", "VALID UNTIL 'infinity'"),
+        (replicates, "has no REPLICATION attribute", "REPLICATION"),
     ] {
         if !is_ok {
             found.push(problem(description, format!("ALTER ROLE \"{name}\" {fix_sql};")));
@@ -335,7 +335,7 @@ fn role_problems(
         return Ok(found);
     }
     if !row.flag("connect")? {
-        let description = format!("may not connect to the database {DEFAULT_DATABASE}");
+        let description = format!("has no CONNECT privilege on database {DEFAULT_DATABASE}");
         found.push(problem(&description, grant_connect(name)));
     }
     if !row.flag("set")? {
@@ -351,7 +351,7 @@ fn role_problems(
 
 /// Problem text for a role without its expected settings. This is normal for a role that has never
 /// been checked.
-pub const SETTINGS_MISSING: &str = "has no settings of its own";
+pub const SETTINGS_MISSING: &str = "does not have its required settings";
 
 /// Returns a hash that changes with our roles' passwords but reveals nothing about them.
 pub async fn password_fingerprint(

@@ -45,14 +45,14 @@ const STREAMING_RETRY_MS: u32 = 100;
 /// Errors from validating settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("{name:?} is not the name of a setting")]
+    #[error("invalid parameter name {name:?}")]
     Name { name: String },
-    #[error("the value of setting {name} has a line break or a NUL in it")]
+    #[error("the value of parameter {name} contains a line break or a NUL byte")]
     Value { name: String },
-    #[error("setting {name} is managed by quorate and cannot be set")]
+    #[error("parameter {name} is managed by Quorate and cannot be set")]
     Managed { name: String },
     /// The number of synchronous standbys does not fit the member list.
-    #[error("{wanted} of {have} members cannot confirm a commit")]
+    #[error("invalid number of synchronous standbys: {wanted} of {have}")]
     Quorum {
         /// Number of synchronous standbys that must acknowledge a commit.
         wanted: u32,

@@ -214,7 +214,7 @@ async fn run_dry_start(
     })
     .await?
     .map_err(|e: io::Error| Error::Unknown {
-        reason: format!("no directory for a dry start: {e}"),
+        reason: format!("could not create a temporary directory for the startup test: {e}"),
     })?;
     let assign = |name: &str, value: &OsStr| {
         let mut argument = OsString::from(format!("{name}="));
@@ -236,7 +236,7 @@ async fn run_dry_start(
         .await;
     // If this attempt is canceled, the next one removes the directory.
     let removed = run_blocking(move || remove(&dir)).await?;
-    debug!(?removed, "a dry start has ended");
+    debug!(?removed, "startup test finished");
     let output = match output {
         Ok(output) => output,
         // A timeout says nothing about the settings.
@@ -292,7 +292,7 @@ fn remove_stale_scratch_dirs(parent: &Path, prefix: &str) -> io::Result<()> {
             && !in_use
             && let Err(error) = remove(&entry.path())
         {
-            debug!(%error, "what a dry start has left is not removed");
+            debug!(%error, "could not remove the temporary directory of an earlier startup test");
         }
     }
     Ok(())
@@ -316,7 +316,7 @@ fn create_scratch_dir(
     let config = populate_scratch_dir(&dir, pgdata, user, text);
     if config.is_err() {
         let removed = remove(&dir);
-        debug!(?removed, "a directory for a dry start could not be filled");
+        debug!(?removed, "could not populate the temporary directory for the startup test");
     }
     config.map(|config| (dir, config))
 }
@@ -391,7 +391,8 @@ async fn check_tls_files(
             Command::new(Path::new(TEST_PROGRAM), user, READ_CONFIG_TIMEOUT).arg("-r").arg(&path);
         let readable = test.run().await?.success;
         if !readable {
-            let message = format!("{setting} names {}, which cannot be read", path.display());
+            let message =
+                format!("{setting} refers to {}, which could not be read", path.display());
             return Err(Error::Settings { message });
         }
     }

@@ -49,7 +49,7 @@ fn check_peer(peer: &str) -> Result<(), Error> {
     if !peer.is_empty() && peer.chars().all(plain) {
         return Ok(());
     }
-    Err(Error { what: format!("{peer:?}"), why: "is not an address of a member" })
+    Err(Error { what: format!("{peer:?}"), why: "is not a valid member address" })
 }
 
 /// Renders `pg_hba.conf`.
@@ -85,7 +85,7 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     }
     for (i, rule) in rules.operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
-            return Err(Error { what: format!("rule {} for pg_hba.conf", i + 1), why });
+            return Err(Error { what: format!("pg_hba.conf rule {}", i + 1), why });
         }
         text.push_str(rule);
         text.push('\n');
@@ -138,8 +138,8 @@ pub fn render_ident(rules: &HbaConfig) -> Result<String, Error> {
         let complete = hba::split_fields(line).is_some_and(|f| f.len() == 3);
         if line.contains(|c: char| c.is_control() && c != '\t') || line.ends_with('\\') || !complete
         {
-            let why = "is not a map, a system user and a database user";
-            return Err(Error { what: format!("line {} for pg_ident.conf", i + 1), why });
+            let why = "must consist of a map name, a system user and a database user";
+            return Err(Error { what: format!("pg_ident.conf line {}", i + 1), why });
         }
         text.push_str(line);
         text.push('\n');
@@ -196,7 +196,7 @@ mod tests {
         assert!(render(&rules(&["host \"my db\" +g,x 10.0.0.0 255.0.0.0 md5 # note"])).is_ok());
         let refused = render(&rules(&["local all all peer", "host all all all ldap secret"]));
         let message = refused.unwrap_err().to_string();
-        assert!(message.starts_with("rule 2 for pg_hba.conf has "), "{message}");
+        assert!(message.starts_with("pg_hba.conf rule 2 has "), "{message}");
         assert!(!message.contains("secret"), "{message}");
         for bad in ["m root", "m root \"postgres", "m root postgres\\"] {
             let rules = HbaConfig { ident: vec![bad.into()], ..rules(&[]) };

@@ -35,8 +35,8 @@ impl std::fmt::Display for MissingLibrary {
             self.searched_dirs.iter().map(|p| p.display().to_string()).collect();
         write!(
             f,
-            "{} names library \"{}\", which is not on this node (looked in {}): install the \
-             package that has it on every node of the cluster, or take it out of the setting",
+            "{} lists library \"{}\", which is not installed on this node (searched {}); install \
+             its package on every node of the cluster, or remove it from the parameter",
             self.setting,
             self.library,
             candidates.join(", ")
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(check("work_mem", "nope"), None);
         let text =
             first_missing(&set("shared_preload_libraries", "x"), "$libdir", &lib, root.path());
-        assert!(text.unwrap().to_string().contains("take it out of the setting"));
+        assert!(text.unwrap().to_string().contains("remove it from the parameter"));
         let both = BTreeSet::from(["one", "two"].map(str::to_owned));
         assert_eq!(list_available(&format!("{search}:/nonexistent"), &lib), Some(both));
     }

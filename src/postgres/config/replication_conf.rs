@@ -94,7 +94,7 @@ pub(crate) fn install(
         let link = layout.run_dir.join(MANAGED_FILE);
         files::remove_if_exists(&link)?;
         std::os::unix::fs::symlink(layout.pgdata.join(MANAGED_FILE), &link)
-            .map_err(|e| files::Error::new("create the link", &link, e))?;
+            .map_err(|e| files::Error::new("create symbolic link", &link, e))?;
     }
     for (path, text) in render(layout, settings, server)? {
         changed |= files::write_if_changed(&path, text.as_bytes(), 0o600, user)?;

@@ -47,7 +47,7 @@ const DEFAULT_RULES: [&str; 2] = ["local all all scram-sha-256", "host all all a
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A statement failed in single-user mode.
-    #[error("the users could not be made: {message}")]
+    #[error("could not create the internal roles: {message}")]
     Users {
         /// PostgreSQL's error message.
         message: String,
@@ -96,13 +96,13 @@ impl AdoptedConfig {
     /// Drops imported `pg_hba.conf` rules that match those Quorate generates for the given users.
     /// They occur in a data directory that Quorate managed before.
     pub fn skip_generated_rules(&mut self, superuser: &str, replication: &str, rewind: &str) {
-        let (skipped, ours) = (&mut self.skipped, "which Quorate writes by itself");
+        let (skipped, ours) = (&mut self.skipped, "that Quorate generates");
         self.hba.retain(|line| {
             let own = hba::is_generated_rule(line, superuser, replication, rewind);
             if own {
                 // Safe to show: the line ends with its method, so it has no options and no
                 // password.
-                skipped.push(format!("a rule of pg_hba.conf, {ours}: {line}"));
+                skipped.push(format!("a pg_hba.conf rule {ours}: {line}"));
             }
             !own
         });
@@ -172,8 +172,8 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
             Ok(found) => {
                 if let [first, second, ..] = &found[..] {
                     unclear.push(format!(
-                        "the data is that of two clusters of Debian, {} and {}: change \
-                         data_directory in the one that is not meant",
+                        "two Debian clusters use this data directory, {} and {}; change \
+                         data_directory in the wrong one",
                         first.dir.display(),
                         second.dir.display()
                     ));
@@ -204,11 +204,12 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
         };
         if !path.is_absolute() {
             problems.push(format!(
-                "{name} is {}, which depends on where the server was started: write the whole path",
+                "{name} is the relative path {}, which depends on where the server was started; \
+                 use an absolute path",
                 path.display()
             ));
         } else if !matches!(files::read_if_exists(&path), Ok(Some(_))) {
-            problems.push(format!("{name} is {}, which cannot be read", path.display()));
+            problems.push(format!("{name} is {}, which could not be read", path.display()));
         }
         *slot = path;
     }
@@ -217,8 +218,8 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
         let same = found.is_ok_and(|found| own.is_ok_and(|own| own == found));
         if !same || !Path::new(other).is_absolute() {
             problems.push(format!(
-                "data_directory of {} is {other}, and not {}: set data_dir of the [[member]] to the \
-                 directory that has the data",
+                "data_directory in {} is {other}, expected {}; set data_dir in the [[member]] \
+                 section to the actual data directory",
                 paths.main.display(),
                 pgdata.display()
             ));
@@ -241,14 +242,14 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
         conf::remove_defaults(&mut all.values);
     }
     if tls::remove_member_certificate(&mut all.values) {
-        let reason = "they name the certificate of one member, and each member gets its own";
+        let reason = "they refer to one member's certificate, and each member gets its own";
         config.skipped.push(format!("ssl, ssl_cert_file, ssl_key_file: {reason}"));
     }
     for (name, mut value) in all.values {
         if name == "shared_preload_libraries"
             && let Some(others) = without_repmgr(&value)
         {
-            let reason = "repmgr decides nothing any more, and new members need not have it";
+            let reason = "Quorate replaces repmgr, so new members do not need its library";
             config.skipped.push(format!("{name}: {reason}"));
             if others.is_empty() {
                 continue;
@@ -262,9 +263,10 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
     }
     let hba = files::read_if_exists(&paths.hba)?;
     if hba.is_none() {
-        config
-            .problems
-            .push(format!("there is no {}: its rules are not known", paths.hba.display()));
+        config.problems.push(format!(
+            "{} does not exist, so its rules cannot be imported",
+            paths.hba.display()
+        ));
     }
     let hba = hba.unwrap_or_default();
     for line in operator_rules(&hba) {
@@ -272,9 +274,7 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
         match quorate_config::hba_problem(line) {
             None => config.hba.push(line.to_owned()),
             // The line is not shown because its options can contain a password.
-            Some((reason, _)) => {
-                config.skipped.push(format!("a rule of pg_hba.conf that {reason}"))
-            }
+            Some((reason, _)) => config.skipped.push(format!("a pg_hba.conf rule that {reason}")),
         }
     }
     // `pg_ident.conf` is optional.
@@ -282,9 +282,7 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
     for line in lines(&ident).into_iter().filter(|line| !line.starts_with(standalone::IDENT_MAP)) {
         match quorate_config::check_ident_line(&line) {
             None => config.ident.push(line),
-            Some((reason, _)) => {
-                config.skipped.push(format!("a line of pg_ident.conf that {reason}"))
-            }
+            Some((reason, _)) => config.skipped.push(format!("a pg_ident.conf line that {reason}")),
         }
     }
     Ok(config)
@@ -332,14 +330,14 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
         | "hba_file"
         | "ident_file"
         | "external_pid_file"
-        | "stats_temp_directory" => Err("it says where files are".to_owned()),
-        "fsync" | "full_page_writes" if off => Err("it is unsafe".to_owned()),
+        | "stats_temp_directory" => Err("file locations are specific to each member".to_owned()),
+        "fsync" | "full_page_writes" if off => Err("turning it off is unsafe".to_owned()),
         "wal_level" if !["replica", "logical"].contains(&value) => {
-            Err("standbys could not follow".to_owned())
+            Err("streaming replication requires replica or logical".to_owned())
         }
-        "synchronous_commit" => Err("the cluster's synchronous mode says it".to_owned()),
+        "synchronous_commit" => Err("the cluster's synchronous mode determines it".to_owned()),
         "log_destination" | "logging_collector" | "log_directory" => {
-            Err("logs go where hanode puts them".to_owned())
+            Err("Quorate manages the server log's destination".to_owned())
         }
         // The data may have that many slots or subscriptions, and would not start with a lower
         // limit.
@@ -347,7 +345,7 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
             Ok(())
         }
         // Quorate sizes these for the number of members.
-        "max_wal_senders" | "max_replication_slots" => Err("it is managed".to_owned()),
+        "max_wal_senders" | "max_replication_slots" => Err("Quorate manages it".to_owned()),
         _ => match managed_setting(name).or_else(|| former_reason(name)) {
             Some(owned) => Err(owned.reason.to_owned()),
             None => Ok(()),
@@ -377,14 +375,14 @@ impl ParsedSettings {
     fn read_nested(&mut self, path: &Path, depth: usize) -> Result<(), Error> {
         let bad = |reason: &str| Error::Conf { path: path.to_path_buf(), why: reason.to_owned() };
         if depth > DEPTH_MAX {
-            return Err(bad("files are included too deeply"));
+            return Err(bad("maximum nesting depth of included files exceeded"));
         }
         let Some(content) = files::read_if_exists(path)? else {
-            return Err(bad("there is no such file"));
+            return Err(bad("no such file"));
         };
         self.read = (self.read.0 + 1, self.read.1 + content.len());
         if self.read.0 > FILES_MAX || self.read.1 > BYTES_MAX {
-            return Err(bad("this is more configuration than can be read"));
+            return Err(bad("too many or too large configuration files"));
         }
         if depth > 0 {
             self.included.push((path.to_path_buf(), content.clone()));
@@ -399,7 +397,7 @@ impl ParsedSettings {
             let line = &String::from_utf8_lossy(line);
             let Some((name, value)) = parse_setting(line).map_err(bad)? else { continue };
             if value.contains(char::REPLACEMENT_CHARACTER) {
-                return Err(bad("has a value that is not UTF-8"));
+                return Err(bad("value is not valid UTF-8"));
             }
             match name.as_str() {
                 // Only the generated file has the operator's value of these two.
@@ -452,7 +450,7 @@ pub(crate) fn parse_setting(line: &str) -> Result<Option<(String, String)>, &'st
     let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || "_.$".contains(c)));
     let (name, rest) = line.split_at(end.unwrap_or(line.len()));
     if name.is_empty() {
-        return Err("is no setting");
+        return Err("syntax error: expected a parameter name");
     }
     let rest = rest.trim_start();
     let rest = rest.strip_prefix('=').unwrap_or(rest).trim_start();
@@ -482,12 +480,12 @@ fn unquote(text: &str) -> Result<String, &'static str> {
                 Some(next @ ('\'' | '\\')) => value.push(next),
                 Some('n') => value.push('\n'),
                 Some('t') => value.push('\t'),
-                _ => return Err("has an escape that is not understood"),
+                _ => return Err("unsupported escape sequence"),
             },
             c => value.push(c),
         }
     }
-    Err("has a quote that is not closed")
+    Err("unterminated quoted string")
 }
 
 /// Creates our roles, including the superuser, in a primary's stopped data directory. Roles that

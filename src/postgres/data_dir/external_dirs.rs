@@ -73,7 +73,7 @@ fn is_link(path: &Path) -> Result<bool, Error> {
     match fs::symlink_metadata(path) {
         Ok(meta) => Ok(meta.is_symlink()),
         Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => Ok(false),
-        Err(e) => Err(Error::new("look at", path, e)),
+        Err(e) => Err(Error::new("stat", path, e)),
     }
 }
 
@@ -340,7 +340,7 @@ pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), E
 fn copy_all(paths: &[PathBuf], to: &Path, user: &OsUser) -> Result<(), Error> {
     for path in paths {
         let target = to.join(path.file_name().unwrap_or_default());
-        let kind = fs::symlink_metadata(path).map_err(|e| Error::new("look at", path, e))?;
+        let kind = fs::symlink_metadata(path).map_err(|e| Error::new("stat", path, e))?;
         if kind.is_file() {
             files::copy_file(path, &target, user)?;
         } else if kind.is_dir() {

@@ -34,16 +34,17 @@ pub enum Error {
     File(#[from] files::Error),
     /// PostgreSQL could not create its socket or log files in the directory.
     #[error(
-        "user {user}, which PostgreSQL runs as, cannot make files in {}: {source}; \
-         let it (owner, group or access list), or name another directory", path.display()
+        "PostgreSQL's OS user {user} cannot create files in {}: {source}; grant it write access \
+         (owner, group or ACL), or configure another directory", path.display()
     )]
     Unwritable { path: PathBuf, user: String, source: std::io::Error },
     /// Paths must be absolute and have a last component.
-    #[error("{} is not a usable path: it must be absolute and name a directory", path.display())]
+    #[error("invalid path {}: it must be absolute and end with a directory name", path.display())]
     Path { path: PathBuf },
     /// The socket directory's path is too long for a Unix socket address.
     #[error(
-        "the socket directory {} is too long: at most {SOCKET_DIR_BYTES_MAX} bytes", path.display()
+        "socket directory path {} is too long (maximum {SOCKET_DIR_BYTES_MAX} bytes)",
+        path.display()
     )]
     SocketDirTooLong { path: PathBuf },
 }
@@ -194,7 +195,11 @@ impl Layout {
             // Without extended attributes, or without a data directory yet, the marker file is
             // enough on this host.
             Err(error) => {
-                debug!(%error, "the data directory itself is not marked");
+                debug!(
+                    %error,
+                    "could not set the extended attribute that marks the data directory as \
+                     incomplete"
+                );
                 Ok(())
             }
         }
@@ -206,14 +211,16 @@ impl Layout {
             return Ok(Some(String::from_utf8_lossy(&content).into_owned()));
         }
         let attribute = xattr::get(&self.pgdata);
-        Ok(attribute.map_err(|e| files::Error::new("read the mark of", &self.pgdata, e))?)
+        Ok(attribute
+            .map_err(|e| files::Error::new("read the extended attribute of", &self.pgdata, e))?)
     }
 
     /// Durably removes the marker that flags the data directory as incomplete. The data directory
     /// must be synced first.
     pub fn clear_incomplete(&self) -> Result<(), Error> {
-        xattr::clear(&self.pgdata)
-            .map_err(|e| files::Error::new("take the mark from", &self.pgdata, e))?;
+        xattr::clear(&self.pgdata).map_err(|e| {
+            files::Error::new("remove the extended attribute from", &self.pgdata, e)
+        })?;
         files::remove_if_exists(&self.incomplete_marker())?;
         Ok(())
     }

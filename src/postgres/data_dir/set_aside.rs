@@ -225,7 +225,7 @@ fn list_aside_siblings(pgdata: &Path, found: &mut Vec<SetAsideDir>) -> Result<()
 /// Copies the owner and mode of `from` to `to`.
 fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
-    let meta = std::fs::metadata(from).map_err(|e| files::Error::new("look at", from, e))?;
+    let meta = std::fs::metadata(from).map_err(|e| files::Error::new("stat", from, e))?;
     let result = std::os::unix::fs::chown(to, Some(meta.uid()), Some(meta.gid()))
         .and_then(|()| std::fs::set_permissions(to, meta.permissions()));
     Ok(result.map_err(|e| files::Error::new("change the owner of", to, e))?)

@@ -71,7 +71,7 @@ pub fn is_mount_point(dir: &Path) -> Result<bool, Error> {
 
 /// Returns the ID of the mount that holds `path`, or `None` if there is no such directory.
 fn mount_id(path: &Path) -> Result<Option<u64>, Error> {
-    let fail = |e| Error::new("look at", path, e);
+    let fail = |e| Error::new("stat", path, e);
     let flags = libc::O_PATH | libc::O_DIRECTORY;
     let opened = match fs::OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(opened) => opened,
@@ -89,7 +89,7 @@ fn mount_id(path: &Path) -> Result<Option<u64>, Error> {
 /// Returns the volume that holds `path`, or would hold it if it does not exist.
 pub fn for_path(path: &Path) -> Result<Volume, Error> {
     let (ancestor, rest) = split_at_existing_ancestor(path)?;
-    let fail = |e| Error::new("look at", path, e);
+    let fail = |e| Error::new("stat", path, e);
     let real = fs::canonicalize(ancestor).map_err(fail)?;
     let id = mount_id(&real)?.unwrap_or_default();
     let table = fs::read("/proc/self/mountinfo").map_err(fail)?;
@@ -115,10 +115,10 @@ fn split_at_existing_ancestor(path: &Path) -> Result<(&Path, &Path), Error> {
         match fs::metadata(ancestor) {
             Ok(_) => return Ok((ancestor, path.strip_prefix(ancestor).unwrap_or(Path::new("")))),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(Error::new("look at", ancestor, e)),
+            Err(e) => return Err(Error::new("stat", ancestor, e)),
         }
     }
-    Err(Error::new("look at", path, io::ErrorKind::NotFound.into()))
+    Err(Error::new("stat", path, io::ErrorKind::NotFound.into()))
 }
 
 /// Looks up the UUID of a device's file system in udev's symlinks.

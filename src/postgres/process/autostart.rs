@@ -28,8 +28,8 @@ pub const UNDO_SCRIPT: &str = "undo.sh";
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// `systemctl` failed.
-    #[error("{unit} could not be masked: {source}; run as root: systemctl mask {unit}{}",
-        if done.is_empty() { String::new() } else { format!("; done before: {done}") })]
+    #[error("could not mask {unit}: {source}; run as root: systemctl mask {unit}{}",
+        if done.is_empty() { String::new() } else { format!("; already changed: {done}") })]
     Mask {
         unit: String,
         source: os_user::Error,
@@ -44,10 +44,13 @@ pub enum Error {
         why: String,
     },
     /// The autostart configuration could not be determined.
-    #[error("what else would start a server on the data cannot be found out: {why}")]
+    #[error(
+        "could not determine whether another service starts PostgreSQL on this data directory: \
+         {why}"
+    )]
     Undetermined { why: String },
     /// Disabling an autostart mechanism reported success but had no effect.
-    #[error("{step} did not help: it would still be started; do it by hand")]
+    #[error("autostart is still enabled after this step: {step}; disable it manually")]
     StillEnabled {
         /// The attempt to disable autostart that had no effect.
         step: String,
@@ -126,7 +129,7 @@ impl Autostart {
     /// Tells the operator how to disable this autostart mechanism.
     pub fn disable_hint(&self) -> String {
         match self {
-            Self::StartConf { path, .. } => format!("write `disabled` into {}", path.display()),
+            Self::StartConf { path, .. } => format!("write `disabled` to {}", path.display()),
             Self::Unit { name, .. } => format!("systemctl mask {name}"),
         }
     }
@@ -137,13 +140,13 @@ impl Autostart {
             return String::new();
         }
         let done: Vec<String> = done.iter().map(|starter| starter.describe_disabled()).collect();
-        format!("{}; to undo it: sh {}", done.join(", "), script.display())
+        format!("{}; to undo, run: sh {}", done.join(", "), script.display())
     }
 
     /// Describes this autostart mechanism in its disabled state, for the operator.
     fn describe_disabled(&self) -> String {
         match self {
-            Self::StartConf { path, .. } => format!("{} says `disabled`", path.display()),
+            Self::StartConf { path, .. } => format!("{} is set to `disabled`", path.display()),
             Self::Unit { name, .. } => format!("{name} is masked"),
         }
     }
@@ -160,23 +163,24 @@ impl HostServices {
     ) -> Option<String> {
         match starter {
             Autostart::Unit { name, local: Some(path) } => Some(format!(
-                "{name} would start it, and cannot be masked, since {} is in the place of the mask: \
-                 run as root: systemctl disable {name}, and move that file away",
+                "{name} would start PostgreSQL, and cannot be masked because {} exists; run as \
+                 root: systemctl disable {name}, then move that file away",
                 path.display()
             )),
             Autostart::Unit { name, .. } => (us.uid() != 0).then(|| {
                 format!(
-                    "{name} would start it, and hanode does not run as root: run as root: systemctl \
-                     mask {name}"
+                    "{name} would start PostgreSQL, and hanode cannot mask it without root \
+                     privileges; run as root: systemctl mask {name}"
                 )
             }),
             Autostart::StartConf { path, .. } => {
-                let writer = start_conf::writer_for(&self.debian, files::parent(path), us, postgres);
+                let writer =
+                    start_conf::writer_for(&self.debian, files::parent(path), us, postgres);
                 writer.is_none().then(|| {
                     format!(
-                        "Debian would start it, and hanode, as user {}, may not change that: write \
-                         `disabled` into {}, whose directory belongs neither to user {} nor, with \
-                         those above it, to root alone",
+                        "Debian would start PostgreSQL, and hanode, running as user {}, cannot \
+                         prevent that; write `disabled` to {} (its directory is owned neither by \
+                         user {} nor, with all its parents, by root alone)",
                         us.name(),
                         path.display(),
                         postgres.name()
@@ -259,15 +263,15 @@ impl HostServices {
     pub fn stop_hint(&self, pgdata: &Path, postgres: &OsUser) -> String {
         let debian = files::as_user(postgres, &self.debian, || self.debian(pgdata));
         if let Some(d) = debian.unwrap_or_default().first() {
-            return format!("stop it: pg_ctlcluster {} {} stop", d.version, d.name);
+            return format!("stop it with: pg_ctlcluster {} {} stop", d.version, d.name);
         }
         let units = match self.runtime_units.exists() {
             true => self.units_starting(&canonical(pgdata), &[]).unwrap_or_default(),
             false => Vec::new(),
         };
         match units.first() {
-            Some(unit) => format!("stop it: systemctl stop {unit}"),
-            None => format!("stop it: pg_ctl stop -D {}", pgdata.display()),
+            Some(unit) => format!("stop it with: systemctl stop {unit}"),
+            None => format!("stop it with: pg_ctl stop -D {}", pgdata.display()),
         }
     }
 
@@ -393,7 +397,7 @@ fn path_exists(path: &Path) -> Result<bool, files::Error> {
     match std::fs::metadata(path) {
         Ok(_) => Ok(true),
         Err(e) if is_not_found(&e) => Ok(false),
-        Err(e) => Err(files::Error::new("look at", path, e)),
+        Err(e) => Err(files::Error::new("stat", path, e)),
     }
 }
 

@@ -29,8 +29,8 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "{program} is missing in {}; install the Debian package postgresql-{package} \
-         or set the directory of PostgreSQL's programs", dir.display()
+        "could not find {program} in {}; install the Debian package postgresql-{package}, or set \
+         bin_dir", dir.display()
     )]
     Missing {
         dir: PathBuf,
@@ -40,25 +40,27 @@ pub enum Error {
     },
     /// No directory of PostgreSQL binaries is configured, and the search found none.
     #[error(
-        "PostgreSQL's programs were found neither in /usr/lib/postgresql/*/bin nor in PATH; \
-         install the Debian package postgresql-{package} or set their directory"
+        "could not find the PostgreSQL binaries in /usr/lib/postgresql/*/bin or in PATH; install \
+         the Debian package postgresql-{package}, or set bin_dir"
     )]
     NotFound {
         /// PostgreSQL version in the name of the package to install.
         package: String,
     },
     /// The output of `postgres --version` cannot be parsed.
-    #[error("{}/postgres printed no version that is known: {text:?}", dir.display())]
+    #[error("could not parse the version of {}/postgres: {text:?}", dir.display())]
     UnparsableVersion { dir: PathBuf, text: String },
     #[error(
-        "PostgreSQL {version} in {} is not supported; versions {MAJOR_MIN} to {MAJOR_MAX} are",
+        "PostgreSQL {version} in {} is not supported; supported versions are {MAJOR_MIN} to \
+         {MAJOR_MAX}",
         dir.display()
     )]
     Unsupported { dir: PathBuf, version: Version },
     /// The binaries do not match the major version of the data directory.
     #[error(
-        "the data was made by PostgreSQL {wanted}, and the programs in {} are of {version}: install \
-         the Debian package postgresql-{wanted}, or set bin_dir to where they are", dir.display()
+        "the data directory was initialized by PostgreSQL {wanted}, but the binaries in {} are \
+         version {version}; install the Debian package postgresql-{wanted}, or set bin_dir",
+        dir.display()
     )]
     MajorMismatch {
         dir: PathBuf,
@@ -180,10 +182,15 @@ impl Binaries {
         match Self::find_in(install_root, Some(major), user).await {
             Ok(found) => {
                 let found = found.selected();
-                info!(dir = %found.dir.display(), "the programs follow the data");
+                info!(
+                    dir = %found.dir.display(),
+                    "switched to the PostgreSQL binaries that match the data directory"
+                );
                 *self.selected.write_unpoisoned() = found;
             }
-            Err(error) => warn!(%error, "there are no programs for the data"),
+            Err(error) => {
+                warn!(%error, "could not find PostgreSQL binaries that match the data directory")
+            }
         }
     }
 

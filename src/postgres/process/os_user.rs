@@ -23,23 +23,26 @@ const EXCERPT_BYTES_MAX: usize = 2000;
 /// Errors from resolving the OS user or running a command.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("there is no operating system user {name:?}; create it or set another one")]
+    #[error("OS user {name:?} does not exist; create it, or set run_as to another user")]
     NoSuchUser { name: String },
     /// PostgreSQL refuses to run as root, and we must not silently choose another user.
-    #[error("PostgreSQL does not run as root; configure another operating system user")]
+    #[error("PostgreSQL cannot run as root; set run_as to another OS user")]
     Root,
     /// Only root can run commands as another user.
-    #[error("running as user {current:?}, PostgreSQL cannot be run as {wanted:?}")]
+    #[error(
+        "cannot run PostgreSQL as OS user {wanted:?}: this process runs as {current:?}, and only \
+         root can switch users"
+    )]
     NotRoot {
         current: String,
         /// The OS user that PostgreSQL is configured to run as.
         wanted: String,
     },
-    #[error("cannot look up operating system users: {0}")]
+    #[error("could not look up the OS user: {0}")]
     Lookup(#[from] nix::Error),
-    #[error("cannot start {}: {source}", program.display())]
+    #[error("could not execute {}: {source}", program.display())]
     Spawn { program: PathBuf, source: std::io::Error },
-    #[error("{program} did not finish within {deadline:?} and was killed{excerpt}")]
+    #[error("{program} timed out after {deadline:?} and was killed{excerpt}")]
     Timeout {
         program: String,
         deadline: Duration,
@@ -56,7 +59,7 @@ pub enum Error {
         excerpt: String,
     },
     /// Reading the program's output or writing its input failed.
-    #[error("lost contact with {program}: {source}")]
+    #[error("could not communicate with {program}: {source}")]
     Io { program: String, source: std::io::Error },
 }
 

@@ -35,7 +35,7 @@ pub fn sample_process(pid: i32) -> io::Result<Option<ProcessSample>> {
     let (Some(stat), Some(status)) = (read(pid, "stat")?, read(pid, "status")?) else {
         return Ok(None);
     };
-    let parse_error = || io::Error::other(format!("/proc/{pid} has an unknown form"));
+    let parse_error = || io::Error::other(format!("could not parse /proc/{pid}"));
     let (process, is_postgres) = parse(&stat, &status).ok_or_else(parse_error)?;
     Ok(is_postgres.then_some(process))
 }

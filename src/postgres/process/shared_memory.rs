@@ -42,7 +42,7 @@ pub fn release(pgdata: &Path, user: &OsUser) {
     let listed = fs::read(&list).map(|bytes| parse_handles(&bytes)).unwrap_or_default();
     let paths: Vec<PathBuf> = listed.into_iter().map(segment_path).chain([list]).collect();
     let removed = user.run_as(|| paths.iter().filter(|path| fs::remove_file(path).is_ok()).count());
-    debug!(?removed, "shared memory of a server that is gone was released");
+    debug!(?removed, "released the shared memory of an exited server");
     segment.remove();
 }
 

@@ -27,13 +27,13 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error from preparing a server start or writing its configuration files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("there is no data directory at {}", pgdata.display())]
+    #[error("data directory {} does not exist or is empty", pgdata.display())]
     NoData { pgdata: PathBuf },
     #[error("{} is not a data directory: {reason}", pgdata.display())]
     NotData { pgdata: PathBuf, reason: String },
     #[error(
-        "{} was made by PostgreSQL {found}, but the programs are of version {programs}: install the \
-         Debian package postgresql-{found}, or set bin_dir",
+        "{} was initialized by PostgreSQL {found}, but the binaries are version {programs}; \
+         install the Debian package postgresql-{found}, or set bin_dir",
         pgdata.display()
     )]
     OtherVersion {
@@ -45,32 +45,41 @@ pub enum Error {
     },
     /// The data directory belongs to another cluster.
     #[error(
-        "{} has system identifier {found}, but this cluster's is {expected}", pgdata.display()
+        "{} has system identifier {found}, but the cluster has {expected}", pgdata.display()
     )]
     Foreign { pgdata: PathBuf, found: SystemId, expected: SystemId },
     /// An operation on the data directory, such as a rewind, was interrupted.
-    #[error("{} cannot be started: {reason}, and did not finish", pgdata.display())]
+    #[error(
+        "cannot start PostgreSQL on {}: an operation on it was interrupted ({reason})",
+        pgdata.display()
+    )]
     Incomplete {
         pgdata: PathBuf,
         /// The interrupted operation on the data directory, such as a rewind.
         reason: String,
     },
-    #[error("{} has mode {mode:04o}; PostgreSQL wants 0700 or 0750", pgdata.display())]
+    #[error(
+        "data directory {} has invalid permissions {mode:04o}; PostgreSQL requires 0700 or 0750",
+        pgdata.display()
+    )]
     Mode { pgdata: PathBuf, mode: u32 },
-    #[error("{} belongs to user id {found}, but PostgreSQL runs as {user}", pgdata.display())]
+    #[error(
+        "data directory {} is owned by user ID {found}, but PostgreSQL runs as {user}",
+        pgdata.display()
+    )]
     Owner { pgdata: PathBuf, found: u32, user: String },
     /// The listen address cannot be resolved or bound.
-    #[error("port {port} of {address} cannot be used: {reason}")]
+    #[error("could not bind to port {port} on {address}: {reason}")]
     Port {
         address: String,
         port: u16,
         /// The operating system's error message.
         reason: String,
     },
-    #[error("PostgreSQL refuses the settings: {message}")]
+    #[error("PostgreSQL rejected the configuration: {message}")]
     Settings { message: String },
     /// It could not be determined whether PostgreSQL accepts the settings.
-    #[error("whether PostgreSQL takes the settings is not known: {reason}")]
+    #[error("could not validate the PostgreSQL configuration: {reason}")]
     Unknown { reason: String },
     #[error(transparent)]
     Conf(#[from] conf::Error),
@@ -326,7 +335,7 @@ pub async fn preflight(
         return Err(Error::Foreign { pgdata: pgdata(), found: control.system_id, expected });
     }
     let meta = std::fs::metadata(&layout.pgdata)
-        .map_err(|e| files::Error::new("look at", &layout.pgdata, e))?;
+        .map_err(|e| files::Error::new("stat", &layout.pgdata, e))?;
     let mode = meta.mode() & 0o7777;
     if mode & 0o027 != 0 {
         return Err(Error::Mode { pgdata: pgdata(), mode });

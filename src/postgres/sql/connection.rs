@@ -42,29 +42,29 @@ const NOTICES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The request timed out. The server may or may not have executed it.
-    #[error("PostgreSQL did not answer within {0:?}")]
+    #[error("PostgreSQL did not respond within {0:?}")]
     Timeout(Duration),
     /// The server is unreachable or the connection broke. It may or may not have executed the
     /// request.
-    #[error("no connection to PostgreSQL: {0}")]
+    #[error("connection to PostgreSQL failed: {0}")]
     ConnectionLost(String),
-    #[error("PostgreSQL has no free connection: {0}")]
+    #[error("PostgreSQL has no free connection slots: {0}")]
     TooManyConnections(String),
     /// The postmaster is not accepting connections and its listen backlog is full.
-    #[error("PostgreSQL does not take connections, and too many wait already")]
+    #[error("PostgreSQL is not accepting connections, and its listen queue is full")]
     QueueFull,
     /// The server is starting or stopping.
-    #[error("PostgreSQL does not accept connections now: {0}")]
+    #[error("PostgreSQL is not accepting connections: {0}")]
     CannotConnectNow(String),
     /// The server returned an error.
-    #[error("PostgreSQL said: {message} (SQLSTATE {code})")]
+    #[error("PostgreSQL error: {message} (SQLSTATE {code})")]
     Server {
         /// SQLSTATE (PostgreSQL manual, appendix A).
         code: String,
         message: String,
     },
     /// A result column is missing or cannot be parsed.
-    #[error("PostgreSQL's answer has no usable column {0:?}")]
+    #[error("missing or invalid column {0:?} in a query result")]
     InvalidColumn(String),
 }
 
@@ -269,7 +269,10 @@ impl Connection {
                     if target.fallback.record_login(method.role) {
                         let reasons: Vec<_> =
                             rejected.iter().map(|(_, _, reason)| reason).collect();
-                        tracing::warn!(role = ?method.role, refused = ?reasons, "another way in is used");
+                        tracing::warn!(
+                            role = ?method.role, refused = ?reasons,
+                            "the preferred login failed; using a fallback role"
+                        );
                     }
                     return Ok(connection);
                 }

@@ -42,8 +42,8 @@ fn is_local_failure(code: &str) -> bool {
 fn hint(code: &str) -> &'static str {
     match code {
         "58P01" => {
-            ": a library of session_preload_libraries is not installed here, or shared memory was \
-             removed (RemoveIPC of logind.conf), which a restart mends"
+            "; either a library in session_preload_libraries is not installed on this node, or \
+             shared memory was removed (RemoveIPC in logind.conf), which a restart fixes"
         }
         _ => "",
     }

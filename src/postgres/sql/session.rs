@@ -138,7 +138,7 @@ impl SqlSession {
                    pg_reload_conf() AS done";
         let row = self.row(sql).await?;
         if !row.flag("done")? {
-            return Err(Error::ConnectionLost("no reload was signalled".into()));
+            return Err(Error::ConnectionLost("pg_reload_conf() returned false".into()));
         }
         row.parse("us")
     }
@@ -192,7 +192,7 @@ impl SqlSession {
         if row.flag("done")? {
             Ok(())
         } else {
-            Err(Error::ConnectionLost("no promotion was signalled".into()))
+            Err(Error::ConnectionLost("pg_promote() returned false".into()))
         }
     }
 

@@ -101,7 +101,7 @@ fn connection_lost(error: std::io::Error) -> Error {
 }
 
 fn protocol_error() -> Error {
-    Error::ConnectionLost("PostgreSQL does not answer as its protocol says".to_owned())
+    Error::ConnectionLost("unexpected protocol message from PostgreSQL".to_owned())
 }
 
 impl ReplicationConnection {
@@ -152,7 +152,7 @@ impl ReplicationConnection {
                 authentication::SASL_FINAL => scram.finish(data).map_err(connection_lost)?,
                 other => {
                     return Err(Error::ConnectionLost(format!(
-                        "it asks for authentication of kind {other}"
+                        "the server requested unsupported authentication method {other}"
                     )));
                 }
             }

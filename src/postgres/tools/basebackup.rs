@@ -33,12 +33,12 @@ const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The server being cloned has another system identifier than this cluster.
-    #[error("the source has system identifier {found}, but this cluster's is {expected}")]
+    #[error("the source server has system identifier {found}, but the cluster has {expected}")]
     SystemIdMismatch { found: SystemId, expected: SystemId },
-    #[error("pg_basebackup did not print where its copy begins and ends: {output}")]
+    #[error("could not find the start and end LSN in the output of pg_basebackup: {output}")]
     MissingLsns { output: String },
     /// The base backup was not installed as the data directory.
-    #[error("the copy was not put into its place: {0}")]
+    #[error("could not install the cloned data directory: {0}")]
     Unfinished(String),
     #[error(transparent)]
     File(#[from] files::Error),
@@ -282,7 +282,7 @@ fn install(
     // The copy now has its symlinks, so its external directories are removed along with it.
     layout.forget_copy_dirs()?;
     if caller.strong_count() == 0 {
-        return Err(Error::Unfinished("it was given up".to_owned()));
+        return Err(Error::Unfinished("cloning was canceled".to_owned()));
     }
     let old_data_dir = layout.install_new(job.at, &job.reason)?;
     // Any earlier incomplete data directory has now been set aside.

@@ -19,7 +19,7 @@ const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A line of `pg_controldata` output is missing or malformed.
-    #[error("pg_controldata printed no usable line {field:?} (found {found:?})")]
+    #[error("missing or invalid field {field:?} in the output of pg_controldata (found {found:?})")]
     Field {
         /// Label of the missing or malformed line of `pg_controldata` output.
         field: &'static str,
@@ -27,7 +27,7 @@ pub enum Error {
         found: Option<String>,
     },
     /// The checksum of `pg_control` is wrong.
-    #[error("the control file is corrupt: pg_controldata says {warning:?}")]
+    #[error("the control file is corrupt: pg_controldata reports {warning:?}")]
     Corrupt { warning: String },
     #[error(transparent)]
     Run(#[from] os_user::Error),
@@ -300,11 +300,11 @@ fn classify_dir(pgdata: &Path) -> Result<DirContents, Error> {
         return Ok(DirContents::Empty);
     }
     let Some(version) = files::read_if_exists(&pgdata.join("PG_VERSION"))? else {
-        return Ok(DirContents::Foreign("it is not empty and has no file PG_VERSION".into()));
+        return Ok(DirContents::Foreign("it is not empty and PG_VERSION is missing".into()));
     };
     let control: PathBuf = pgdata.join("global/pg_control");
     if !files::exists(&control)? {
-        return Ok(DirContents::Foreign("it has no file global/pg_control".into()));
+        return Ok(DirContents::Foreign("global/pg_control is missing".into()));
     }
     Ok(DirContents::Version(String::from_utf8_lossy(&version).trim().to_owned()))
 }
@@ -363,8 +363,9 @@ Data page checksum version:           1
     #[test]
     fn warning_on_stderr_means_corrupt() {
         assert!(parse_output(TEXT, "").is_ok());
-        let warning = "pg_controldata: warning: calculated CRC checksum does not match value stored \
-                       in control file\npg_controldata: detail: Either the control file is corrupt\n";
+        let warning = "pg_controldata: warning: calculated CRC checksum does not match value \
+                       stored in control file\npg_controldata: detail: Either the control file is \
+                       corrupt\n";
         let Err(Error::Corrupt { warning }) = parse_output(TEXT, warning) else { panic!() };
         assert!(warning.ends_with("stored in control file"), "{warning}");
     }

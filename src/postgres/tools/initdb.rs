@@ -26,7 +26,7 @@ const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The path for the new data directory is already in use.
-    #[error("{} holds something already ({what}); nothing is made over it", pgdata.display())]
+    #[error("cannot run initdb: {} is already in use ({what})", pgdata.display())]
     Occupied {
         pgdata: PathBuf,
         /// Description of what already exists at the path for the new data directory.
@@ -34,12 +34,12 @@ pub enum Error {
     },
     /// A set-aside data directory exists, so this member had data before.
     #[error(
-        "{} was kept aside, so this member had data; \
-         move or remove it before a new cluster is made here", aside.display()
+        "cannot run initdb: old data directory {} shows that this member had data; move or \
+         remove it before creating a new cluster here", aside.display()
     )]
     SetAsideDataExists { aside: PathBuf },
     /// A statement that creates Quorate's roles failed in single-user mode.
-    #[error("the users could not be made: {message}")]
+    #[error("could not create the internal roles: {message}")]
     Users {
         /// PostgreSQL's error message.
         message: String,
@@ -166,7 +166,7 @@ async fn ensure_no_existing_data(
         }
     }
     if let Some(why) = layout.incomplete_reason()? {
-        return occupied(format!("a change that did not finish: {why}"));
+        return occupied(format!("an interrupted operation: {why}"));
     }
     // A crash between the two renames of a replacement leaves the only copy set aside.
     match layout.list_aside()?.pop() {

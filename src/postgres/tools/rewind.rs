@@ -29,7 +29,7 @@ use crate::tools::controldata::{self, ControlData};
 use crate::wal::{Segment, timeline_history};
 
 /// Reason reported for a canceled rewind.
-const CANCELED: &str = "it is not asked for any more";
+const CANCELED: &str = "the rewind was canceled";
 
 /// Errors from the steps around a rewind. A failure reported by PostgreSQL is an
 /// [`PgRewindOutcome`] instead.
@@ -145,7 +145,9 @@ pub async fn prepare(
     stop: &watch::Receiver<()>,
 ) -> Result<Result<PreparedRewind, String>, Error> {
     if let Some(why) = layout.incomplete_reason()? {
-        return Ok(Err(format!("an earlier change did not finish: {why}")));
+        return Ok(Err(format!(
+            "an earlier operation on the data directory was interrupted: {why}"
+        )));
     }
     let control = controldata::read(binaries, user, &layout.pgdata).await?;
     if let Some(reason) = rewind_blocker(layout, &control, job)? {
@@ -260,12 +262,14 @@ fn rewind_blocker(
     let label = files::exists(&layout.pgdata.join("backup_label"))?;
     Ok(if control.system_id != job.system_id {
         let (found, expected) = (control.system_id, job.system_id);
-        Some(format!("the system identifier is {found}, but this cluster's is {expected}"))
+        Some(format!(
+            "the data directory has system identifier {found}, but the cluster has {expected}"
+        ))
     } else if label || control.backup_end_required {
         // Without the label, crash recovery would start at the wrong LSN.
-        Some("the directory is a copy that has not replayed to the end of its backup".into())
+        Some("the data directory is a base backup that has not reached a consistent state".into())
     } else if !control.can_rewind() {
-        Some("neither page checksums nor wal_log_hints are on".into())
+        Some("pg_rewind requires data checksums or wal_log_hints, and both are off".into())
     } else {
         None
     })
@@ -316,7 +320,7 @@ fn parse_outcome(output: &Output, saved: Option<PathBuf>) -> PgRewindOutcome {
             PgRewindOutcome::Rewound { diverged_at, timeline, saved }
         }
         _ => PgRewindOutcome::Failed {
-            reason: format!("unknown output of pg_rewind: {text}"),
+            reason: format!("unexpected output from pg_rewind: {text}"),
             modified: true,
         },
     }

@@ -52,7 +52,10 @@ pub fn repair_first_segments(
             files::remove_if_exists(&file.path)?;
             files::sync_dir(wal_dir)?;
             segments.remove(&segment);
-            info!(file = %file.path.display(), "a segment without anything of its timeline is removed");
+            info!(
+                file = %file.path.display(),
+                "removed a WAL segment that has no records of its timeline"
+            );
         } else if let (Some(history), Some(older), Some(parent)) = (&history, older, &parent) {
             let start = segment.start(segment_bytes).0;
             let shared =
@@ -126,7 +129,10 @@ impl SegmentFile {
         }
         if filled {
             self.file.sync_all().map_err(failed)?;
-            info!(file = %self.path.display(), "holes in a segment are filled from that of its parent");
+            info!(
+                file = %self.path.display(),
+                "filled gaps in a WAL segment from its parent timeline"
+            );
         }
         Ok(())
     }

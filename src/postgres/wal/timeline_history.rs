@@ -39,10 +39,10 @@ const PLACEHOLDERS_MAX: u32 = 10_000;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A line is not a valid parent timeline and switch point.
-    #[error("the history of timeline {timeline} has an invalid line {line:?}: {why}")]
+    #[error("invalid line {line:?} in the history file of timeline {timeline}: {why}")]
     InvalidLine { timeline: Timeline, line: String, why: &'static str },
     /// The epoch's timeline ID is already in use.
-    #[error("timeline {timeline} has a history file already; it cannot be written a second time")]
+    #[error("the history file of timeline {timeline} already exists")]
     TimelineInUse { timeline: Timeline },
     /// The requested timeline is not above the current one, or is too far above it.
     #[error("timeline {wanted} cannot follow timeline {own}")]
@@ -85,20 +85,23 @@ impl TimelineHistory {
             }
             let error =
                 |why| Error::InvalidLine { timeline, line: line.chars().take(200).collect(), why };
-            let (number, rest) =
-                trimmed.split_once(char::is_whitespace).ok_or_else(|| error("no position"))?;
+            let (number, rest) = trimmed
+                .split_once(char::is_whitespace)
+                .ok_or_else(|| error("expected a switchpoint LSN"))?;
             let rest = rest.trim_start();
             let (end, reason) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             let entry = HistoryEntry {
-                timeline: Timeline(number.parse().map_err(|_| error("no timeline number"))?),
-                end: end.parse().map_err(|_| error("no position"))?,
+                timeline: Timeline(
+                    number.parse().map_err(|_| error("expected a numeric timeline ID"))?,
+                ),
+                end: end.parse().map_err(|_| error("expected a switchpoint LSN"))?,
                 reason: reason.trim().to_owned(),
             };
             if entries.last().is_some_and(|last| last.timeline >= entry.timeline) {
-                return Err(error("timelines do not grow"));
+                return Err(error("timeline IDs must be in increasing sequence"));
             }
             if entry.timeline >= timeline {
-                return Err(error("an ancestor is not older than its descendant"));
+                return Err(error("timeline IDs must be less than the child timeline's ID"));
             }
             if entries.len() >= ENTRIES_MAX {
                 return Err(error("too many lines"));

@@ -395,7 +395,7 @@ async fn late_data_is_not_mistaken_for_initdb_output() {
     harness.publish(&[]);
     worker.step().await;
     assert_eq!((harness.database.lock().initdb_calls, harness.data()), (0, DataDirState::Unknown));
-    assert!(harness.problem().contains("has not made"), "{}", harness.problem());
+    assert!(harness.problem().contains("did not create"), "{}", harness.problem());
     harness.database.lock().data = DataDirState::Empty;
     worker.step().await;
     assert_eq!(harness.database.lock().initdb_calls, 1, "it was moved away");
@@ -414,7 +414,10 @@ async fn clone_does_not_overwrite_late_mounted_volume() {
     worker.step().await;
     worker.step().await;
     let problems = harness.shared.lock().problems.clone();
-    assert!(problems.get("foreign").is_some_and(|p| p.contains("move it away")), "{problems:?}");
+    assert!(
+        problems.get("foreign").is_some_and(|p| p.contains("move the directory away")),
+        "{problems:?}"
+    );
 }
 
 #[tokio::test]

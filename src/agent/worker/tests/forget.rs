@@ -427,7 +427,7 @@ async fn foreign_data_problem_clears_after_removal() {
     let (harness, mut worker) = Harness::new();
     harness.shared.lock().data = DataDirState::Present { system_id: SystemId(9) };
     worker.step().await;
-    let is_reported = |text: &String| text.contains("move it away");
+    let is_reported = |text: &String| text.contains("move the directory away");
     assert!(harness.shared.lock().problems.values().any(is_reported));
     // The cluster's own data is present now.
     worker.step().await;

@@ -71,7 +71,9 @@ fn save_version(path: &Path, content: &[u8], owner: &OsUser) -> Result<PathBuf, 
             }
         }
     }
-    let why = format!("{SAVED_VERSIONS_MAX} versions of it are kept already: move them elsewhere");
+    let why = format!(
+        "{SAVED_VERSIONS_MAX} saved versions of this file already exist; move them elsewhere"
+    );
     Err(Error::Conf { path: path.to_path_buf(), why })
 }
 

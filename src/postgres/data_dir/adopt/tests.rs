@@ -145,7 +145,7 @@ fn saves_edited_and_included_files_without_overwriting() {
     }
     put("pg_hba.conf", "# one more\n");
     let error = keep().unwrap_err().to_string();
-    assert!(error.contains("pg_hba.conf: 9 versions") && error.contains("move"), "{error}");
+    assert!(error.contains("pg_hba.conf: 9 saved versions") && error.contains("move"), "{error}");
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn repmgr_library_is_not_imported() {
         let found = read(dir.path(), &locate_config(dir.path(), &HostServices::default())).unwrap();
         let taken = found.parameters.get("shared_preload_libraries").map(String::as_str);
         assert_eq!(taken, others, "{list}");
-        let reported = found.skipped.iter().any(|line| line.contains("repmgr decides nothing"));
+        let reported = found.skipped.iter().any(|line| line.contains("Quorate replaces repmgr"));
         assert_eq!(reported, list.contains("repmgr"), "{list}");
     }
 }
@@ -265,7 +265,7 @@ fn ambiguous_debian_config_is_reported() {
         assert_eq!(paths.problems.len(), usize::from(name == "twin"), "{paths:?}");
     }
     std::fs::write(etc.join("15/twin/postgresql.conf"), "= 3\n").unwrap();
-    assert!(locate_config(&data, &machine).problems[0].contains("cannot be found out"));
+    assert!(locate_config(&data, &machine).problems[0].contains("could not determine"));
 }
 
 #[test]

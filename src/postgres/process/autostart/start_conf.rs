@@ -22,8 +22,8 @@ pub(super) fn read_mode(path: &Path) -> Result<Option<&'static str>, files::Erro
     let Some(content) = files::read_if_exists(path)? else { return Ok(None) };
     let text = String::from_utf8_lossy(&content);
     parse_mode(&text).map(Some).ok_or_else(|| {
-        let why = "it says none of auto, manual and disabled: write one of them";
-        files::Error::new("understand", path, std::io::Error::other(why))
+        let why = "expected auto, manual or disabled";
+        files::Error::new("parse", path, std::io::Error::other(why))
     })
 }
 

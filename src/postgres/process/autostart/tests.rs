@@ -216,8 +216,8 @@ fn finds_units_by_data_directory() {
     symlink("/dev/null", host.path("local/postgresql@15-shop.service")).unwrap();
     assert_eq!(host.autostarts(), Vec::<String>::new());
 
-    let red_hat = "[Service]\nEnvironment=PGDATA=/nonexistent/data/\n\
-                   ExecStartPre=/usr/libexec/check ${PGDATA}\nExecStart=/usr/bin/postmaster -D ${PGDATA}\n";
+    let red_hat = "[Service]\nEnvironment=PGDATA=/nonexistent/data/\nExecStartPre=/usr/libexec/check \
+                   ${PGDATA}\nExecStart=/usr/bin/postmaster -D ${PGDATA}\n";
     host.put("vendor/postgresql.service", red_hat);
     assert_eq!(host.autostarts(), Vec::<String>::new(), "of another directory");
     std::fs::create_dir(host.path("local/postgresql.service.d")).unwrap();
@@ -396,7 +396,7 @@ async fn failed_or_ineffective_mask_is_an_error() {
     host.put("systemctl", "#!/bin/sh\necho Access denied >&2\nexit 1\n");
     std::fs::set_permissions(host.path("systemctl"), mode).unwrap();
     let error = host.disable_autostart().await.unwrap_err().to_string();
-    assert!(error.contains("done before") && error.contains("undo.sh"), "{error}");
+    assert!(error.contains("already changed") && error.contains("undo.sh"), "{error}");
     assert!(error.contains("Access denied") && error.contains("run as root"), "{error}");
     host.put("systemctl", "#!/bin/sh\n");
     let error = host.disable_autostart().await.unwrap_err();

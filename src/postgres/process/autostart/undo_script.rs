@@ -16,11 +16,11 @@ const STEP_PREFIXES: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back 
 /// that the PostgreSQL OS user can write, and changes that user's files as that user. It is
 /// idempotent.
 const PREAMBLE: &str = r#"#!/bin/sh
-# Gives back to the distribution what Quorate has turned off, and to the data directory the
-# configuration that it had. Run as root, once Quorate does not manage this data directory any more.
+# Undoes an adoption: re-enables the PostgreSQL autostart that Quorate disabled, and restores the
+# original configuration files. Run as root, after Quorate has stopped managing this data directory.
 set -eu
 umask 022
-# User and group that may change the file, the word that it said (- for no file), the file.
+# Restores start.conf. Arguments: UID, GID, original mode (- if there was no file), path.
 start_conf() {
   as=
   if [ "$(id -u)" = 0 ] && [ "$1" != 0 ]; then
@@ -33,7 +33,7 @@ start_conf() {
     printf "%s\n" "$1" > "$2.undo"
     mv -fT -- "$2.undo" "$2"' sh "$3" "$4"
 }
-# User and group of PostgreSQL, what was kept, and where it was.
+# Restores a saved file. Arguments: PostgreSQL's UID and GID, saved copy, original path.
 put_back() {
   [ -f "$3" ] || return 0
   as=
@@ -47,8 +47,8 @@ put_back() {
     cat > "$1.undo"
     mv -fT -- "$1.undo" "$1"' sh "$4" < "$3"
 }
-# User and group of PostgreSQL, its pg_controldata, and the data directory. A standby does not start
-# with lower limits than those of the primary that it followed last.
+# Raises the max_* parameters, because a standby does not start with lower values than its last
+# primary had. Arguments: PostgreSQL's UID and GID, path of pg_controldata, data directory.
 limits() {
   as=
   if [ "$(id -u)" = 0 ] && [ "$1" != 0 ]; then
