@@ -340,6 +340,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         participates: bool,
         level: FeatureLevel,
     ) -> MemberReport {
+        let server = self.database.server();
         MemberReport {
             sequence: ReportSequence { run: inner.run, number: inner.reports },
             emptied: inner.record.emptied.clone(),
@@ -367,7 +368,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             },
             settings: inner.postmaster.settings.clone(),
             slots: inner.postmaster.slots.clone(),
-            oldest: self.database.server().oldest,
+            oldest: server.oldest,
+            load: server.load,
             connectivity: Connectivity {
                 agent_refused: inner.primary_probe.is_refused(),
                 blocked: inner.blocked.clone(),

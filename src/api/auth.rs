@@ -159,6 +159,8 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
         "GetAccess" | "AddKey" | "RemoveKey" | "SetAccess" => (Admin, "managing access"),
         // The request carries its own credential: see `invited`.
         JOIN_METHOD => (Viewer, "joining"),
+        // This call reveals no more than `/metrics` does.
+        "GetActivity" => (Viewer, "reading the activity"),
         _ => return None,
     })
 }

@@ -1,6 +1,7 @@
 //! Handlers of the control API's gRPC methods, with one module per subject.
 
 pub(crate) mod access;
+pub(crate) mod activity;
 pub(crate) mod clients;
 pub(crate) mod describe_node;
 pub(crate) mod doctor;

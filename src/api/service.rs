@@ -14,7 +14,7 @@ use crate::handlers::doctor::{self, DoctorSnapshot};
 use crate::handlers::operations::Operations;
 use crate::handlers::status::{find_cluster, status};
 use crate::handlers::watch::{self, ResponseStream, StatusQuery, StreamContext};
-use crate::handlers::{describe_node, logs};
+use crate::handlers::{activity, describe_node, logs};
 use crate::source::NodeSource;
 use crate::{WATCHES_MAX, convert, request};
 
@@ -367,6 +367,14 @@ impl ControlPlane for Api {
         request: Request<v1::DescribeNodeRequest>,
     ) -> Result<Response<v1::DescribeNodeResponse>, Status> {
         Ok(Response::new(describe_node::describe(&self.source, request).await?))
+    }
+
+    async fn get_activity(
+        &self,
+        request: Request<v1::GetActivityRequest>,
+    ) -> Result<Response<v1::GetActivityResponse>, Status> {
+        let (view, proxies) = (self.source.view(), self.source.proxies());
+        Ok(Response::new(activity::activity(&view, &proxies, request.get_ref())?))
     }
 
     async fn list_clients(

@@ -121,6 +121,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         connectivity: Default::default(),
         abandoned_copy: None,
         unlogged_tables: Vec::new(),
+        load: None,
         backups: None,
         service: Default::default(),
         slots: Vec::new(),

@@ -143,6 +143,15 @@ pub struct PrimaryStatus {
     pub slots: BTreeMap<String, ReplicationSlot>,
 }
 
+/// The load that clients put on a primary, for display.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientLoad {
+    /// Number of client connections, without those of the agent.
+    pub connections: u32,
+    /// The 64-bit ID after that of the last completed write transaction.
+    pub next_xid: u64,
+}
+
 /// A server's system identifier and WAL position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalPosition {

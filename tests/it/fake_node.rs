@@ -206,6 +206,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         connectivity: Default::default(),
         abandoned_copy: None,
         unlogged_tables: Vec::new(),
+        load: None,
         backups: None,
         service: Default::default(),
         slots: Vec::new(),

@@ -357,6 +357,8 @@ fn member(
         aside: report.aside.iter().map(aside).collect(),
         upstream: upstream(&report.condition),
         spec_revision: report.settings.revision,
+        postgres_version: report.about.postgresql.clone(),
+        node_version: report.about.hanode.clone(),
         pending_restart: report.settings.pending.iter().map(super::spec::pending).collect(),
         refused_spec: report.settings.refused.as_ref().map(super::spec::refused),
         ..committed

@@ -124,14 +124,17 @@ impl ProxyRegistry {
 
     /// Returns the proxies' connection pool metrics, per user and database.
     pub fn pool_metrics(&self, now: BootTime) -> Vec<Sample> {
+        let usage = self.pool_usage(now);
+        pool_metrics::samples(usage.iter().map(|(name, usage)| (name.as_str(), usage)))
+    }
+
+    /// Returns the recent usage of each pool, with the name of its proxy. It is a copy, so that a
+    /// switchover does not wait for the lock while the caller works on it.
+    pub(crate) fn pool_usage(&self, now: BootTime) -> Vec<(String, v1::PoolUsage)> {
         let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
         let usage = recent.flat_map(|r| r.usage.iter().map(|usage| (&*r.proxy.name, usage)));
-        // Copied, so that a switchover does not wait for the lock while samples are built.
-        let usage = usage.take(METRIC_ENTRIES_MAX).map(|(name, u)| (name.to_owned(), u.clone()));
-        let usage: Vec<_> = usage.collect();
-        drop(all);
-        pool_metrics::samples(usage.iter().map(|(name, usage)| (name.as_str(), usage)))
+        usage.take(METRIC_ENTRIES_MAX).map(|(name, u)| (name.to_owned(), u.clone())).collect()
     }
 
     /// Returns the proxy processes that have recently reported on a cluster.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_types::disk_space::{Disks, SetAsideDir};
+use quorate_types::pg_status::ClientLoad;
 use quorate_types::{
     BootTime, Epoch, GuardId, Lsn, MemberName, OpenTransaction, SystemId, WallMillis,
 };
@@ -137,6 +138,9 @@ pub struct MemberReport {
     /// On a primary: the oldest long-running client transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<OpenTransaction>,
+    /// On a primary: its connections and transactions. Informational only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<ClientLoad>,
     /// Network paths that the member has tested, if it is a standby.
     #[serde(default, skip_serializing_if = "Connectivity::is_default")]
     pub connectivity: Connectivity,

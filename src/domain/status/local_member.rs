@@ -1,6 +1,7 @@
 //! Snapshot of a member on the local node, as its agent sees it. It is only displayed by that node
 //! and never sent; other nodes receive a [`MemberReport`].
 
+use quorate_types::pg_status::ClientLoad;
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
 
 use crate::protocol::lease::HolderLease;
@@ -54,6 +55,8 @@ pub struct ServerDetails {
     pub streams: Vec<ReplicationConnection>,
     /// On a primary: the oldest client transaction.
     pub oldest: Option<OpenTransaction>,
+    /// On a primary: its connections and transactions.
+    pub load: Option<ClientLoad>,
 }
 
 /// A replication connection, as shown in `pg_stat_replication`.

@@ -12,7 +12,7 @@ use quorate_domain::status::local_member::{ReplicationConnection, ServerDetails}
 use quorate_postgres::config::standby_names::{self, StandbyNames};
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_postgres::sql::status::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_postgres::sql::status::{ClientLoad, PrimaryStatus, StandbyStatus, Walsender};
 use quorate_types::lock::MutexExt;
 use quorate_types::{MemberName, OpenTransaction};
 
@@ -121,15 +121,15 @@ fn is_starting(error: &connection::Error, last: LastObservation) -> bool {
 }
 
 enum RoleStatus {
-    /// Status of a primary, with its oldest client transaction.
-    Primary(PrimaryStatus, Option<OpenTransaction>),
+    /// Status of a primary, with its client load and its oldest client transaction.
+    Primary(PrimaryStatus, (ClientLoad, Option<OpenTransaction>)),
     Standby(StandbyStatus),
 }
 
 impl RoleStatus {
     /// Extracts the PostgreSQL status details that are used only for display.
     fn server(&self) -> ServerDetails {
-        let (status, oldest) = match self {
+        let (status, (load, oldest)) = match self {
             Self::Standby(status) => {
                 return ServerDetails {
                     started_us: status.postmaster_start_us,
@@ -139,7 +139,7 @@ impl RoleStatus {
                     ..ServerDetails::default()
                 };
             }
-            Self::Primary(status, oldest) => (status, oldest.clone()),
+            Self::Primary(status, clients) => (status, clients.clone()),
         };
         let stream = |w: &Walsender| ReplicationConnection {
             name: w.application_name.clone(),
@@ -153,6 +153,7 @@ impl RoleStatus {
             started_us: status.postmaster_start_us,
             streams,
             oldest,
+            load: Some(load),
             ..ServerDetails::default()
         }
     }
@@ -167,14 +168,14 @@ async fn query_status(
     if primary {
         let status = session.primary_status().await?;
         if !status.in_recovery {
-            return Ok(RoleStatus::Primary(status, session.oldest_transaction().await?));
+            return Ok(RoleStatus::Primary(status, session.clients().await?));
         }
     }
     let status = session.standby_status().await?;
     if status.in_recovery || primary {
         return Ok(RoleStatus::Standby(status));
     }
-    Ok(RoleStatus::Primary(session.primary_status().await?, session.oldest_transaction().await?))
+    Ok(RoleStatus::Primary(session.primary_status().await?, session.clients().await?))
 }
 
 /// Builds a primary's status. Standbys are identified by the slots that they hold, because

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use crate::sql::connection::{Error, PreparedQuery, Row};
-pub use quorate_types::pg_status::{PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender};
+pub use quorate_types::pg_status::{
+    ClientLoad, PrimaryStatus, ReplicationSlot, StandbyStatus, Walsender,
+};
 use quorate_types::{Lsn, OpenTransaction, Timeline, WallMillis};
 
 use crate::sql::session::{SqlSession, single_row};
@@ -110,14 +112,20 @@ FROM pg_get_replication_slots() ORDER BY slot_name",
     ),
 ]);
 
-const OLDEST_TRANSACTION_QUERY: PreparedQuery = PreparedQuery(&[(
-    "oldest",
+/// Transactions are counted by their IDs. `pg_stat_database` would count the agent's own queries,
+/// and before PostgreSQL 15 reading it can wait seconds for the statistics collector.
+const CLIENTS_QUERY: PreparedQuery = PreparedQuery(&[(
+    "clients",
     "\
-SELECT pg_get_userbyid(usesysid)::text AS usename, application_name,
- host(client_addr) AS client, (extract(epoch FROM xact_start) * 1000)::bigint AS began_ms
-FROM pg_stat_get_activity(NULL)
-WHERE NOT pg_is_in_recovery() AND backend_type = 'client backend' AND application_name <> 'quorate'
- AND xact_start < clock_timestamp() - interval '1 second' ORDER BY xact_start LIMIT 1",
+WITH c AS (SELECT usesysid, application_name, client_addr, xact_start
+ FROM pg_stat_get_activity(NULL)
+ WHERE NOT pg_is_in_recovery() AND backend_type = 'client backend' AND application_name <> 'quorate')
+SELECT n.connections, pg_snapshot_xmax(pg_current_snapshot()) AS next_xid,
+ pg_get_userbyid(o.usesysid)::text AS usename, o.application_name, host(o.client_addr) AS client,
+ (extract(epoch FROM o.xact_start) * 1000)::bigint AS began_ms
+FROM (SELECT count(*) AS connections FROM c) n
+LEFT JOIN (SELECT * FROM c WHERE xact_start < clock_timestamp() - interval '1 second'
+ ORDER BY xact_start LIMIT 1) o ON true",
 )]);
 
 impl SqlSession {
@@ -201,13 +209,14 @@ impl SqlSession {
         })
     }
 
-    /// Returns the oldest client transaction that has been open for at least one second.
-    pub async fn oldest_transaction(&mut self) -> Result<Option<OpenTransaction>, Error> {
-        self.query_prepared(&OLDEST_TRANSACTION_QUERY)
-            .await?
-            .first()
-            .map(parse_transaction)
-            .transpose()
+    /// Returns a primary's client load, and its oldest client transaction that has been open for at
+    /// least one second.
+    pub async fn clients(&mut self) -> Result<(ClientLoad, Option<OpenTransaction>), Error> {
+        let row = single_row(self.query_prepared(&CLIENTS_QUERY).await?)?;
+        let load =
+            ClientLoad { connections: row.parse("connections")?, next_xid: row.parse("next_xid")? };
+        let oldest = row.optional("began_ms")?.map(|_| parse_transaction(&row)).transpose()?;
+        Ok((load, oldest))
     }
 
     /// Lists the replication slots for comparison between members.

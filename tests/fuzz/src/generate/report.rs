@@ -75,6 +75,7 @@ pub fn report(
         connectivity: Default::default(),
         abandoned_copy: None,
         unlogged_tables: Vec::new(),
+        load: None,
         backups: None,
         service: Default::default(),
         slots: Vec::new(),
