@@ -35,29 +35,41 @@ pub(crate) const HEALTH_CHECKS: &[(&[&str], HealthCheck, &str)] = &[
     (
         &["/primary", "/", "/leader", "/read-write", "/master"],
         HealthCheck::Primary,
-        "it is the primary and takes writes",
+        "the member is the primary and accepts writes",
     ),
-    (&["/replica"], HealthCheck::Replica, "it is a standby that serves reads"),
-    (&["/read-only"], HealthCheck::ReadOnly, "either of the two"),
-    (&["/sync", "/synchronous"], HealthCheck::Sync, "it is a synchronous standby by priority"),
+    (&["/replica"], HealthCheck::Replica, "the member is a standby that serves reads"),
+    (
+        &["/read-only"],
+        HealthCheck::ReadOnly,
+        "the member is the primary, or a standby that serves reads",
+    ),
+    (
+        &["/sync", "/synchronous"],
+        HealthCheck::Sync,
+        "the member is a priority-based synchronous standby",
+    ),
     (
         &["/read-only-sync", "/read-only-synchronous"],
         HealthCheck::ReadOnlySync,
-        "it is the primary or such a standby",
+        "the member is the primary or a priority-based synchronous standby",
     ),
-    (&["/quorum"], HealthCheck::Quorum, "it is a standby of which a quorum confirms commits"),
-    (&["/read-only-quorum"], HealthCheck::ReadOnlyQuorum, "it is the primary or such a standby"),
-    (&["/async", "/asynchronous"], HealthCheck::Async, "it is a standby that no commit waits for"),
-    (&["/health"], HealthCheck::Health, "its PostgreSQL runs and answers"),
+    (&["/quorum"], HealthCheck::Quorum, "the member is a quorum-based synchronous standby"),
+    (
+        &["/read-only-quorum"],
+        HealthCheck::ReadOnlyQuorum,
+        "the member is the primary or a quorum-based synchronous standby",
+    ),
+    (&["/async", "/asynchronous"], HealthCheck::Async, "the member is an asynchronous standby"),
+    (&["/health"], HealthCheck::Health, "PostgreSQL is running and responds"),
     (
         &["/readiness"],
         HealthCheck::Readiness,
-        "it is the primary, or a standby that streams without lag",
+        "the member is the primary, or a streaming standby within the lag limit",
     ),
     (
         &["/standby-leader", "/standby_leader"],
         HealthCheck::StandbyLeader,
-        "it is a member of a standby cluster and serves reads",
+        "the member belongs to a standby cluster and serves reads",
     ),
 ];
 
@@ -130,7 +142,7 @@ fn is_standby_ready(
     let lag = match request.parameter("mode").as_deref() {
         None | Some("apply") => replayed,
         Some("write") => received,
-        Some(other) => return Err(format!("mode is {other:?}: write apply or write")),
+        Some(other) => return Err(format!("invalid mode {other:?}: expected apply or write")),
     };
     let spec = snapshot.clusters.get(&local.cluster).and_then(|c| c.state.spec.max_lag_bytes);
     let receives = patroni::standby_cluster_replay(local)
@@ -164,7 +176,8 @@ fn parse_byte_size(text: &str) -> Result<u64, String> {
     match (number, factor.and_then(|power| u32::try_from(power).ok())) {
         (Ok(number), Some(power)) => Ok(number.saturating_mul(1024u64.pow(power))),
         _ => Err(format!(
-            "lag is {text:?}: write a number of bytes, or one with B, kB, MB, GB or TB, such as 100MB"
+            "invalid lag {text:?}: expected a number with an optional unit (B, kB, MB, GB or TB), \
+             such as 100MB"
         )),
     }
 }
@@ -283,7 +296,7 @@ mod tests {
         for query in ["lag=100mb", "lag=", "lag=-1", "lag=1.5MB", "mode=x"] {
             let request = HttpRequest { query, ..HttpRequest::default() };
             let refused = HealthCheck::Readiness.passes(&request, &snapshot, &snapshot.members[0]);
-            assert!(refused.unwrap_err().contains("write"), "{query}");
+            assert!(refused.unwrap_err().contains("expected"), "{query}");
         }
     }
 

@@ -87,14 +87,13 @@ impl HttpRequest<'_> {
             || names.iter().any(|name| name.eq_ignore_ascii_case(host));
         if !known {
             let text = format!(
-                "this node does not know itself as {host:?}: ask by its address, or add the name to names \
-                 under [http]"
+                "unknown host name {host:?}: add it to names in [http], or use the node's IP address"
             );
             return Some((421, text));
         }
         let origin = self.origin.and_then(|origin| origin.split_once("://")).map(|(_, at)| at);
         let foreign = origin.is_some_and(|at| !host_of(at).eq_ignore_ascii_case(host));
-        let text = "pages of other sites may not read this: open the address of this node itself";
+        let text = "cross-origin requests are not allowed: open this node's address directly";
         (foreign || self.origin == Some("null")).then(|| (403, text.to_owned()))
     }
 }

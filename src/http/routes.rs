@@ -90,7 +90,7 @@ pub fn handle_request(
             let age = snapshot.now.since(snapshot.refreshed_at).as_millis();
             let (status, text) = match age < LIVENESS_TIMEOUT_MS {
                 true => (200, "hanode is alive".to_owned()),
-                false => (503, format!("hanode has not looked at anything for {age} ms")),
+                false => (503, format!("hanode has not refreshed its state for {age} ms")),
             };
             return HttpResponse::text(status, text);
         }
@@ -103,7 +103,7 @@ pub fn handle_request(
             paths.chain(JSON_ENDPOINTS).chain(&["/liveness", "/metrics"]).copied().collect();
         return HttpResponse::text(
             404,
-            format!("there is no {path}; there are {}", paths.join(" ")),
+            format!("path {path} not found; valid paths: {}", paths.join(" ")),
         );
     }
     let local = match port_member(port, snapshot) {
@@ -134,17 +134,20 @@ fn port_member<'a>(
 ) -> Result<&'a LocalMember, HttpResponse> {
     let Some((cluster, name)) = &port.member else {
         return Err(match port.member_ports.is_empty() {
-            true => {
-                HttpResponse::text(503, "this node has no member: it votes, and runs no PostgreSQL")
-            }
+            true => HttpResponse::text(
+                503,
+                "this node has no member: it runs only a controller, not PostgreSQL",
+            ),
             false => {
-                let text = "this node has several members, each with a port of its own";
+                let text = "this node has several members; use the HTTP port of one of them";
                 HttpResponse::text(409, format!("{text}: {}", port.member_ports.join("; ")))
             }
         });
     };
     let local = snapshot.member(cluster, name);
-    local.ok_or_else(|| HttpResponse::text(503, format!("member {name} is not looked at yet")))
+    local.ok_or_else(|| {
+        HttpResponse::text(503, format!("the status of member {name} is not known yet"))
+    })
 }
 
 fn json_endpoint(
@@ -164,14 +167,17 @@ fn json_endpoint(
     }
     if !may_read {
         let text =
-            "the control API is closed: use hactl with a token, or set open = true under [http]";
+            "the API requires a token: use hactl with an API token, or set open = true in [http]";
         return HttpResponse::text(403, text);
     }
     // An empty list would read as a cluster without members or failovers.
     if !snapshot.clusters.contains_key(&local.cluster)
         && crate::patroni::standby_cluster_replay(local).is_none()
     {
-        return HttpResponse::text(502, "no controller has sent the state of the cluster yet");
+        return HttpResponse::text(
+            502,
+            "the cluster state has not been received from a controller yet",
+        );
     }
     match path {
         "/cluster" => {
@@ -180,7 +186,10 @@ fn json_endpoint(
         "/history" => HttpResponse::json(200, &patroni_json::history_json(snapshot, local)),
         _ => match patroni_json::config_json(snapshot, local) {
             Some(config) => HttpResponse::json(200, &config),
-            None => HttpResponse::text(502, "no controller has told what the cluster is to be yet"),
+            None => HttpResponse::text(
+                502,
+                "the cluster configuration has not been received from a controller yet",
+            ),
         },
     }
 }
@@ -188,8 +197,8 @@ fn json_endpoint(
 fn reject_write(path: &str) -> HttpResponse {
     let command = WRITE_ENDPOINTS.iter().find(|(change, _)| *change == path);
     let text = match command {
-        Some((_, command)) => format!("nothing is changed over HTTP: run `{command}`"),
-        None => "nothing is changed over HTTP: see `hactl --help`".to_owned(),
+        Some((_, command)) => format!("changes are not supported over HTTP: run `{command}`"),
+        None => "changes are not supported over HTTP: see `hactl --help`".to_owned(),
     };
     HttpResponse::text(501, text)
 }

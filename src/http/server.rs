@@ -65,7 +65,7 @@ pub async fn serve<S>(
         let Some(connection) = connection else { return };
         let Ok((caller, connection)) = connection else { continue };
         let Some(permit) = limiter.try_acquire(caller.address.map(|address| address.ip())) else {
-            debug!("a connection of HTTP is closed at once: there are too many");
+            debug!("HTTP connection rejected: too many connections");
             continue;
         };
         let handlers = handlers.clone();
@@ -146,7 +146,7 @@ where
     };
     if let Err(error) = result {
         // Load balancers often end a health check with a TCP reset.
-        debug!(%error, "a connection of HTTP has ended");
+        debug!(%error, "HTTP connection closed with an error");
     }
 }
 

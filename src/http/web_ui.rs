@@ -63,12 +63,14 @@ pub trait WebUiBackend: Send + Sync + 'static {
     fn is_local_address(&self, address: IpAddr) -> bool;
     /// Returns the node's name and software version.
     fn node_info(&self) -> (String, &'static str);
+    /// Returns a cluster's graph samples, pools and recent events, as JSON.
+    fn cluster_details(&self, cluster: String) -> ActionFuture;
     /// Performs a web UI action, such as a switchover, on behalf of the API token's holder. A dry
     /// run only validates it.
     fn perform_action(&self, action: UiAction, token: String, caller: HttpCaller) -> ActionFuture;
 }
 
-/// The future result of a web UI action, such as a switchover.
+/// The future result of a web UI request, such as a switchover.
 pub type ActionFuture = Pin<Box<dyn Future<Output = Result<Value, WebUiError>> + Send>>;
 
 /// An error response of the web UI.
@@ -138,6 +140,10 @@ impl WebUi {
             ("GET" | "HEAD", "/page/stream") => auth
                 .authorize_read()
                 .and_then(|principal| self.event_stream(principal.as_ref(), caller, time_left)),
+            ("GET" | "HEAD", "/page/details") => match auth.authorize_read() {
+                Ok(_) => self.cluster_details(request_info.parameter("cluster")).await,
+                Err(error) => Err(error),
+            },
             ("GET" | "HEAD", "/page/who") => auth.authenticate().map(|(name, role)| {
                 json_response(200, &json!({ "name": name, "role": role.as_str() }))
             }),
@@ -152,18 +158,18 @@ impl WebUi {
                 let missing = || {
                     WebUiError::new(
                         404,
-                        format!("there is no {path}"),
-                        format!("the page is at {BASE_PATH}"),
+                        format!("path {path} not found"),
+                        format!("the web UI is at {BASE_PATH}"),
                     )
                 };
                 auth.check_host_and_origin().and_then(|()| file.ok_or_else(missing))
             }
             (method, path) => {
-                let message = format!("{path} does not take {method}");
+                let message = format!("method {method} is not allowed for {path}");
                 Err(WebUiError::new(
                     405,
                     message,
-                    "the page is to be read, and acts by POST /page/act",
+                    "use GET to read, and POST /page/act for actions",
                 ))
             }
         };
@@ -194,8 +200,9 @@ impl WebUi {
         time_left: std::time::Duration,
     ) -> Result<Response<Body>, WebUiError> {
         let permit = self.stream_permits.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("this node shows {PAGES_MAX} pages already");
-            WebUiError::new(503, message, "open the page of another node")
+            let message =
+                format!("too many web UI sessions on this node (the limit is {PAGES_MAX})");
+            WebUiError::new(503, message, "open the web UI of another node")
         })?;
         let (node, version) = self.backend.node_info();
         let hello = json!({
@@ -215,6 +222,12 @@ impl WebUi {
         Ok(response)
     }
 
+    async fn cluster_details(&self, cluster: Option<String>) -> Result<Response<Body>, WebUiError> {
+        let missing =
+            || WebUiError::new(400, "no cluster specified", "add ?cluster=NAME to the URL");
+        Ok(json_response(200, &self.backend.cluster_details(cluster.ok_or_else(missing)?).await?))
+    }
+
     async fn handle_action(
         &self,
         body: Incoming,
@@ -223,7 +236,7 @@ impl WebUi {
     ) -> Result<Response<Body>, WebUiError> {
         let body = Limited::new(body, ACTION_BYTES_MAX).collect().await.map_err(|_| {
             let message =
-                format!("the request is longer than {ACTION_BYTES_MAX} bytes, or was cut off");
+                format!("request body is incomplete or larger than {ACTION_BYTES_MAX} bytes");
             WebUiError::new(413, message, "")
         })?;
         let action = UiAction::parse(&body.to_bytes())?;

@@ -1,6 +1,7 @@
 //! Starts the node's HTTP listeners, and builds the snapshots that health checks and metrics are
 //! served from.
 
+mod activity;
 pub mod web_ui;
 
 use std::collections::BTreeMap;
@@ -92,7 +93,7 @@ pub(super) fn start(
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {
-                return error!(%error, "could not start the HTTP server; health checks and metrics are unavailable");
+                return error!(%error, "could not start the HTTP server for health checks and metrics");
             }
         };
         for endpoint in endpoints {
@@ -102,7 +103,7 @@ pub(super) fn start(
         runtime.block_on(std::future::pending::<()>());
     };
     if let Err(error) = std::thread::Builder::new().name("http".to_owned()).spawn(serve) {
-        error!(%error, "could not start the HTTP server; health checks and metrics are unavailable");
+        error!(%error, "could not start the HTTP server for health checks and metrics");
     }
 }
 
@@ -130,7 +131,10 @@ fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
             several => {
                 let describe = |m: &quorate_config::MemberConfig| match m.http_listen {
                     Some(listen) => format!("{}/{} at {listen}", m.cluster, m.name),
-                    None => format!("{}/{} (no http_listen in its [[member]])", m.cluster, m.name),
+                    None => format!(
+                        "{}/{}, whose [[member]] section has no http_listen",
+                        m.cluster, m.name
+                    ),
                 };
                 (None, several.iter().map(describe).collect())
             }
@@ -178,8 +182,11 @@ async fn serve(
         }
     };
     alarms.set_about(AlarmCode::PortTaken, &address, None);
-    info!(address, "serving health checks and metrics");
+    info!(address, "serving health checks and metrics over HTTP");
     let (port, failovers) = (endpoint.port, FailoverCounter::default());
+    if port.is_node_port {
+        tokio::spawn(web_ui_backend.clone().record_activity());
+    }
     let web_ui = port.is_node_port.then(|| WebUi::new(Arc::new(web_ui_backend), port.clone()));
     let handler = move |request: &quorate_http::HttpRequest| {
         let (view, now) = (view.get(), clock.now());
@@ -208,7 +215,7 @@ async fn bind_with_retry(endpoint: &ListenerConfig, alarms: &NodeAlarms) -> List
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut warned, true) {
-                    warn!(%error, "could not open the port for health checks and metrics; retrying");
+                    warn!(%error, "could not open the HTTP port for health checks and metrics; retrying");
                 }
                 let text =
                     format!("{error}; health checks and metrics are unavailable on this port");

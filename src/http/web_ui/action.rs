@@ -45,35 +45,33 @@ impl UiAction {
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, WebUiError> {
         let bad = |message: String| {
             let form = r#"{"act":"switchover","cluster":"main","member":"b","epoch":3,"dry_run":true,"id":"1"}"#;
-            WebUiError::new(400, message, format!("the form is {form}"))
+            WebUiError::new(400, message, format!("a valid request looks like {form}"))
         };
         let value: Value =
-            serde_json::from_slice(bytes).map_err(|e| bad(format!("no JSON: {e}")))?;
+            serde_json::from_slice(bytes).map_err(|e| bad(format!("invalid JSON: {e}")))?;
         let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let number = |name: &str| value[name].as_u64().unwrap_or(0);
         let member = text("member");
         let kind = match text("act").as_str() {
             "switchover" => ActionKind::Switchover { member },
             "restart" if member.is_empty() => {
-                return Err(bad("a restart needs the name of a member".to_owned()));
+                return Err(bad("a restart requires a member name".to_owned()));
             }
             "restart" => ActionKind::Restart { member },
             "pause" if number("minutes") > PAUSE_MINUTES_MAX => {
-                return Err(bad(format!(
-                    "minutes: at most {PAUSE_MINUTES_MAX} are allowed, a week"
-                )));
+                return Err(bad(format!("minutes must not exceed {PAUSE_MINUTES_MAX} (one week)")));
             }
             "pause" => ActionKind::Pause { minutes: number("minutes") },
             "resume" => ActionKind::Resume,
             other => {
                 return Err(bad(format!(
-                    "act: {other:?} is none of switchover, restart, pause, resume"
+                    "invalid act {other:?}: expected switchover, restart, pause or resume"
                 )));
             }
         };
         let epoch = number("epoch");
         if epoch == 0 {
-            return Err(bad("epoch: the one that the page shows is wanted".to_owned()));
+            return Err(bad("epoch is required: send the cluster's current timeline".to_owned()));
         }
         let dry_run = value["dry_run"].as_bool().unwrap_or(true);
         Ok(Self { kind, cluster: text("cluster"), epoch, dry_run, id: text("id") })

@@ -58,14 +58,18 @@ impl WebUiAuth<'_> {
         let Some(header) = self.request.authorization else { return Ok(None) };
         let token = header.strip_prefix("Bearer ").map(str::trim).filter(|token| !token.is_empty());
         let token = token.ok_or_else(|| {
-            WebUiError::new(401, "no key was shown", "send `authorization: Bearer KEY`")
+            WebUiError::new(
+                401,
+                "no API token in the Authorization header",
+                "send `Authorization: Bearer TOKEN`",
+            )
         })?;
         if !is_private(self.backend, self.caller) {
-            let hint = "ask over HTTPS, or on the machine of the node; and replace this key, since \
-                        everybody on the way could read it: `hactl access remove`, `hactl access add`";
+            let hint = "use HTTPS or connect from the node itself, and replace this token, because it \
+                        was sent in clear text: run `hactl access remove`, then `hactl access add`";
             return Err(WebUiError::new(
                 403,
-                "a key is taken over encrypted connections only",
+                "API tokens are accepted only over encrypted connections",
                 hint,
             ));
         }
@@ -75,13 +79,14 @@ impl WebUiAuth<'_> {
     /// Returns the name and role of the token's holder.
     pub(super) fn authenticate(&self) -> Result<(String, Role), WebUiError> {
         self.check_host_and_origin()?;
-        let hint = "sign in with a key of `hactl access add NAME --role operator`";
+        let hint =
+            "sign in with an API token; create one with `hactl access add NAME --role operator`";
         match self.bearer_token()? {
             Some(token) => self
                 .backend
                 .authenticate(token)
                 .map_err(|message| WebUiError::new(401, message, hint)),
-            None => Err(WebUiError::new(401, "this takes a key", hint)),
+            None => Err(WebUiError::new(401, "an API token is required", hint)),
         }
     }
 
@@ -104,9 +109,12 @@ impl WebUiAuth<'_> {
             at.eq_ignore_ascii_case(host) && !host_of(host).is_empty()
         });
         if !same_origin {
-            let hint =
-                "open the page of this node itself; programs use `hactl`, or the API over gRPC";
-            return Err(WebUiError::new(403, "only the page of this node acts here", hint));
+            let hint = "open the web UI of this node; in scripts, use `hactl` or the gRPC API";
+            return Err(WebUiError::new(
+                403,
+                "actions are accepted only from this node's own web UI",
+                hint,
+            ));
         }
         Ok(self.bearer_token()?.unwrap_or_default().to_owned())
     }

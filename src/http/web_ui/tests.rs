@@ -29,7 +29,7 @@ impl WebUiBackend for MockBackend {
     fn authenticate(&self, key: &str) -> Result<(String, Role), String> {
         match key {
             "op" => Ok(("ann".to_owned(), Role::Operator)),
-            _ => Err("this key opens nothing".to_owned()),
+            _ => Err("invalid API token".to_owned()),
         }
     }
     fn is_local_address(&self, address: IpAddr) -> bool {
@@ -37,6 +37,9 @@ impl WebUiBackend for MockBackend {
     }
     fn node_info(&self) -> (String, &'static str) {
         ("n1".to_owned(), "1.0.0")
+    }
+    fn cluster_details(&self, cluster: String) -> ActionFuture {
+        Box::pin(async move { Ok(json!({ "of": cluster })) })
     }
     fn perform_action(&self, act: UiAction, _: String, _: HttpCaller) -> ActionFuture {
         self.done.lock().unwrap().push(act);
@@ -127,10 +130,7 @@ async fn root_serves_web_ui_to_browsers_and_health_check_to_others() {
         "{browser}"
     );
     let named = client.send("GET /", &["Accept: text/html", "Host: pg1.example.org"], "").await;
-    assert!(
-        named.starts_with("HTTP/1.1 503") && named.contains("add the name to names"),
-        "{named}"
-    );
+    assert!(named.starts_with("HTTP/1.1 503") && named.contains("add it to names"), "{named}");
     for checker in [&[][..], &["Accept: */*"], &["Accept: application/json"]] {
         assert!(client.send("GET /", checker, "").await.ends_with("as ever"));
     }
@@ -142,9 +142,22 @@ async fn closed_api_requires_a_token() {
     assert_eq!(closed.status("GET /page", &[], "").await, "200");
     assert_eq!(closed.status("GET /page/stream", &[], "").await, "401");
     let wrong = closed.send("GET /page/who", &["Authorization: Bearer no"], "").await;
-    assert!(wrong.starts_with("HTTP/1.1 401") && wrong.contains("opens nothing"), "{wrong}");
+    assert!(wrong.starts_with("HTTP/1.1 401") && wrong.contains("invalid API token"), "{wrong}");
     let who = closed.send("GET /page/who", &[TOKEN_HEADER], "").await;
     assert!(who.ends_with(r#"{"name":"ann","role":"operator"}"#), "{who}");
+}
+
+#[tokio::test]
+async fn details_follow_the_access_rules_of_the_stream() {
+    let line = "GET /page/details?cluster=main";
+    let open = TestClient::default();
+    assert!(open.send(line, &[], "").await.ends_with(r#"{"of":"main"}"#));
+    assert_eq!(open.status("GET /page/details", &[], "").await, "400");
+    assert_eq!(open.status(line, &["Origin: https://evil.example"], "").await, "403");
+    assert_eq!(open.status(line, &["Host: evil.example"], "").await, "421");
+    let closed = TestClient { closed: true, ..TestClient::default() };
+    assert_eq!(closed.status(line, &[], "").await, "401");
+    assert_eq!(closed.status(line, &[TOKEN_HEADER], "").await, "200");
 }
 
 #[tokio::test]
@@ -152,7 +165,7 @@ async fn token_is_accepted_only_on_private_connections() {
     let plain = |from| TestClient { encrypted: false, from, ..TestClient::default() };
     let response = plain([10, 9, 9, 9]).send("GET /page/who", &[TOKEN_HEADER], "").await;
     assert!(
-        response.starts_with("HTTP/1.1 403") && response.contains("replace this key"),
+        response.starts_with("HTTP/1.1 403") && response.contains("replace this token"),
         "{response}"
     );
     for here in [[127, 0, 0, 1], [10, 0, 0, 1]] {
@@ -204,12 +217,12 @@ async fn cors_allows_only_other_nodes() {
 #[test]
 fn invalid_action_is_rejected_with_a_hint() {
     for (body, expected) in [
-        ("", "no JSON"),
-        ("[]", "is none of switchover"),
-        (r#"{"act":"drop"}"#, "is none of switchover"),
+        ("", "invalid JSON"),
+        ("[]", "expected switchover"),
+        (r#"{"act":"drop"}"#, "expected switchover"),
         (r#"{"act":"switchover","cluster":"main"}"#, "epoch"),
-        (r#"{"act":"restart","cluster":"main","epoch":3}"#, "name of a member"),
-        (r#"{"act":"pause","cluster":"main","epoch":3,"minutes":99999999}"#, "a week"),
+        (r#"{"act":"restart","cluster":"main","epoch":3}"#, "member name"),
+        (r#"{"act":"pause","cluster":"main","epoch":3,"minutes":99999999}"#, "one week"),
     ] {
         let refused = UiAction::parse(body.as_bytes()).unwrap_err();
         assert!(refused.status == 400 && refused.message.contains(expected), "{body}: {refused:?}");

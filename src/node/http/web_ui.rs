@@ -1,8 +1,8 @@
 //! Backend of the web UI: streams the cluster status and forwards operator actions to the API.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::{InProcessClient, convert};
@@ -12,11 +12,14 @@ use quorate_http::HttpCaller;
 use quorate_http::web_ui::{ActionFuture, ActionKind, UiAction, WebUiBackend, WebUiError};
 use quorate_pb::{details, v1};
 use quorate_types::ClusterName;
+use quorate_types::lock::MutexExt as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
+
+use super::activity::{ActivityHistory, ClusterHistory, SAMPLE_INTERVAL};
 
 /// The status is resent at this interval even without changes, in milliseconds, so that the UI can
 /// flag stale data.
@@ -33,6 +36,10 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of other nodes' hosts that the web UI is given to reconnect to if this node
 /// fails.
 const HOSTS_MAX: usize = 50;
+/// Timeout for reading the activity or the events from the Raft leader.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of recent events that the web UI shows.
+const EVENTS_MAX: u32 = 100;
 
 /// Backend for all web UI sessions of a node. They share one status stream from the leader, which
 /// runs only while there are subscribers.
@@ -44,6 +51,7 @@ pub struct NodeWebUi {
     public_reads: bool,
     states: watch::Sender<Arc<str>>,
     is_watching: Arc<AtomicBool>,
+    activity: Arc<Mutex<ActivityHistory>>,
 }
 
 /// The cluster status sent to the web UI, as the JSON payload of the server-sent event `state`.
@@ -51,6 +59,15 @@ pub struct NodeWebUi {
 struct UiState {
     status: v1::Status,
     hosts: Vec<String>,
+}
+
+/// What the web UI shows of the selected cluster in addition to its status.
+#[derive(Serialize)]
+struct UiDetails {
+    #[serde(flatten)]
+    history: ClusterHistory,
+    /// The most recent events, oldest first. `None` if they could not be read.
+    events: Option<Vec<v1::Event>>,
 }
 
 impl NodeWebUi {
@@ -62,7 +79,52 @@ impl NodeWebUi {
         public_reads: bool,
     ) -> Self {
         let (states, is_watching) = (watch::Sender::default(), Arc::default());
-        Self { api, view, public_reads, states, is_watching }
+        Self { api, view, public_reads, states, is_watching, activity: Arc::default() }
+    }
+
+    /// Samples the clusters' activity until the process exits, so that the graphs are already
+    /// filled when the web UI is opened.
+    pub async fn record_activity(self) {
+        loop {
+            if let Some(response) = self.fetch_activity().await {
+                self.activity.lock_unpoisoned().record(response);
+            }
+            sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Reads the current activity from the Raft leader. A failure only leaves a gap in the graphs.
+    async fn fetch_activity(&self) -> Option<v1::GetActivityResponse> {
+        // A node without a controller knows, and asks for, only its own clusters. The cost thus
+        // grows with the number of members, not with nodes times clusters.
+        let clusters: Vec<String> =
+            self.view.get().state.clusters.keys().map(ToString::to_string).collect();
+        if clusters.is_empty() {
+            return None;
+        }
+        let request = v1::GetActivityRequest { clusters };
+        let response = self
+            .api
+            .at_leader(request, |mut api, request| async move { api.get_activity(request).await });
+        Some(timeout(READ_TIMEOUT, response).await.ok()?.ok()?.into_inner())
+    }
+
+    /// Reads a cluster's recent events. A controller has them even without a Raft leader; other
+    /// nodes must ask the leader.
+    async fn fetch_events(&self, cluster: String) -> Option<Vec<v1::Event>> {
+        let linearizable = self.view.get().node_id == 0;
+        let request =
+            v1::HistoryRequest { cluster, after_event: 0, limit: EVENTS_MAX, linearizable };
+        let response = self
+            .api
+            .at_leader(request, |mut api, request| async move { api.history(request).await });
+        Some(timeout(READ_TIMEOUT, response).await.ok()?.ok()?.into_inner().events)
+    }
+
+    async fn details(self, cluster: String) -> Result<Value, WebUiError> {
+        let history = self.activity.lock_unpoisoned().cluster(&cluster);
+        let details = UiDetails { history, events: self.fetch_events(cluster).await };
+        serde_json::to_value(details).map_err(|error| ui_error(500, error.to_string(), ""))
     }
 
     /// Streams the cluster status to web UI sessions until the last one disconnects.
@@ -167,7 +229,7 @@ impl NodeWebUi {
                 "cluster {} is now on timeline {epoch}, but the web UI showed timeline {}",
                 action.cluster, action.epoch
             );
-            return Err(ui_error(409, message, "review the current state, then try again"));
+            return Err(ui_error(409, message, "check the current state, then try again"));
         }
         let by = self.api.token_holder(&token).map(|(name, _)| name).unwrap_or_default();
         let api =
@@ -176,8 +238,8 @@ impl NodeWebUi {
             Ok(result) => result.map_err(|status| ui_error_from_status(&status)),
             Err(_) => {
                 let message =
-                    "timed out waiting for the Raft leader; the action may still take effect";
-                Err(ui_error(504, message, "check the cluster's events before you try again"))
+                    "the request to the Raft leader timed out; it may still be carried out";
+                Err(ui_error(504, message, "check the events before you try again"))
             }
         }
     }
@@ -317,6 +379,10 @@ impl WebUiBackend for NodeWebUi {
 
     fn node_info(&self) -> (String, &'static str) {
         (self.view.get().node.clone(), env!("CARGO_PKG_VERSION"))
+    }
+
+    fn cluster_details(&self, cluster: String) -> ActionFuture {
+        Box::pin(self.clone().details(cluster))
     }
 
     fn perform_action(&self, action: UiAction, token: String, caller: HttpCaller) -> ActionFuture {
