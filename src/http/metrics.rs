@@ -21,7 +21,7 @@ use crate::patroni::{self, PatroniRole, PatroniState, is_streaming};
 use crate::patroni_json::dcs_last_seen;
 use crate::routes::HttpPort;
 use crate::snapshot::{LeaderClusterStatus, NodeSnapshot, RaftSnapshot, SyncState};
-pub use definitions::{METRICS, Metric, MetricKind, markdown_table};
+pub use definitions::{METRICS, Metric, MetricKind};
 pub use failover_counter::FailoverCounter;
 
 /// Samples by metric name, each as (labels, value).
@@ -86,10 +86,13 @@ pub(crate) fn render(
     }
     let mut out = String::new();
     for metric in METRICS {
-        let Some(values) = samples.0.get(metric.name) else { continue };
+        let Some(values) = samples.0.get(metric.replacement.unwrap_or(metric.name)) else {
+            continue;
+        };
         let (name, kind) = (metric.name, metric.kind.as_str());
+        let (help, replacement) = (metric.help, metric.replacement.unwrap_or_default());
         // Writing to a String cannot fail.
-        let _ = writeln!(out, "# HELP {name} {}\n# TYPE {name} {kind}", metric.help);
+        let _ = writeln!(out, "# HELP {name} {help}{replacement}\n# TYPE {name} {kind}");
         for (labels, value) in values {
             let _ = match labels.is_empty() {
                 true => writeln!(out, "{name} {value}"),
@@ -233,7 +236,7 @@ fn add_all_cluster_metrics(
 ) {
     let Some(control_state) = &snapshot.control_state else { return };
     for ((cluster, reason), count) in failovers.count(control_state) {
-        samples.put("quorate_takeovers_total", &[cluster.as_str(), reason], count);
+        samples.put("quorate_failovers_total", &[cluster.as_str(), reason], count);
     }
     if !snapshot.raft.as_ref().is_some_and(|raft| raft.is_leader) {
         return;
@@ -274,9 +277,9 @@ fn add_cluster_metrics(
     }
     let Some(failover) = FailoverTiming::last(state) else { return };
     for (phase, duration) in failover.phases {
-        samples.put("quorate_takeover_seconds", &[name, phase], duration.as_secs_f64());
+        samples.put("quorate_failover_seconds", &[name, phase], duration.as_secs_f64());
     }
-    samples.put("quorate_takeover_timestamp_seconds", &labels, failover.at.0 as f64 / 1e3);
+    samples.put("quorate_failover_timestamp_seconds", &labels, failover.at.0 as f64 / 1e3);
 }
 
 fn add_backup_metrics(
@@ -294,7 +297,7 @@ fn add_backup_metrics(
         ("base_age_seconds", coverage.last_base_backup_time().map(age)),
         ("base_bytes", coverage.base.map(|base| base.bytes as f64)),
         ("verified_timestamp_seconds", coverage.verified.map(seconds)),
-        ("sites_away", Some(coverage.sites_away.into())),
+        ("repositories_unreachable", Some(coverage.sites_away.into())),
     ];
     for (name, value) in all {
         if let Some(value) = value {
@@ -374,7 +377,7 @@ mod tests {
             let value = |line: &&String| {
                 line.strip_prefix(metric.name).is_some_and(|rest| rest.starts_with(['{', ' ']))
             };
-            assert!(lines.iter().any(|line| value(&line)), "{} is never told", metric.name);
+            assert!(lines.iter().any(|line| value(&line)), "{} is never exported", metric.name);
             assert_eq!(metric.kind == MetricKind::Counter, {
                 metric.name.ends_with("_total") || metric.name.contains("_location")
             });
@@ -396,8 +399,10 @@ mod tests {
             "quorate_replication_lag_bytes{cluster=\"main\",member=\"b\"} 5242880",
             "quorate_replication_lag_seconds{cluster=\"main\",member=\"b\"} 1",
             "quorate_raft_failure_tolerance 1",
-            "quorate_standbys_streaming{cluster=\"main\"} 2",
+            "# HELP quorate_takeovers_total Deprecated alias of quorate_failovers_total",
             "quorate_takeovers_total{cluster=\"main\",reason=\"crashed\"} 0",
+            "quorate_standbys_streaming{cluster=\"main\"} 2",
+            "quorate_failovers_total{cluster=\"main\",reason=\"crashed\"} 0",
             "quorate_proxy_pool_wait_seconds_total{cluster=\"cluster\",proxy=\"proxy\",user=\"user\",database=\"database\"} 0.000001",
             "quorate_backup_behind_seconds{cluster=\"main\"} 2",
             "quorate_backup_base_age_seconds{cluster=\"main\"} 3600",

@@ -18,8 +18,8 @@ tests:
       - { series: 'quorate_write_quorum{cluster="main", instance="n1"}', values: '1x60' }
       - { series: 'quorate_write_quorum_wanted{cluster="main", instance="n1"}', values: '1x60' }
       - { series: 'quorate_replication_lag_bytes{cluster="main", member="b"}', values: '5000x60' }
-      - { series: 'quorate_takeovers_total{cluster="main", reason="switchover", instance="n1"}', values: '0x30 1x30' }
-      - { series: 'quorate_takeovers_total{cluster="main", reason="crashed", instance="n1"}', values: '0x60' }
+      - { series: 'quorate_failovers_total{cluster="main", reason="switchover", instance="n1"}', values: '0x30 1x30' }
+      - { series: 'quorate_failovers_total{cluster="main", reason="crashed", instance="n1"}', values: '0x60' }
       - { series: 'quorate_raft_has_leader{instance="n1"}', values: '1x60' }
       - { series: 'quorate_raft_term{instance="n1"}', values: '4x30 5x30' }
       - { series: 'quorate_raft_append_seconds{instance="n1"}', values: '0.002x30 0.9 0.002x30' }
@@ -52,7 +52,7 @@ tests:
       - { series: 'quorate_write_quorum{cluster="main", instance="n2"}', values: '0x60' }
       - { series: 'quorate_write_quorum_wanted{cluster="main", instance="n2"}', values: '1x60' }
       - { series: 'quorate_replication_lag_bytes{cluster="main", member="b"}', values: '200000000x60' }
-      - { series: 'quorate_takeovers_total{cluster="main", reason="crashed", instance="n1"}', values: '0+1x60' }
+      - { series: 'quorate_failovers_total{cluster="main", reason="crashed", instance="n1"}', values: '0+1x60' }
       - { series: 'quorate_raft_has_leader{instance="n1"}', values: '0x60' }
       - { series: 'quorate_raft_term{instance="n1"}', values: '4+1x60' }
       - { series: 'quorate_raft_append_seconds{instance="n1"}', values: '0.5x60' }

@@ -1,4 +1,4 @@
-//! Definitions of all Prometheus metrics, from which the table in the docs is also generated.
+//! Definitions of all Prometheus metrics, from which their reference page is also generated.
 //!
 //! The `patroni_*` metrics keep Patroni's names and meanings, so that existing dashboards and alert
 //! rules still work. Quorate's own follow Prometheus conventions: a base unit suffix, and `_total`
@@ -32,14 +32,22 @@ pub struct Metric {
     pub labels: &'static str,
     /// Text of the `# HELP` line.
     pub help: &'static str,
+    /// For an old name that is still exported, the current name of the same metric.
+    pub replacement: Option<&'static str>,
+}
+
+impl Metric {
+    const fn alias_of(self, name: &'static str) -> Self {
+        Self { replacement: Some(name), ..self }
+    }
 }
 
 const fn gauge(name: &'static str, labels: &'static str, help: &'static str) -> Metric {
-    Metric { name, kind: MetricKind::Gauge, labels, help }
+    Metric { name, kind: MetricKind::Gauge, labels, help, replacement: None }
 }
 
 const fn counter(name: &'static str, labels: &'static str, help: &'static str) -> Metric {
-    Metric { name, kind: MetricKind::Counter, labels, help }
+    Metric { name, kind: MetricKind::Counter, labels, help, replacement: None }
 }
 
 /// Patroni's labels for the cluster and the member.
@@ -48,200 +56,261 @@ const M: &str = "cluster member";
 const C: &str = "cluster";
 const X: &str = "cluster proxy";
 const U: &str = "cluster proxy user database";
+/// Start of the help text of an old name. The current name follows it.
+const DEPRECATED: &str = "Deprecated alias of ";
 
 /// All Prometheus metrics, in export order.
 pub const METRICS: &[Metric] = &[
-    gauge("patroni_version", P, "Version of Patroni whose interface this is, as a number."),
-    gauge("patroni_postgres_running", P, "1 if PostgreSQL runs and answers."),
-    gauge("patroni_postmaster_start_time", P, "Start of PostgreSQL, in seconds since 1970."),
-    gauge("patroni_primary", P, "1 on the primary that takes writes."),
-    counter("patroni_xlog_location", P, "End of the log of the primary, in bytes; 0 on a standby."),
-    gauge("patroni_standby_leader", P, "1 for a member of a standby cluster that replays."),
-    gauge("patroni_replica", P, "1 on a standby."),
-    gauge("patroni_sync_standby", P, "1 on a synchronous standby by priority."),
-    gauge("patroni_quorum_standby", P, "1 on a standby of which a quorum confirms commits."),
+    gauge(
+        "patroni_version",
+        P,
+        "Version of the Patroni interface that is implemented, as a number.",
+    ),
+    gauge("patroni_postgres_running", P, "1 if PostgreSQL is running and responds."),
+    gauge("patroni_postmaster_start_time", P, "Start time of the postmaster, as a Unix timestamp."),
+    gauge("patroni_primary", P, "1 if the member is the primary and accepts writes."),
+    counter(
+        "patroni_xlog_location",
+        P,
+        "Current WAL LSN of the primary, in bytes; 0 on a standby.",
+    ),
+    gauge("patroni_standby_leader", P, "1 if the member replays WAL in a standby cluster."),
+    gauge("patroni_replica", P, "1 if the member is a running standby."),
+    gauge("patroni_sync_standby", P, "1 if the member is a priority-based synchronous standby."),
+    gauge("patroni_quorum_standby", P, "1 if the member is a quorum-based synchronous standby."),
     counter(
         "patroni_xlog_received_location",
         P,
-        "End of the log that a standby has received, in bytes.",
+        "Last WAL LSN that the standby has received, in bytes.",
     ),
     counter(
         "patroni_xlog_replayed_location",
         P,
-        "End of the log that a standby has replayed, in bytes.",
+        "Last WAL LSN that the standby has replayed, in bytes.",
     ),
     gauge(
         "patroni_xlog_replayed_timestamp",
         P,
-        "Commit of the last transaction that a standby has replayed, in seconds since 1970.",
+        "Commit time of the last transaction that the standby has replayed, as a Unix \
+         timestamp.",
     ),
-    gauge("patroni_xlog_paused", P, "1 while replay is paused."),
-    gauge("patroni_postgres_streaming", P, "1 while a standby streams."),
+    gauge("patroni_xlog_paused", P, "1 if WAL replay is paused."),
+    gauge("patroni_postgres_streaming", P, "1 if the standby is streaming WAL."),
     gauge(
         "patroni_postgres_in_archive_recovery",
         P,
-        "1 on a standby that runs and does not stream.",
+        "1 if the standby is running but not streaming.",
     ),
-    gauge("patroni_postgres_server_version", P, "Version of PostgreSQL as a number."),
-    gauge("patroni_cluster_unlocked", P, "1 while the cluster has no active primary."),
+    gauge("patroni_postgres_server_version", P, "PostgreSQL version, as a number."),
+    gauge("patroni_cluster_unlocked", P, "1 if the cluster has no active primary."),
     gauge(
         "patroni_failsafe_mode_is_active",
         P,
-        "1 while the other members keep the primary's lease.",
+        "1 if the primary is in failsafe mode: the other members extend its lease.",
     ),
-    gauge("patroni_postgres_timeline", P, "Timeline of PostgreSQL, which is the epoch."),
+    gauge("patroni_postgres_timeline", P, "PostgreSQL timeline ID, which equals the epoch."),
     gauge(
         "patroni_dcs_last_seen",
         P,
-        "When a controller last answered the node, in seconds since 1970.",
+        "Time of the node's last response from a controller, as a Unix timestamp.",
     ),
-    gauge("patroni_pending_restart", P, "1 while settings wait for a restart."),
-    gauge("patroni_is_paused", P, "1 while nothing happens by itself."),
+    gauge("patroni_pending_restart", P, "1 if changed parameters require a restart."),
+    gauge("patroni_is_paused", P, "1 if the cluster is paused, which disables automatic failover."),
     gauge(
         "patroni_postgres_state",
         P,
-        "0 initdb, 1 initdb failed, 4 copied, 5 running, 6 starting or silent, 11 stopping, 12 stopped, \
-         14 crashed.",
+        "State of PostgreSQL: 0 initdb, 1 initdb failed, 4 cloning, 5 running, 6 starting or \
+         not responding, 11 stopping, 12 stopped, 14 crashed.",
     ),
-    gauge("patroni_failsafe_mode_enabled", P, "1 where failsafe is on."),
-    gauge("patroni_failsafe_member", P, "1 on a member that the primary would ask."),
+    gauge("patroni_failsafe_mode_enabled", P, "1 if the failsafe option is enabled."),
+    gauge(
+        "patroni_failsafe_member",
+        P,
+        "1 if the primary would ask this member to extend its lease in failsafe mode.",
+    ),
     gauge(
         "patroni_failover_priority",
         P,
-        "0 for a member that is never promoted, else one more than failover_priority.",
+        "0 if the member is never promoted, otherwise failover_priority plus 1.",
     ),
-    gauge("quorate_info", "control_plane node version", "Always 1: what runs on this node."),
+    gauge(
+        "quorate_info",
+        "control_plane node version",
+        "Always 1. The labels identify the control plane, the node and its version.",
+    ),
     gauge(
         "quorate_lease_remaining_seconds",
         M,
-        "For how long the primary may write without a renewal.",
+        "Time for which the primary may accept writes without another lease renewal.",
     ),
     gauge(
         "quorate_replication_lag_bytes",
         M,
-        "Log of the primary that a standby has not replayed.",
+        "Replay lag: amount of the primary's WAL that the standby has not replayed.",
     ),
     gauge(
         "quorate_replication_lag_seconds",
         M,
-        "Age of the last replayed transaction of a standby that lacks log; 0 where it lacks none.",
+        "Replay lag: age of the last transaction that the standby has replayed, or 0 if it has \
+         caught up.",
     ),
     gauge(
         "quorate_disk_free_bytes",
         "cluster member volume",
-        "Room for PostgreSQL: volume is data, or wal where that is apart.",
+        "Free disk space. The volume is data, or wal if WAL is on a separate file system.",
     ),
-    gauge("quorate_disk_size_bytes", "cluster member volume", "Size of that file system."),
+    gauge(
+        "quorate_disk_size_bytes",
+        "cluster member volume",
+        "Total size of the volume's file system.",
+    ),
     gauge(
         "quorate_slot_survives_failover",
         "cluster member slot",
-        "Replication slots of clients on the primary: 1 if standbys have a copy.",
+        "1 if a client's replication slot on the primary is synchronized to the standbys.",
     ),
-    gauge("quorate_alarm", "cluster member code", "How many alarms of a kind hold."),
-    gauge("quorate_raft_term", "", "Term of the Raft group: it grows with each election."),
+    gauge("quorate_alarm", "cluster member code", "Number of active alarms with this code."),
+    gauge("quorate_raft_term", "", "Current Raft term. It increases with each election."),
     gauge(
         "quorate_raft_applied_index",
         "",
-        "The last entry of the Raft log that this node has applied.",
+        "Index of the last Raft log entry that this node has applied.",
     ),
-    gauge("quorate_raft_leader", "", "1 on the leader."),
-    gauge("quorate_raft_has_leader", "", "1 if this node knows a leader."),
+    gauge(
+        "quorate_raft_leader",
+        "",
+        "1 if this node is the Raft leader, which is unrelated to the PostgreSQL primary.",
+    ),
+    gauge("quorate_raft_has_leader", "", "1 if this node knows of a Raft leader."),
     gauge(
         "quorate_raft_append_seconds",
         "",
-        "How long the last append to the Raft log took until it was on disk.",
+        "Duration of the last append to the Raft log, including the flush to disk.",
     ),
     gauge(
         "quorate_raft_commit_seconds",
         "",
-        "How long the last command of the leader took until it was agreed on.",
+        "Time that the last Raft proposal took to commit. Exported by the Raft leader.",
     ),
     gauge(
         "quorate_raft_failure_tolerance",
         "",
-        "How many more controllers may fail; told by the leader.",
+        "Number of further controllers that can fail without losing the quorum. Exported by the \
+         Raft leader.",
     ),
     gauge(
         "quorate_raft_contact_age_seconds",
         "peer",
-        "Time since a controller answered the leader.",
+        "Time since the controller last responded. Exported by the Raft leader.",
     ),
     gauge(
         "quorate_raft_lag_entries",
         "peer",
-        "Entries that a controller lacks; told by the leader.",
+        "Number of Raft log entries that the controller is behind. Exported by the Raft leader.",
     ),
-    gauge(
-        "quorate_epoch",
-        C,
-        "The newest leadership of the cluster; told by the leader, as all that follows but the totals.",
-    ),
-    gauge("quorate_members", C, "Registered members."),
+    gauge("quorate_epoch", C, "Newest epoch of the cluster, which equals its timeline ID."),
+    gauge("quorate_members", C, "Number of registered members."),
     gauge(
         "quorate_standbys_streaming",
         C,
-        "Standbys that stream from the primary; missing in a standby cluster.",
+        "Number of standbys streaming from the primary. Absent for a standby cluster.",
     ),
-    gauge("quorate_write_quorum", C, "How many standbys confirm a commit now."),
-    gauge("quorate_write_quorum_wanted", C, "How many are to."),
+    gauge(
+        "quorate_write_quorum",
+        C,
+        "Number of synchronous standbys that must currently acknowledge a commit.",
+    ),
+    gauge("quorate_write_quorum_wanted", C, "Configured number of synchronous standbys."),
     gauge(
         "quorate_lease_age_seconds",
         C,
-        "Time since the leader acknowledged a renewal of the primary's lease.",
+        "Time since the last acknowledged renewal of the primary's lease.",
     ),
     gauge(
-        "quorate_takeover_seconds",
+        "quorate_failover_seconds",
         "cluster phase",
-        "The last change of primary: from its end to the grant (grant), from there to the promotion \
-         (promote), and to the first write (activate).",
+        "Duration of the last failover or switchover, by phase: until a candidate was chosen \
+         (grant), until it was promoted (promote), and until it accepted writes (activate).",
     ),
-    gauge("quorate_takeover_timestamp_seconds", C, "When that was over, in seconds since 1970."),
+    gauge(
+        "quorate_failover_timestamp_seconds",
+        C,
+        "Completion time of the last failover or switchover, as a Unix timestamp.",
+    ),
     gauge(
         "quorate_backup_oldest_timestamp_seconds",
         C,
-        "The first moment that can be restored, in seconds since 1970; missing where none can.",
+        "Start of the PITR recovery window, as a Unix timestamp. Absent if nothing can be \
+         restored.",
     ),
     gauge(
         "quorate_backup_newest_timestamp_seconds",
         C,
-        "The last one: everything that was committed until then.",
+        "End of the PITR recovery window, as a Unix timestamp.",
     ),
-    gauge("quorate_backup_behind_seconds", C, "Time since then: so much would be lost."),
-    gauge("quorate_backup_base_age_seconds", C, "Time since the newest base backup ended."),
-    gauge("quorate_backup_base_bytes", C, "Size of its files."),
+    gauge(
+        "quorate_backup_behind_seconds",
+        C,
+        "Time since the end of the recovery window: the current RPO if all nodes were lost.",
+    ),
+    gauge("quorate_backup_base_age_seconds", C, "Time since the newest base backup completed."),
+    gauge("quorate_backup_base_bytes", C, "Size of the files in the newest base backup."),
     gauge(
         "quorate_backup_verified_timestamp_seconds",
         C,
-        "When a restore was last tried and all was well, in seconds since 1970.",
-    ),
-    gauge("quorate_backup_sites_away", C, "Sites of backups that do not answer."),
-    counter(
-        "quorate_takeovers_total",
-        "cluster reason",
-        "Leaderships that ended since this controller started, by why; told by each controller.",
+        "Time of the last successful test restore, as a Unix timestamp.",
     ),
     gauge(
-        "quorate_proxy_clients",
-        "cluster proxy port",
-        "Clients of a proxy; told by the leader, as all that follows.",
+        "quorate_backup_repositories_unreachable",
+        C,
+        "Number of unreachable backup repositories.",
     ),
-    gauge("quorate_proxy_clients_waiting", X, "Those that wait for a server."),
-    gauge("quorate_proxy_sessions_bound", X, "Sessions that would end with a switchover."),
+    counter(
+        "quorate_failovers_total",
+        "cluster reason",
+        "Number of failovers and switchovers since this controller started, by reason. Exported \
+         by every controller.",
+    ),
+    gauge("quorate_proxy_clients", "cluster proxy port", "Number of client connections."),
+    gauge("quorate_proxy_clients_waiting", X, "Number of clients waiting for a server connection."),
+    gauge(
+        "quorate_proxy_sessions_bound",
+        X,
+        "Number of sessions that cannot move to a new primary, and that a switchover would \
+         disconnect.",
+    ),
     gauge(
         "quorate_proxy_servers",
         "cluster proxy state",
-        "Servers that clients share: state is busy or free.",
+        "Number of pooled server connections, by state: busy or free.",
     ),
-    counter("quorate_proxy_sessions_moved_total", X, "Sessions that went on at another primary."),
+    counter(
+        "quorate_proxy_sessions_moved_total",
+        X,
+        "Number of sessions that were moved to a new primary.",
+    ),
     counter(
         "quorate_proxy_transactions_lost_total",
         X,
-        "Open transactions that were lost with their primary, in sessions that went on.",
+        "Number of open transactions that were lost with their primary, in sessions that \
+         continued.",
     ),
-    counter("quorate_proxy_sessions_ended_total", X, "Sessions that ended with their server."),
-    counter("quorate_proxy_clients_refused_total", X, "Clients that were not let in."),
-    gauge("quorate_proxy_pool_clients", U, "Clients of a user and database, on all ports."),
-    gauge("quorate_proxy_pool_clients_waiting", U, "Clients that wait for a pooled connection."),
+    counter(
+        "quorate_proxy_sessions_ended_total",
+        X,
+        "Number of sessions that were disconnected because their server connection was lost.",
+    ),
+    counter("quorate_proxy_clients_refused_total", X, "Number of rejected client connections."),
+    gauge(
+        "quorate_proxy_pool_clients",
+        U,
+        "Number of clients of this user and database, on all ports.",
+    ),
+    gauge(
+        "quorate_proxy_pool_clients_waiting",
+        U,
+        "Number of clients waiting for a pooled connection.",
+    ),
     gauge(
         "quorate_proxy_pool_longest_wait_seconds",
         U,
@@ -250,7 +319,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "quorate_proxy_pool_servers",
         "cluster proxy user database state",
-        "Pooled connections: state is active, idle, pinned or free.",
+        "Number of pooled connections, by state: active, idle, pinned or free.",
     ),
     counter(
         "quorate_proxy_pool_transactions_total",
@@ -266,27 +335,24 @@ pub const METRICS: &[Metric] = &[
     counter(
         "quorate_proxy_pool_wait_seconds_total",
         U,
-        "Time that clients have waited for a pooled connection.",
+        "Total time that clients have waited for a pooled connection.",
     ),
     counter(
         "quorate_proxy_pool_wait_timeouts_total",
         U,
         "Waits for a pooled connection that timed out.",
     ),
+    gauge("quorate_takeover_seconds", "cluster phase", DEPRECATED)
+        .alias_of("quorate_failover_seconds"),
+    gauge("quorate_takeover_timestamp_seconds", C, DEPRECATED)
+        .alias_of("quorate_failover_timestamp_seconds"),
+    gauge("quorate_backup_sites_away", C, DEPRECATED)
+        .alias_of("quorate_backup_repositories_unreachable"),
+    counter("quorate_takeovers_total", "cluster reason", DEPRECATED)
+        .alias_of("quorate_failovers_total"),
 ];
 
 /// Looks up a metric by name.
 pub(super) fn find_metric(name: &str) -> Option<&'static Metric> {
     METRICS.iter().find(|metric| metric.name == name)
-}
-
-/// Renders the Markdown table of metrics for the docs.
-pub fn markdown_table() -> String {
-    let row = |m: &Metric| {
-        let labels: Vec<_> = m.labels.split_whitespace().map(|l| format!("`{l}`")).collect();
-        let text = m.help.trim_end_matches('.');
-        format!("| `{}` | {} | {} | {text} |\n", m.name, m.kind.as_str(), labels.join(", "))
-    };
-    let rows: String = METRICS.iter().map(row).collect();
-    format!("| metric | kind | labels | |\n|---|---|---|---|\n{rows}")
 }
