@@ -29,7 +29,7 @@ SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packag
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
-.PHONY: help setup native build release demo demo-stop clean-demo check lint test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -47,29 +47,32 @@ build: native ## build hanode and hactl for development
 release: native ## build hanode and hactl, optimized, with OpenTelemetry export
 	cargo build --locked --release --bins --features quorate/otel
 
-demo: ## start or resume a cluster of three nodes on this machine
-	@echo "==> 1 of 4: prerequisites"
+demo: ## start or resume three nodes on this machine, with proxy, pooling, backups and web UI
+	@echo "==> 1 of 4: installing missing prerequisites"
 	scripts/setup.sh build run
-	@echo "==> 2 of 4: RocksDB; about four minutes on two cores, once per machine"
+	@echo "==> 2 of 4: compiling RocksDB; about four minutes on two cores, once per machine"
 	scripts/native.sh
-	@echo "==> 3 of 4: Quorate and its other dependencies; about four minutes the first time"
+	@echo "==> 3 of 4: compiling Quorate; about four minutes the first time"
 	cargo build --locked --bins
-	@echo "==> 4 of 4: three nodes"
-	scripts/demo.sh
+	@echo "==> 4 of 4: starting three nodes"
+	@scripts/demo.sh
 
-demo-stop: ## stop the demo, keep its data
+demo-tour: ## switchover, failover and PITR in the running demo; prints outages and rows lost
+	@scripts/demo-tour.sh
+
+demo-stop: ## stop the demo and keep its data
 	scripts/demo-stop.sh
 
-clean-demo: ## stop the demo, remove its data
+clean-demo: ## stop the demo and delete its data
 	scripts/clean-demo.sh
 
 check: export PROPTEST_RNG_SEED ?= 1
-check: native lint ## the quick loop: format, clippy, and every test that starts no PostgreSQL server
+check: native lint ## quick checks: rustfmt, clippy, and every test that starts no PostgreSQL server
 	cargo nextest run $(ALL) --profile check
 
 # Everything is built first, so that no compiler competes with a cluster for the disk.
 test: export PROPTEST_RNG_SEED ?= 1
-test: ## everything a change has to pass: installs what is missing, then lints and all tests
+test: ## install missing prerequisites, then run the lints and all tests
 	scripts/setup.sh build
 	scripts/with-background-make.sh native scripts/setup.sh
 	$(MAKE) verify
@@ -81,7 +84,7 @@ test: ## everything a change has to pass: installs what is missing, then lints a
 # Seeds and state counts bound every step, so it can run at idle priority.
 test-simulated: SIM = $(CARGO_TARGET_DIR)/debug/quorate-sim
 test-simulated: MODEL = $(CARGO_TARGET_DIR)/debug/quorate-model
-test-simulated: ## the part of `make test` that runs model checker and simulator
+test-simulated: ## run only the model checker and the simulator of `make test`
 	cargo test $(ALL) --tests --no-run
 	$(MODEL) quick
 	$(SIM) regressions tests/sim/regressions
@@ -101,7 +104,7 @@ test-majors: setup native ## run the tests that start servers against other majo
 	scripts/test-majors.sh $(MAJORS)
 
 # The same packages as `make test`, so that nothing is compiled again.
-test-s3: native ## run the backup path against a real S3 server: MinIO, which is fetched if necessary
+test-s3: native ## test backups against a real S3 server: MinIO, which is downloaded if necessary
 	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) \
 		--run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
 
@@ -116,7 +119,7 @@ verify: lint ## also check the API documentation and the scripts; never writes t
 	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps --lib
 	@if command -v shellcheck >/dev/null; then \
 		echo shellcheck $(SCRIPTS); shellcheck -x $(SCRIPTS); \
-	else echo "shellcheck is not installed: scripts are not checked"; fi
+	else echo "shellcheck is not installed: skipping the shell scripts"; fi
 
 fix: ## apply rustfmt and clippy's automatic fixes
 	cargo clippy $(ALL) --all-targets --fix --allow-dirty --allow-staged
@@ -125,35 +128,35 @@ fix: ## apply rustfmt and clippy's automatic fixes
 # Fails if an acknowledged row is lost, two servers accept writes, or the cluster does not recover.
 chaos: SEED := $(shell date +%s)
 chaos: SELECTION = --test it -- --exact cluster::chaos::it_survives_and_heals
-chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for MINUTES=10; NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
+chaos: setup native ## inject random faults into a cluster: MINUTES=10, SEED=n, NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
 	$(call require-test,$(SELECTION))
 	mkdir -p $(CARGO_TARGET_DIR)/chaos/$(SEED)
 	$(if $(UPGRADE),QUORATE_CHAOS_RELEASED=$$(scripts/released.sh)) QUORATE_CHAOS_NODES=$(or $(NODES),3) \
 		QUORATE_CHAOS_FAULTS="$(FAULTS)" QUORATE_CHAOS_SEED=$(SEED) QUORATE_CHAOS_SECONDS=$$(($(or $(MINUTES),10) * 60)) \
 		QUORATE_CHAOS_OUT=$(CARGO_TARGET_DIR)/chaos/$(SEED) cargo test $(ALL) $(SELECTION) --nocapture
 	@if command -v elle-cli >/dev/null; then elle-cli --model list-append $(CARGO_TARGET_DIR)/chaos/$(SEED)/history.edn; \
-	else echo "elle-cli is not installed: the lists were checked by the test alone"; fi
+	else echo "elle-cli is not installed: only the built-in checker verified the history"; fi
 	@echo "schedule, timeline, history and logs: $(CARGO_TARGET_DIR)/chaos/$(SEED)"
 
-differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 programs from FROM=1 on, or one SEED=n; PORT=pool
+differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 random programs starting at FROM=1, or one SEED=n; PORT=pool
 	$(call require-test,--test differential -- $(PORT))
 	QUORATE_DIFFERENTIAL_SEEDS=$(or $(SEEDS),300) QUORATE_DIFFERENTIAL_FROM=$(FROM) QUORATE_DIFFERENTIAL_SEED=$(SEED) \
 		QUORATE_DIFFERENTIAL_FEATURES=$(FEATURES) cargo test $(ALL) --test differential -- --nocapture $(PORT)
 
 marathon: SELECTION = --test it -- --exact cluster::marathon::switchovers_leave_nothing_behind --ignored
-marathon: setup native ## SWITCHOVERS=500 in a row under load: reports resources that grow
+marathon: setup native ## run SWITCHOVERS=500 switchovers under load, and report resource leaks
 	$(call require-test,$(SELECTION))
 	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test $(ALL) $(SELECTION) --nocapture
 
 storm: SELECTION = --test it -- --exact cluster::storm::load_is_no_failure --ignored
-storm: setup native ## MINUTES=60 of CPU and disk load, 2,000 sessions and backups; expects no failover
+storm: setup native ## run MINUTES=60 of CPU and disk load, 2,000 sessions and backups; expects no failover
 	$(call require-test,$(SELECTION))
 	ulimit -n 8192 && QUORATE_STORM_MINUTES=$(or $(MINUTES),60) cargo test $(ALL) $(SELECTION) --nocapture
 
-model: ## explore the protocol exhaustively within its larger bounds: about half an hour, 2 GB
+model: ## model-check the protocol with the larger bounds: about half an hour, 2 GB
 	cargo run --locked -p quorate-model -- full
 
-sim: ## run production code in a simulated world: SEEDS=n seeds from FROM=n on, or one SEED=n again; FAST=1
+sim: ## run the deterministic simulation: SEEDS=n seeds starting at FROM=n, or replay one SEED=n; FAST=1
 	cargo build --locked --profile sim -p quorate-sim
 ifdef SEED
 	$(CARGO_TARGET_DIR)/sim/quorate-sim replay --seed $(SEED) --profile $(or $(PROFILE),all) $(if $(FAST),--fast)
@@ -181,12 +184,12 @@ bench: ## run the optimized benchmarks, and install the tools they are compared 
 	barman=$$(scripts/get-barman.sh) && PATH=$$PATH:$$barman cargo bench --locked
 	ulimit -n 20000 && cargo bench --locked -p quorate-proxy -- --idle 10000
 
-compare: ## measure Quorate beside Patroni, pg_auto_failover and repmgr: ROUNDS=3, ONLY="quorate patroni"
+compare: ## benchmark Quorate against Patroni, pg_auto_failover and repmgr: ROUNDS=3, ONLY="quorate patroni"
 	scripts/setup.sh build run compare
 	scripts/native.sh
 	cargo bench --locked --bench compare -- $(or $(ONLY),all) --rounds $(or $(ROUNDS),3)
 
-install: release ## install programs, units and an example configuration; DESTDIR is respected
+install: release ## install the binaries, systemd units and an example configuration; honors DESTDIR
 	packaging/install.sh "$(CARGO_TARGET_DIR)/release"
 
 deb: ## build the Debian package into dist/

@@ -11,5 +11,5 @@ dir=$(demo_dir)
 # Remove only a directory that the demo created.
 if [ -e "$dir/.quorate-demo" ]; then
   rm -rf -- "$dir"
-  print_line "$dir is removed."
+  print_line "Deleted $dir."
 fi

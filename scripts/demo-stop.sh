@@ -30,6 +30,7 @@ wait_for_exit() {
   done
 }
 
+stop_restored_server
 mapfile -t pids < <(all_pids)
 if [ ${#pids[@]} -gt 0 ]; then
   # Stop all nodes in parallel: stopping them in turn would cause failovers.
@@ -56,12 +57,12 @@ done
 mapfile -t pids < <(all_pids)
 if [ ${#pids[@]} -gt 0 ] && ! wait_for_exit 5 "${pids[@]}"; then
   mapfile -t pids < <(all_pids)
-  warn "still running after an orderly stop, killed now: ${pids[*]}"
+  warn "killing processes that did not exit after a clean shutdown: ${pids[*]}"
   for pid in "${pids[@]}"; do
     if is_demo_process "$pid"; then
       kill -KILL "$pid" 2>/dev/null || true
     fi
   done
-  wait_for_exit 10 "${pids[@]}" || die "processes ${pids[*]} do not end"
+  wait_for_exit 10 "${pids[@]}" || die "processes ${pids[*]} did not exit after SIGKILL" "check for a hung file system"
 fi
-print_line "The demo in $dir is stopped; its data is kept."
+print_line "Stopped the demo in $dir."

@@ -1,86 +1,134 @@
 #!/usr/bin/env bash
-# Starts a three-node cluster on this machine and waits until it is healthy. Reuses existing data.
+# Starts three nodes on this machine with proxy, pooling, backups and the web UI, creates a database, and prints how
+# to connect. Reuses existing data.
+#   QUORATE_DEMO_DIR      the demo directory; see demo_dir in demo-lib.sh
+#   QUORATE_DEMO_HOST     the loopback address of a new demo (default: 127.0.0.1), to run several demos at once
+#   QUORATE_DEMO_BIN_DIR  the directory of hanode and hactl (default: the development build)
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 # shellcheck source=scripts/demo-lib.sh
 . "$(dirname "$0")/demo-lib.sh"
 
-deadline_s=${QUORATE_DEMO_DEADLINE_S:-120}
 dir=$(demo_dir)
+new_host=${QUORATE_DEMO_HOST:-127.0.0.1}
+[[ $new_host =~ ^127(\.[0-9]{1,3}){3}$ ]] ||
+  die "QUORATE_DEMO_HOST=$new_host is not a loopback address" "use an address such as 127.0.0.2"
+# The path is written into TOML files.
+[[ $dir != *[\"\\]* ]] || die "path $dir contains a quote or a backslash" "set QUORATE_DEMO_DIR to another directory"
 
 # The postgres user must be able to traverse the directories. Secrets get their own modes.
 umask 022
-mkdir -p "$dir/bin"
+mkdir -p "$dir/bin" "$dir/backups"
 : >"$dir/.quorate-demo"
 [ "$(id -u)" -ne 0 ] || traversable "$dir" ||
-  die "user postgres cannot enter $dir; set QUORATE_DEMO_DIR to a directory that it can reach"
+  die "user postgres cannot access $dir" "set QUORATE_DEMO_DIR to a directory that all users can traverse"
 
 # Copy the binaries: the next build replaces the originals, and /root may be inaccessible.
 for program in hanode hactl; do
-  built=$CARGO_TARGET_DIR/debug/$program
-  [ -x "$built" ] || die "$built is missing; run: make build"
+  built=${QUORATE_DEMO_BIN_DIR:-$CARGO_TARGET_DIR/debug}/$program
+  [ -x "$built" ] || die "$built does not exist" "run: make build"
   cp -u --remove-destination "$built" "$dir/bin/$program"
 done
 "$root/scripts/secret.sh" "$dir/secret" >/dev/null
 for node in "${nodes[@]}"; do
   # Keep an existing file, which may have been edited.
-  [ -e "$dir/$node.toml" ] || cp "$root/cluster-configs/local/$node.toml" "$dir/$node.toml"
+  if [ ! -e "$dir/$node.toml" ]; then
+    config=$(<"$root/cluster-configs/local/$node.toml")
+    config=${config//127.0.0.1:/"$new_host:"}
+    print_line "${config//\/var\/lib\/quorate-demo/"$dir"}" >"$dir/$node.toml"
+  fi
 done
+use_demo
+
+# With nothing of the demo running, any listener on one of its ports is another program.
+if [ -z "$(all_pids)" ]; then
+  for node in "${nodes[@]}"; do
+    for address in "$(option "$node" node listen)" "$(option "$node" http listen)" "$(option "$node" member address)"; do
+      [[ $address != *:* ]] || require_free "$node" "$address"
+    done
+    for kind in rw_port ro_port pool_port auto_port; do
+      port=$(option "$node" proxy.cluster "$kind")
+      [ -z "$port" ] || require_free "$node" "$host:$port"
+    done
+  done
+fi
 
 started=0
-for i in "${!nodes[@]}"; do
-  node=${nodes[i]}
-  if [ -n "$(daemon_pid "$node")" ]; then
-    continue
+for node in "${nodes[@]}"; do
+  if [ -z "$(daemon_pid "$node")" ]; then
+    start_node "$node"
+    started=$((started + 1))
   fi
-  if [ -n "$(ss -Hltn "sport = :${ports[i]}")" ]; then
-    die "port ${ports[i]} is taken by another program, so node $node cannot start"
-  fi
-  setsid "$dir/bin/hanode" run --config "$dir/$node.toml" \
-    >>"$dir/$node.log" 2>&1 </dev/null &
-  echo $! >"$dir/$node.pid"
-  started=$((started + 1))
 done
-print_line "$started of ${#nodes[@]} nodes started in $dir; waiting for one primary and two standbys."
+print_line "Started $started of ${#nodes[@]} nodes in $dir. Waiting for a primary and two standbys."
+wait_for "a primary and two streaming standbys" healthy
+# Again, because the PostgreSQL version of a new demo is known only now.
+use_demo
 
-# Succeeds if one member is primary and two are streaming.
-healthy() {
-  local status
-  status=$(timeout 5 "$dir/bin/hactl" status -o json 2>/dev/null |
-    tr -d ' \t\n') || return 1
-  [ "$(grep -o '"stage":"active"' <<<"$status" | wc -l)" -eq 1 ] &&
-    [ "$(grep -o '"streaming":true' <<<"$status" | wc -l)" -ge 2 ]
+superuser_pgpass=$dir/n1/member/main.$(option n1 member name)/superuser.pgpass
+web_address=$(option n1 http listen)
+web_ui=http://${web_address:-$host:8008}/
+# hactl finds 127.0.0.1:7401 without being told.
+printf -v ctl %q "$dir/bin/hactl"
+[ "$host" = 127.0.0.1 ] || ctl+=" -e $host:7401"
+
+if ! has_proxy_and_backups; then
+  hactl status
+  cat <<TEXT
+
+Web UI:     $web_ui
+Superuser:  PGPASSFILE=$superuser_pgpass $ctl psql -U postgres
+
+This demo was created without a proxy and backups, which \`make demo-tour\` needs.
+To delete its data and create a complete one, run: make clean-demo demo
+TEXT
+  exit 0
+fi
+
+# Other users of this machine can reach loopback, so the password is random.
+if [ ! -s "$dir/password" ]; then
+  (umask 077 && od -An -N8 -tx1 /dev/urandom | tr -d ' \n' >"$dir/password")
+fi
+password=$(<"$dir/password")
+
+create_database() {
+  PGPASSFILE=$superuser_pgpass hactl psql -U postgres -- -Xq -v ON_ERROR_STOP=1 <<SQL
+SELECT 'CREATE ROLE $db_user LOGIN PASSWORD ''$password''' WHERE to_regrole('$db_user') IS NULL \gexec
+SELECT 'CREATE DATABASE $database OWNER $db_user' WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '$database') \gexec
+SQL
+}
+wait_for "database $database to be created" create_database
+
+can_connect() { PGPASSWORD=$password PGCONNECT_TIMEOUT=5 psql -X "$(proxy_uri rw_port)" -c ''; }
+wait_for "the proxy to accept connections" can_connect
+print_line "Database $database is ready. Waiting for a base backup."
+wait_for "a base backup" has_backup
+
+uri() {
+  local plain
+  plain=$(proxy_uri "$1")
+  print_line "${plain/@/:$password@}"
 }
 
-SECONDS=0
-until healthy; do
-  for node in "${nodes[@]}"; do
-    # daemon_pid would not work: right after the fork, the process is not yet hanode.
-    if ! kill -0 "$(cat "$dir/$node.pid")" 2>/dev/null; then
-      warn "node $node has ended; the end of $dir/$node.log:"
-      tail -n 20 "$dir/$node.log" >&2
-      die "the demo did not start; after mending the cause run: make demo"
-    fi
-  done
-  if [ "$SECONDS" -ge "$deadline_s" ]; then
-    hactl status >&2 || true
-    die "not healthy after $deadline_s s; see $dir/*.log, and try: $dir/bin/hactl explain"
-  fi
-  sleep 0.5
-done
-
+print_line
 hactl status
-ctl=$dir/bin/hactl
 cat <<TEXT
 
-The cluster runs in $dir. What to try next:
-  $ctl status --watch      # who is primary, as it changes (Ctrl-C ends it)
-  $ctl switchover          # move the primary in order
-  $ctl history             # what happened, event by event
-  $ctl explain             # what the leader waits for, and why
-  PGPASSFILE=$dir/n1/member/main.a/superuser.pgpass $ctl psql -U postgres
-  kill -9 \$(cat $dir/n1.pid)   # end a daemon: its PostgreSQL runs on for the lease; make demo starts it again
-  make demo-stop              # stop everything, keep the data
-  make clean-demo             # stop everything, remove the data
+Web UI:   $web_ui
+Backups:  $dir/backups
+
+Connect through the proxy. Each node runs one, and the client uses the first that responds:
+  psql $(uri rw_port)
+
+  read-only, on a standby:  $(uri ro_port)
+  transaction pooling:      $(uri pool_port)
+  read/write splitting:     $(uri auto_port)
+  as superuser:             PGPASSFILE=$superuser_pgpass $ctl psql -U postgres
+
+Next:
+  make demo-tour    # switchover, failover and point-in-time recovery while a client writes
+  make demo-stop    # stop the demo and keep its data
+  make clean-demo   # stop the demo and delete its data
+  $ctl top    # live view; also try status, switchover, history and doctor
 TEXT

@@ -15,8 +15,11 @@ fi
 
 print_line() { printf '%s\n' "$*"; }
 warn() { printf '%s\n' "$*" >&2; }
+
+# Prints an error and exits: die MESSAGE [HINT]
 die() {
-  printf 'error: %s\n' "$*" >&2
+  printf 'error: %s\n' "$1" >&2
+  [ $# -lt 2 ] || printf 'hint: %s\n' "$2" >&2
   exit 1
 }
 

@@ -15,6 +15,7 @@ mod backup_keys;
 mod bootstrap;
 mod chaos;
 mod config_input;
+mod demo;
 mod disk_full;
 mod disks;
 mod early_failover;

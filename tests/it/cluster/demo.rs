@@ -1,0 +1,121 @@
+//! Runs the scripts of `make demo`, `make demo-tour` and `make clean-demo` with the binaries under
+//! test. The demo gets its own directory and loopback address, so it can run beside another one.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use quorate_harness::reaper::Reaper;
+use quorate_harness::{ClusterPermit, Loopback, STEP_TIMEOUT, hanode_bin, postgres_program};
+
+struct Demo {
+    dir: PathBuf,
+    host: String,
+}
+
+impl Demo {
+    /// Runs a script that must succeed, and returns its standard output.
+    fn run(&self, script: &str) -> String {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script);
+        let output = Command::new(path)
+            .env("QUORATE_DEMO_DIR", &self.dir)
+            .env("QUORATE_DEMO_HOST", &self.host)
+            .env("QUORATE_DEMO_BIN_DIR", Path::new(hanode_bin()).parent().expect("a directory"))
+            .output()
+            .expect("the script starts");
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        if !output.status.success() {
+            self.print_logs();
+            panic!("{script}: {}\n{stdout}", String::from_utf8_lossy(&output.stderr));
+        }
+        stdout
+    }
+
+    fn print_logs(&self) {
+        for name in ["n1.log", "n2.log", "n3.log", "tour/client.log"] {
+            let log = std::fs::read_to_string(self.dir.join(name)).unwrap_or_default();
+            eprintln!("---- {name}\n{log}");
+        }
+    }
+}
+
+fn words_starting_with<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
+    text.split_whitespace().filter(|word| word.starts_with(prefix)).collect()
+}
+
+fn query(uri: &str, sql: &str) -> String {
+    let mut psql = Command::new(postgres_program("psql"));
+    let output = psql.args(["-XAtw", "-c", sql, uri]).output().expect("psql starts");
+    assert!(output.status.success(), "{uri}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+fn http_get(url: &str) -> String {
+    let address = url.trim_start_matches("http://").trim_end_matches('/');
+    let mut stream = TcpStream::connect(address).expect("the web UI listens");
+    stream.set_read_timeout(Some(STEP_TIMEOUT)).expect("a valid timeout");
+    let request = format!(
+        "GET / HTTP/1.1\r\nHost: {address}\r\nAccept: text/html\r\nConnection: close\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes()).expect("the request is sent");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("a response");
+    response
+}
+
+#[test]
+fn the_demo_starts_and_its_tour_loses_no_rows() {
+    let _permit = ClusterPermit::acquire();
+    let loopback = Loopback::take();
+    let scratch = quorate_testkit::scratch::dir();
+    // Under root, the servers run as postgres, which has to traverse the directory.
+    let traversable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(scratch.path(), traversable).expect("the directory is ours");
+    // Kills what is left running after a panic.
+    let _reaper = Reaper::watch(scratch.path());
+    let demo = Demo { dir: scratch.path().join("demo"), host: loopback.host(1) };
+
+    let started = demo.run("demo.sh");
+    let uris = words_starting_with(&started, "postgresql://");
+    assert_eq!(uris.len(), 4, "one URI per kind of port: {started}");
+    for uri in &uris {
+        assert_eq!(query(uri, "SELECT current_user, current_database()"), "demo|demo");
+    }
+    query(uris[0], "CREATE TABLE mine AS SELECT 42 AS answer");
+    let urls = words_starting_with(&started, "http://");
+    assert_eq!(urls, [format!("http://{}:8008/", demo.host)]);
+    let page = http_get(urls[0]);
+    assert!(page.starts_with("HTTP/1.1 200") && page.contains("text/html"), "{page}");
+    // A wildcard listener would also accept connections to another loopback address.
+    for port in [5501, 6501, 7401, 8008] {
+        assert!(TcpStream::connect((loopback.host(2), port)).is_err(), "port {port}");
+    }
+
+    let tour = demo.run("demo-tour.sh");
+    let reports: Vec<&str> = tour.lines().filter(|line| line.contains("Outage: ")).collect();
+    assert_eq!(reports.len(), 4, "switchover, failover, rejoin and restore: {tour}");
+    assert!(reports.iter().all(|line| line.contains("Rows lost: 0 of ")), "{tour}");
+    assert!(tour.contains("Rows restored: 1000 of 1000"), "{tour}");
+    // Count the rows independently of the script.
+    let acknowledged = std::fs::read_to_string(demo.dir.join("tour/acknowledged")).expect("a list");
+    let stored = query(uris[0], "SELECT id FROM tour.orders");
+    let stored: std::collections::BTreeSet<&str> = stored.lines().collect();
+    assert!(!acknowledged.is_empty());
+    for line in acknowledged.lines() {
+        let (_, id) = line.split_once(' ').expect("a time and an ID");
+        assert!(stored.contains(id), "row {id} is lost");
+    }
+
+    // The tour leaves all nodes running, and a second `make demo` keeps password and data.
+    let resumed = demo.run("demo.sh");
+    assert!(resumed.starts_with("Started 0 of 3 nodes"), "{resumed}");
+    assert_eq!(words_starting_with(&resumed, "postgresql://"), uris);
+    assert_eq!(query(uris[0], "TABLE mine"), "42");
+
+    demo.run("clean-demo.sh");
+    assert!(!demo.dir.exists());
+    assert!(TcpStream::connect((demo.host.as_str(), 7401)).is_err(), "n1 is still running");
+    // Without its directory the reaper exits at once.
+    std::fs::remove_dir(scratch.path()).expect("nothing is left");
+}
