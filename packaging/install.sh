@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Installs the binaries, the systemd units and an example configuration:
-#   packaging/install.sh DIRECTORY_OF_PROGRAMS
+#   packaging/install.sh BINARY_DIRECTORY
 # DESTDIR sets a staging root for packaging. Never overwrites hanode.toml, and starts nothing.
 set -euo pipefail
 
 [ $# -eq 1 ] || {
-  echo "usage: packaging/install.sh DIRECTORY_OF_PROGRAMS" >&2
+  echo "usage: packaging/install.sh BINARY_DIRECTORY" >&2
   exit 2
 }
 programs=$1
@@ -44,8 +44,8 @@ if [ ! -e "$dest/etc/quorate/hanode.toml" ]; then
 fi
 cat <<'TEXT'
 Installed. Next, on every node:
-  1. put its hanode.toml and the shared secret into /etc/quorate: `hactl init` writes them for all
-     nodes, /etc/quorate/hanode.toml.example shows every key
-  2. hanode check --config /etc/quorate/hanode.toml
-  3. systemctl daemon-reload && systemctl enable --now quorate quorate-members
+  1. Copy the node's hanode.toml and the shared secret to /etc/quorate. `hactl init` generates them
+     for all nodes; /etc/quorate/hanode.toml.example is a commented example.
+  2. Run: hanode check --config /etc/quorate/hanode.toml
+  3. Run: systemctl daemon-reload && systemctl enable --now quorate quorate-members
 TEXT

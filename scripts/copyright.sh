@@ -16,7 +16,7 @@ cat packaging/copyright
 while IFS='|' read -r crate license; do
   crate=${crate/ v/-}
   sources=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$crate"/)
-  [ ${#sources[@]} -gt 0 ] || die "the source of $crate is not in cargo's registry cache; run: cargo fetch --locked"
+  [ ${#sources[@]} -gt 0 ] || die "the source of $crate is not in cargo's registry cache" "run: cargo fetch --locked"
   [ -n "$license" ] || die "$crate declares no license"
   # The depth reaches bundled libraries such as RocksDB and zstd.
   mapfile -t notices < <(find "${sources[0]}" -maxdepth 3 -type f ! -name '*.rs' \

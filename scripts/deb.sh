@@ -14,10 +14,10 @@ dev) programs=$CARGO_TARGET_DIR/debug ;;
 *) programs=$CARGO_TARGET_DIR/$profile ;;
 esac
 for tool in cargo dpkg-deb dpkg-shlibdeps; do
-  command -v "$tool" >/dev/null 2>&1 || die "$tool is not there: scripts/setup.sh package installs it"
+  command -v "$tool" >/dev/null 2>&1 || die "$tool not found" "run: scripts/setup.sh package"
 done
 for program in hanode hactl; do
-  [ -x "$programs/$program" ] || die "$programs/$program is not built"
+  [ -x "$programs/$program" ] || die "$programs/$program does not exist" "build it first, or run: make deb"
 done
 if [ -z "$version" ]; then
   version=$(awk -F'"' '/^version =/ { print $2; exit }' Cargo.toml)-1
@@ -72,7 +72,7 @@ pack() {
 program=$tree/usr/bin/hanode
 if [ "$profile" != dev ]; then
   id=$(readelf -n "$program" | awk '/Build ID:/ { print $3 }')
-  [ -n "$id" ] || die "$programs/hanode has no build ID, which leads a debugger to its debug information"
+  [ -n "$id" ] || die "$programs/hanode has no build ID, which debuggers need to find its debug symbols"
   debug=$symbols/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug
   install -d -m 0755 "${debug%/*}"
   objcopy --only-keep-debug --compress-debug-sections=zlib "$program" "$debug"

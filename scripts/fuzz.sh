@@ -54,7 +54,7 @@ stat() { awk -v name="stat::$1:" '$1 == name { print $2 }' "$2"; }
 crashes=0
 printf '%-12s %12s %8s %8s %8s %8s\n' target executions per-s coverage corpus crashes
 for target in "${targets[@]}"; do
-  [ -d "$crate/corpus/$target" ] || die "there is no target $target"
+  [ -d "$crate/corpus/$target" ] || die "unknown fuzz target: $target" "the targets are the directories in $crate/corpus"
   corpus_dir=$cache/corpus/$target
   crash_dir=$cache/crashes/$target
   log=$cache/$target.log
@@ -75,13 +75,13 @@ for target in "${targets[@]}"; do
     "$(find "$corpus_dir" -type f | wc -l)" "$crashed"
   if [ "$crashed" -eq 1 ]; then
     crashes=$((crashes + 1))
-    warn "target $target ended with status $status; the end of $log:"
+    warn "target $target exited with status $status; last lines of $log:"
     grep -E -A 3 'panicked at|^==[0-9]+== ?ERROR|SUMMARY' "$log" | head -n 20 >&2 || tail -n 20 "$log" >&2
     input=$(sed -n 's/.*Test unit written to //p' "$log" | tail -n 1)
     if [ -n "$input" ]; then
-      warn "the input is $input; replay it: scripts/fuzz.sh replay $target $input"
-      warn "once it is mended: cp $input $crate/regressions/$target/"
+      warn "to replay the failing input, run: scripts/fuzz.sh replay $target $input"
+      warn "after the fix, keep it as a regression test: cp $input $crate/regressions/$target/"
     fi
   fi
 done
-[ "$crashes" -eq 0 ] || die "$crashes target(s) found an input that breaks the product"
+[ "$crashes" -eq 0 ] || die "fuzz targets that failed: $crashes"

@@ -8,7 +8,7 @@ set -euo pipefail
 prefix=$(servers_cache)/barman
 umask 022
 if [ ! -e "$prefix/made" ]; then
-  warn "Fetching Barman into $prefix."
+  warn "Downloading Barman into $prefix."
   rm -rf "$prefix"
   # Use the system Python: the postgres user cannot enter another user's home directory.
   /usr/bin/python3 -m venv "$prefix"

@@ -12,7 +12,7 @@ umask 022
 
 # The extensions must match the PostgreSQL version that the benchmarks start.
 major=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -n | tail -n 1)
-[ -n "$major" ] || die "no PostgreSQL in /usr/lib/postgresql: run scripts/setup.sh run"
+[ -n "$major" ] || die "PostgreSQL not found in /usr/lib/postgresql" "run: scripts/setup.sh run"
 packages=(etcd-server repmgr-common "postgresql-$major-repmgr" pg-auto-failover-cli "postgresql-$major-auto-failover")
 patroni='patroni[psycopg3,etcd3]'
 wanted="${packages[*]} $patroni"
@@ -31,7 +31,7 @@ if ! is_up_to_date; then
   exec 9>"$cache/peers.lock"
   flock 9
   if ! is_up_to_date; then
-    warn "Fetching the systems to compare with into $prefix."
+    warn "Downloading Patroni, etcd, repmgr and pg_auto_failover into $prefix."
     rm -rf "$prefix"
     mkdir -p "$prefix/packages"
     (cd "$prefix/packages" && fetch) >&2

@@ -46,7 +46,7 @@ fetch_with_apt() {
 find_bin_dir() {
   local major=$1 override_var=PGBIN_$1 method
   if [ -n "${!override_var:-}" ]; then
-    is_complete "${!override_var}" || die "$override_var=${!override_var} lacks one of: ${programs[*]}"
+    is_complete "${!override_var}" || die "$override_var=${!override_var} does not contain all of: ${programs[*]}"
     printf '%s\n' "${!override_var}"
     return
   fi
@@ -71,13 +71,13 @@ find_bin_dir() {
   done
   rm -rf "${cache:?}/$major"
   [ ! -s "$cache/$major.log" ] || tail -n 3 "$cache/$major.log" >&2
-  warn "PostgreSQL $major cannot be had here, neither by micromamba nor by apt: install it by hand, and" \
+  warn "could not download PostgreSQL $major with micromamba or apt: install it manually, and" \
     "set $override_var to the directory of its programs."
   exit 3
 }
 
 [ $# -gt 0 ] || die "usage: scripts/get-majors.sh MAJOR..."
 for major in "$@"; do
-  [[ $major =~ ^[0-9]+$ ]] || die "$major is no major version, such as 17"
+  [[ $major =~ ^[0-9]+$ ]] || die "invalid major version: $major" "use a number such as 17"
   find_bin_dir "$major"
 done

@@ -26,7 +26,7 @@ if [ ! -x "$prefix/usr/bin/prometheus" ]; then
   exec 9>"$cache/prometheus.lock"
   flock 9
   if [ ! -x "$prefix/usr/bin/prometheus" ]; then
-    warn "Fetching Prometheus into $prefix."
+    warn "Downloading Prometheus into $prefix."
     new=$(mktemp -d "$cache/prometheus.XXXXXX")
     (cd "$new" && fetch && dpkg-deb -x prometheus_*.deb .)
     rm -rf "$prefix" "$new"/prometheus_*.deb

@@ -15,7 +15,7 @@ if [ ! -s "$dir/librocksdb.a" ]; then
   exec 9>"$dir.lock"
   flock 9
   if [ ! -s "$dir/librocksdb.a" ] && ! scripts/rocksdb.sh "$dir"; then
-    warn "RocksDB could not be compiled in large units: its crate does it, which takes longer."
+    warn "The unity build of RocksDB failed. Cargo will compile RocksDB instead, which takes longer."
     rm -f "$config"
     exit 0
   fi

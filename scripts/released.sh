@@ -9,7 +9,7 @@ cd "$root"
 released=${RELEASED:-b3ad1af}
 prefix=$CARGO_TARGET_DIR/released-$released
 if [ -z "${QUORATE_RELEASED_BIN:-}" ] && [ ! -x "$prefix/target/debug/hanode" ]; then
-  warn "building the released version $released in $prefix"
+  warn "Building release $released in $prefix."
   mkdir -p "$prefix/source"
   git archive "$released" | tar -x -C "$prefix/source"
   dir=$(native_dir)

@@ -45,7 +45,7 @@ options=("${cpu_flags[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c+
   "-I$source/rocksdb/include" "-I$source/rocksdb" "-I$source")
 
 units=("$work"/unit-*.cc)
-print_line "Compiling RocksDB in ${#units[@]} units, once a machine."
+print_line "Compiling RocksDB in ${#units[@]} units. This is needed once per machine."
 export total=${#units[@]} work
 # shellcheck disable=SC2016 # expanded by the shell that xargs starts
 printf '%s\0' "${units[@]}" | xargs -0 -P "$(nproc)" -I '{}' bash -c '
@@ -68,6 +68,6 @@ missing=$(
     NF == 3 { defined[$3] }
     END { for (name in used) if (!(name in defined)) print name }'
 )
-[ -z "$missing" ] || die "the archive of RocksDB lacks: $(head -n 5 <<<"$missing" | tr '\n' ' ')"
+[ -z "$missing" ] || die "symbols are missing from the RocksDB library: $(head -n 5 <<<"$missing" | tr '\n' ' ')"
 mkdir -p "$target"
 mv "$work/librocksdb.a" "$target/librocksdb.a"

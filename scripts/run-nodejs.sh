@@ -15,7 +15,7 @@ if ! cmp -s "$wanted" "$packages/made.json"; then
   exec 9>"$cache/node.lock"
   flock 9
   if ! cmp -s "$wanted" "$packages/made.json"; then
-    warn "Installing packages of Node.js in $packages."
+    warn "Installing Node.js packages in $packages."
     rm -rf "$packages"
     mkdir "$packages"
     cp "$wanted" "$packages/package.json"

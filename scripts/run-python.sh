@@ -16,7 +16,7 @@ if ! is_up_to_date; then
   exec 9>"$cache/python.lock"
   flock 9
   if ! is_up_to_date; then
-    warn "Making an environment of Python in $environment."
+    warn "Creating a Python virtual environment in $environment."
     rm -rf "$environment"
     # Prefer the system Python: others may lack the ensurepip module.
     python=/usr/bin/python3

@@ -8,7 +8,7 @@ set -euo pipefail
   exit 2
 }
 if [ -e "$1" ]; then
-  echo "$1 is there already."
+  echo "$1 already exists and was not changed."
   exit 0
 fi
 umask 077
@@ -16,4 +16,4 @@ umask 077
 od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >"$1.new"
 echo >>"$1.new"
 mv "$1.new" "$1"
-echo "$1 made."
+echo "Created $1."

@@ -22,7 +22,7 @@ for part in "$@"; do
     bench) bench=yes ;;
     compare) compare=yes ;;
     package) build=yes ;;
-    *) die "usage: scripts/setup.sh [build] [run] [test] [bench] [compare] [package]; not $part" ;;
+    *) die "unknown argument: $part" "run: scripts/setup.sh [build] [run] [test] [bench] [compare] [package]" ;;
   esac
 done
 
@@ -34,9 +34,9 @@ fi
 updated=
 apt_install() {
   command -v apt-get >/dev/null 2>&1 ||
-    die "apt-get is not there; install the counterparts of these Debian packages: $*"
+    die "apt-get not found" "install your distribution's equivalents of these Debian packages: $*"
   if [ ${#as_root[@]} -gt 0 ] && ! command -v sudo >/dev/null 2>&1; then
-    die "neither root nor sudo; run as root: apt-get install --no-install-recommends $*"
+    die "installing packages requires root, and sudo was not found" "run as root: apt-get install --no-install-recommends $*"
   fi
   if [ -z "$updated" ]; then
     "${as_root[@]}" apt-get update -q
@@ -97,11 +97,11 @@ install_rust() {
     fi
   fi
   if [ -z "$current" ] || ! new_enough "$current"; then
-    warn "Rust $wanted or newer is needed; ${current:-none} is there, and Debian's is too old."
+    local problem="Rust $wanted or newer is required (installed: ${current:-none}), and Debian's package is too old"
     if command -v rustup >/dev/null 2>&1; then
-      die "run: rustup toolchain install stable --component clippy,rustfmt && rustup default stable"
+      die "$problem" "run: rustup toolchain install stable --component clippy,rustfmt && rustup default stable"
     fi
-    die "install it as https://rustup.rs says, with the components clippy and rustfmt, and run this again"
+    die "$problem" "install it from https://rustup.rs with the components clippy and rustfmt, then try again"
   fi
 }
 [ -z "$build" ] || install_rust

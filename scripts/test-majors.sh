@@ -33,7 +33,7 @@ if [ "${1:-}" = --short ]; then
   for name in "${names[@]}"; do
     # nextest silently ignores a name that matches no test.
     module=${name%::*}
-    grep -qsw "fn ${name##*::}" {tests/it,tests/proxy/real}/"${module//:://}.rs" || die "there is no test $name"
+    grep -qsw "fn ${name##*::}" {tests/it,tests/proxy/real}/"${module//:://}.rs" || die "test $name does not exist"
     tests+=" or test(=$name)"
   done
   short=yes
@@ -77,5 +77,5 @@ for dir in "${found[@]}"; do
   [ -z "$conformance" ] || cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
     --workspace --test conformance -E 'test(/^real::/)' || failed+=("$version, as a twin of the simulated one")
 done
-[ ${#missing[@]} -eq 0 ] || warn "NOT TESTED, since they cannot be had here: PostgreSQL ${missing[*]}"
-[ ${#failed[@]} -eq 0 ] || die "failed with: $(printf '%s; ' "${failed[@]}")"
+[ ${#missing[@]} -eq 0 ] || warn "NOT TESTED, because the binaries are not available: PostgreSQL ${missing[*]}"
+[ ${#failed[@]} -eq 0 ] || die "tests failed with: $(printf '%s; ' "${failed[@]}")"

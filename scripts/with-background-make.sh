@@ -21,7 +21,7 @@ trap 'kill -- "-$background_pid" 2>/dev/null || true; rm -f "$output"' EXIT
 
 status=0
 "$@" || status=$?
-print_line "==> make $target, which ran beside that"
+print_line "==> output of make $target, which ran in the background"
 wait "$background_pid" || status=$?
 cat "$output"
 exit "$status"

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Shows and checks a cluster by server reflection alone: no .proto file, no generated code.
+"""Queries a cluster with gRPC server reflection, without .proto files or generated code.
 
     reflection.py [--endpoint HOST:PORT] services
     reflection.py [--endpoint HOST:PORT] status
     reflection.py [--endpoint HOST:PORT] watch [--count N]
     reflection.py [--endpoint HOST:PORT] switchover CLUSTER [--to MEMBER]
 
-The node describes its own messages (grpc.reflection.v1alpha), so that a tool works with every
+The node describes its own messages (grpc.reflection.v1alpha), so this client works with every
 version. The switchover is a dry run. See stubs.py for a client with generated stubs.
 """
 
@@ -50,7 +50,7 @@ class Node:
 
 
 def connect_to_leader(endpoint):
-    """Connects to the leader, following a redirect from the given node if necessary."""
+    """Connects to the Raft leader, following a redirect from the given node if necessary."""
     node = Node(endpoint)
     try:
         node.call("GetStatus", linearizable=True)
@@ -104,11 +104,11 @@ def main():
     verbs.add_parser("services").set_defaults(run=services)
     verbs.add_parser("status").set_defaults(run=status)
     verb = verbs.add_parser("watch")
-    verb.add_argument("--count", type=int, default=0, help="end after so many messages")
+    verb.add_argument("--count", type=int, default=0, help="exit after this many messages")
     verb.set_defaults(run=watch)
     verb = verbs.add_parser("switchover")
     verb.add_argument("cluster")
-    verb.add_argument("--to", default="", metavar="MEMBER", help="the best standby if left out")
+    verb.add_argument("--to", default="", metavar="MEMBER", help="member to promote (default: the best standby)")
     verb.set_defaults(run=switchover)
     args = parser.parse_args()
     try:

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Shows and changes a cluster through stubs that are generated from proto/ when it starts.
+"""Queries a cluster and runs a switchover with gRPC stubs, generated from proto/ at startup.
 
     stubs.py [--endpoint HOST:PORT]... status
     stubs.py [--endpoint HOST:PORT]... watch [--count N]
     stubs.py [--endpoint HOST:PORT]... switchover CLUSTER [--to MEMBER] [--really]
 
-Every node answers, but only the leader of the control plane knows the members' health and accepts
-changes. On other nodes such a call fails with UNAVAILABLE and returns the leader's address in the
-metadata `quorate-leader`: `call_leader` follows it.
+Every node responds, but only the Raft leader knows the members' health and accepts
+changes. On other nodes such a call fails with UNAVAILABLE and returns the Raft leader's address in
+the metadata `quorate-leader`. `call_leader` follows that redirect.
 """
 
 import argparse
@@ -31,7 +31,7 @@ def generate():
     code = protoc.main(["protoc", f"-I{PROTO}", f"-I{google}", f"--python_out={out}",
                         f"--grpc_python_out={out}", *files])
     if code != 0:
-        sys.exit(f"protoc ended with {code}")
+        sys.exit(f"protoc exited with status {code}")
     sys.path.insert(0, out)
     from quorate.v1 import control_plane_pb2, control_plane_pb2_grpc, status_pb2
     return control_plane_pb2, control_plane_pb2_grpc, status_pb2
@@ -41,13 +41,13 @@ pb, rpc, status_pb = generate()
 
 
 def leader_of(error):
-    """Returns the leader's address if the error contains it."""
+    """Returns the Raft leader's address if the error contains it."""
     metadata = dict(error.trailing_metadata() or ())
     return metadata.get("quorate-leader") if error.code() == grpc.StatusCode.UNAVAILABLE else None
 
 
 def call_leader(endpoints, call):
-    """Calls the first endpoint that responds, following redirects to the leader."""
+    """Calls the first endpoint that responds, following redirects to the Raft leader."""
     remaining, error = list(reversed(endpoints)), None
     for _ in range(2 * len(endpoints) + 2):
         if not remaining:
@@ -62,14 +62,14 @@ def call_leader(endpoints, call):
                     remaining.append(leader)
                 elif e.code() != grpc.StatusCode.UNAVAILABLE:
                     break
-    sys.exit(f"{error.code().name}: {error.details()}" if error else "no endpoint")
+    sys.exit(f"{error.code().name}: {error.details()}" if error else "no endpoint given")
 
 
 def show(status):
-    """Prints a status, a line for each member."""
+    """Prints the status, one line per member."""
     role = status_pb.MemberRole.Name
     for cluster in status.clusters:
-        print(f"{cluster.name}: epoch {cluster.epoch}, primary {cluster.primary or 'NONE'}")
+        print(f"{cluster.name}: timeline {cluster.epoch}, primary {cluster.primary or 'NONE'}")
         for member in cluster.members:
             # Check whether the optional field is set: unknown lag is not the same as 0 bytes.
             lag = f"{member.lag_bytes} bytes" if member.HasField("lag_bytes") else "-"
@@ -84,7 +84,7 @@ def status(args):
 
 
 def watch(args):
-    """Shows each change: the stream sends whole statuses, and a heartbeat if nothing changed."""
+    """Prints each change. The stream sends the full status, or a heartbeat if nothing changed."""
     def follow(client):
         seen = 0
         for message in client.WatchStatus(pb.WatchStatusRequest(from_leader=True, heartbeat_ms=1000)):
@@ -108,7 +108,7 @@ def switchover(args):
     if response.HasField("operation"):
         print(f"operation {response.operation.id}: {response.operation.primary} is primary")
     else:
-        print(f"nothing stands against it: {response.target} would be promoted")
+        print(f"dry run passed: {response.target} would be promoted")
 
 
 def main():
@@ -117,12 +117,12 @@ def main():
     verbs = parser.add_subparsers(required=True)
     verbs.add_parser("status").set_defaults(run=status)
     verb = verbs.add_parser("watch")
-    verb.add_argument("--count", type=int, default=0, help="end after so many messages")
+    verb.add_argument("--count", type=int, default=0, help="exit after this many messages")
     verb.set_defaults(run=watch)
     verb = verbs.add_parser("switchover")
     verb.add_argument("cluster")
-    verb.add_argument("--to", default="", metavar="MEMBER", help="the best standby if left out")
-    verb.add_argument("--really", action="store_true", help="do it; without, only check")
+    verb.add_argument("--to", default="", metavar="MEMBER", help="member to promote (default: the best standby)")
+    verb.add_argument("--really", action="store_true", help="switch over (default: dry run)")
     verb.set_defaults(run=switchover)
     args = parser.parse_args()
     args.endpoint = args.endpoint or ["127.0.0.1:7400"]

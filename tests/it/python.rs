@@ -45,10 +45,10 @@ async fn both_examples_show_watch_and_switch_over() {
     assert_eq!(out.matches(" standby ").count(), 2, "{out}");
     let (code, out, err) = example(&follower, "stubs.py watch --count 2").await;
     assert_eq!(code, Some(0), "{out}{err}");
-    assert!(out.starts_with("change\nmain: epoch"), "{out}");
+    assert!(out.starts_with("change\nmain: timeline"), "{out}");
     let (code, out, err) = example(&follower, "stubs.py switchover main").await;
     assert_eq!(code, Some(0), "{out}{err}");
-    assert!(out.contains("nothing stands against it"), "{out}");
+    assert!(out.contains("dry run passed"), "{out}");
     let (code, out, _) =
         example(&follower, &format!("stubs.py switchover main --to {primary}")).await;
     assert!(code == Some(1) && out.contains("rule switchover."), "{out}");

@@ -65,7 +65,7 @@ control_file_state() {
 step "installed: everything is in place, nothing is started"
 before=$(daemons)
 dpkg -i "$old" >/tmp/test/install.log 2>&1 || fail "$(cat /tmp/test/install.log)"
-grep -q 'nothing is started yet' /tmp/test/install.log
+grep -q 'not configured or started' /tmp/test/install.log
 [ "$(daemons)" = "$before" ]
 dpkg-deb -c "$old" >/tmp/test/contents
 for file in /usr/bin/hanode /usr/bin/hactl /usr/lib/systemd/system/quorate.service \
@@ -182,7 +182,7 @@ pid=$(cat /run/fake-systemd/quorate.service.pid)
 cp "$config" /tmp/test/good.toml
 echo 'nonsense = 1' | cat - /tmp/test/good.toml >"$config"
 dpkg -i "$new" >/tmp/test/refused.log 2>&1 || fail "$(cat /tmp/test/refused.log)"
-grep -q 'the old version goes on' /tmp/test/refused.log
+grep -q 'the old version is still running' /tmp/test/refused.log
 grep -q nonsense /tmp/test/refused.log
 [ "$(cat /run/fake-systemd/quorate.service.pid)" = "$pid" ]
 assert_exists "/proc/$pid"
@@ -256,5 +256,5 @@ touch /srv/node/{secret.json,unrelated}
 printf '[node]\ndata_dir = "/srv/node"\n' >"$config"
 dpkg-deb -I "$new" postrm | sh -s purge 2>/tmp/test/elsewhere.log
 [ "$(entries /srv/node)" = unrelated ]
-grep -q '/srv/node is kept' /tmp/test/elsewhere.log
+grep -q 'kept /srv/node:' /tmp/test/elsewhere.log
 step "all steps passed in $SECONDS s"
