@@ -1,6 +1,7 @@
 //! Converts API tokens, access settings and the audit log to protobuf.
 
 use quorate_domain::state::access::{AccessState, NodeEncryption, Role};
+use quorate_domain::state::stored_text;
 use quorate_pb::v1;
 
 /// Converts the committed access state. `plain` lists the nodes whose connections with the leader
@@ -17,7 +18,7 @@ pub fn access(access: &AccessState, plain: Vec<String>) -> v1::GetAccessResponse
         at_unix_ms: entry.at.0,
         caller: entry.caller.to_string(),
         cluster: entry.cluster.as_ref().map(ToString::to_string).unwrap_or_default(),
-        text: entry.what.clone(),
+        text: stored_text::audit_entry(&entry.what),
     });
     let encryption = match access.encryption {
         NodeEncryption::Automatic => v1::Encryption::Automatic,

@@ -1,7 +1,7 @@
 //! Converts history events to protobuf, each with a typed form and a human-readable sentence.
 
 use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
-use quorate_domain::state::{CloseReason, OperationOutcome};
+use quorate_domain::state::{CloseReason, OperationOutcome, stored_text};
 use quorate_pb::v1;
 use v1::event::Kind;
 
@@ -275,7 +275,10 @@ fn text(kind: &EventKind) -> String {
             format!("removing member {member}, requested by {by}")
         }
         EventKind::MemberRemovalAbandoned { member, why } => {
-            format!("removal of member {member} aborted: {why}")
+            format!(
+                "removal of member {member} canceled: {}",
+                stored_text::removal_cancel_reason(why)
+            )
         }
         EventKind::MemberRemoved { member, by } => {
             format!("member {member} removed by {by}; its data directory is kept")

@@ -3,6 +3,7 @@
 use quorate_domain::plan;
 use quorate_domain::state::observation::Observations;
 use quorate_domain::state::operation::{self, ScheduledAction};
+use quorate_domain::state::stored_text;
 use quorate_domain::state::{
     ClusterPause, ClusterState, FinishedOperation, Operation, OperationKind, OperationOutcome,
 };
@@ -159,7 +160,7 @@ pub(super) fn outcome(outcome: &OperationOutcome) -> (v1::OperationState, String
 pub(super) fn failure_text(why: &str) -> String {
     match operation::parse_wrong_primary(why) {
         Some((primary, target)) => format!("{primary} became primary instead of {target}"),
-        None => why.to_owned(),
+        None => stored_text::operation_failure(why),
     }
 }
 

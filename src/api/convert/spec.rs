@@ -7,7 +7,7 @@ use quorate_domain::spec::{
     DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision,
 };
 use quorate_domain::state::observation::Observations;
-use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode};
+use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode, stored_text};
 use quorate_pb::v1;
 
 pub(super) fn mode(mode: SynchronousMode) -> v1::SyncMode {
@@ -136,7 +136,7 @@ pub fn spec_revision(revision: &SpecRevision) -> v1::SpecRevision {
     v1::SpecRevision {
         revision: revision.revision,
         at_unix_ms: revision.at.0,
-        requested_by: revision.by.clone(),
+        requested_by: stored_text::revision_author(&revision.by),
         why: revision.why.clone().unwrap_or_default(),
         changes: past_changes(&revision.changes),
         spec: Some(spec(&revision.spec)),

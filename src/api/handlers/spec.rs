@@ -65,7 +65,7 @@ impl Operations {
             // The spec has never been changed.
             revisions.push(v1::SpecRevision {
                 revision: cluster.spec_revision,
-                requested_by: "a node's configuration file".to_owned(),
+                requested_by: "initial configuration".to_owned(),
                 spec: Some(convert::spec(&cluster.spec)),
                 ..Default::default()
             });

@@ -533,7 +533,7 @@ fn reports_active_alarms() {
     case.receive("a", primary("a", 2, "", None));
     let finding = case.finding("member.alarm");
     assert!(
-        finding.severity == Severity::Problem && finding.message.contains("commits wait"),
+        finding.severity == Severity::Problem && finding.message.contains("commits are blocked"),
         "{finding}"
     );
 }

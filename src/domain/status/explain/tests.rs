@@ -57,8 +57,8 @@ fn data_loss_is_not_suggested_while_members_recover() {
     leader.receive("c", report("c", MemberCondition::Starting));
     let output = render(&reasons(&bench, &mut leader));
     assert!(!output.contains("--accept-data-loss"), "{output}");
-    assert!(output.contains("b replays its log, at 0/120 of 0/1F4"), "{output}");
-    assert!(output.contains("PostgreSQL of c starts or recovers"), "{output}");
+    assert!(output.contains("b is replaying WAL, at 0/120 of 0/1F4"), "{output}");
+    assert!(output.contains("PostgreSQL on c is starting or in recovery"), "{output}");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn cluster_is_settled_unless_commits_wait() {
     leader.receive("a", primary("a", 2, "", Some(&[])));
     leader.receive("b", replaying_standby("b")).receive("c", replaying_standby("c"));
     let output = render(&reasons(&bench, &mut leader));
-    assert!(output.contains("sync.write-quorum: commits wait"), "{output}");
+    assert!(output.contains("sync.write-quorum: commits are blocked"), "{output}");
     assert!(output.contains("member.follows: b is not streaming from a"), "{output}");
     assert!(!output.contains("settled"), "{output}");
 }
