@@ -8,6 +8,7 @@ use std::time::Duration;
 use toml::Table;
 
 use crate::backup::repository::RepositoryConfig;
+use crate::options::Spelling;
 use crate::parse::section::Section;
 use crate::{ConfigProblem, Error};
 
@@ -105,18 +106,18 @@ pub(super) fn read(
     base: &Path,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<BackupConfig> {
-    let sections = s.tables("site");
+    let sections = s.tables("repository");
     let command = s.text("command", "\"pgbackrest --stanza=main backup\"");
     let command_hours_max = s.number_or("command_hours_max", 1..=1000, 24);
     let key_file = s.path("key_file", "\"/etc/quorate/backup.key\"", base);
     let restore = read_restore(&mut s);
     if sections.is_empty() && command.is_none() && restore.is_none() && s.is_clean() {
-        let hint = "add a section [[backup.site]] with address = \"s3://BUCKET/PATH\" or a directory, or the \
-                    command of a tool of your own";
-        s.refuse("site", "", "is missing: there is nowhere to write to", hint);
+        let hint = "add a [[backup.repository]] section whose address is s3://BUCKET/PATH or a \
+             directory, or set command to use your own backup tool";
+        s.refuse("repository", "", "no backup repository is configured", hint);
     }
     let count = u64::try_from(sections.len()).unwrap_or(1).max(1);
-    let write_sites = s.number_or("write_sites", 1..=count, 1);
+    let write_sites = s.number_or("write_repositories", 1..=count, 1);
     let archive_interval_ms = s.number_or("archive_interval_ms", 100..=60_000, 1000);
     let every_hours = s.number_or("every_hours", 0..=8760, 24);
     let keep_days = s.number_or("keep_days", 0..=36_500, 14);
@@ -124,30 +125,35 @@ pub(super) fn read(
     let [keep_weekly, keep_monthly, keep_yearly] =
         ["keep_weekly", "keep_monthly", "keep_yearly"].map(|key| s.number_or(key, 0..=10_000, 0));
     if keep_days == 0 && keep_backups < 2 {
-        let retention_hint = "set it to 1 or more, or set keep_backups to 2 or more";
+        let retention_hint = "set keep_days to 1 or more, or keep_backups to 2 or more";
         s.refuse(
             "keep_days",
             "0",
-            "leaves nothing to go back to after each backup",
+            "leaves no recovery window, because each backup would expire all earlier ones",
             retention_hint,
         );
     }
-    let wal_bytes_max = s.number("log_bytes_max", (1 << 26)..=i64::MAX as u64);
+    let wal_bytes_max = s.number("wal_bytes_max", (1 << 26)..=i64::MAX as u64);
     let bytes_per_second_max = s.number("bytes_per_second_max", (1 << 16)..=i64::MAX as u64);
     let threads = s.number_or("threads", 1..=64, 2);
     let verify_days = s.number_or("verify_days", 0..=365, 7);
     let verify_query = s.text("verify_query", "\"SELECT count(*) > 0 FROM orders\"");
     let verify_database = s.text("verify_database", "\"shop\"");
     let clean = s.is_clean();
+    let repository_key = s.key("repository");
     s.finish(problems);
     let repositories: Vec<_> =
         sections.into_iter().map(|s| read_repository(s, base, problems)).collect();
-    let repositories: Vec<_> = repositories.into_iter().collect::<Option<_>>()?;
+    let (repositories, spellings): (Vec<_>, Vec<_>) =
+        repositories.into_iter().collect::<Option<Vec<_>>>()?.into_iter().unzip();
     let invalid = repository::problems(&repositories);
     if !invalid.is_empty() {
         let problem = |invalid: String| {
-            let (problem, hint) = invalid.rsplit_once(": ").unwrap_or((&invalid, "correct it"));
-            ConfigProblem::new("backup.site", "", problem, hint)
+            let invalid = spellings.iter().fold(invalid, |text, spelling| spelling.apply(text));
+            let (problem, hint) = invalid
+                .rsplit_once(": ")
+                .unwrap_or((&invalid, "check the [[backup.repository]] section"));
+            ConfigProblem::new(repository_key.as_str(), "", problem, hint)
         };
         problems.extend(invalid.into_iter().map(problem));
         return None;
@@ -180,22 +186,27 @@ pub(super) fn read(
 /// without its WAL.
 fn read_restore(s: &mut Section) -> Option<RestoreCommands> {
     let files = s.text("restore_files_command", "\"wal-g backup-fetch $QUORATE_DATA LATEST\"");
-    let wal = s.text("restore_log_command", "\"wal-g wal-fetch %f %p\"");
+    let wal = s.text("restore_wal_command", "\"wal-g wal-fetch %f %p\"");
     match (files, wal) {
         (Some(files), Some(wal)) if wal.contains("%f") && wal.contains("%p") => {
             return Some(RestoreCommands { files, wal });
         }
         (Some(_), Some(_)) => {
-            let hint = "write %f for the name of the file, and %p for where it is to be";
-            s.refuse("restore_log_command", "", "lacks %f or %p", hint);
+            let hint = "use %f for the name of the WAL file and %p for its destination path";
+            s.refuse("restore_wal_command", "", "must contain %f and %p", hint);
         }
         (Some(_), None) if s.is_clean() => {
-            let hint = "add the command that fetches the file %f of the log to %p";
-            s.refuse("restore_log_command", "", "is missing", hint);
+            let hint = "set it to the command that copies the archived WAL file %f to %p";
+            s.refuse("restore_wal_command", "", "is required with the other restore command", hint);
         }
         (None, Some(_)) if s.is_clean() => {
-            let hint = "add the command that puts a base backup into $QUORATE_DATA";
-            s.refuse("restore_files_command", "", "is missing", hint);
+            let hint = "set it to the command that restores a base backup into $QUORATE_DATA";
+            s.refuse(
+                "restore_files_command",
+                "",
+                "is required with the other restore command",
+                hint,
+            );
         }
         _ => {}
     }
@@ -206,11 +217,11 @@ fn read_repository(
     mut s: Section,
     base: &Path,
     problems: &mut Vec<ConfigProblem>,
-) -> Option<RepositoryConfig> {
+) -> Option<(RepositoryConfig, Spelling)> {
     let repository = RepositoryConfig::read(&mut s, base);
-    let clean = s.is_clean();
+    let (clean, spelling) = (s.is_clean(), s.spelling());
     s.finish(problems);
-    clean.then_some(repository)
+    clean.then_some((repository, spelling))
 }
 
 #[cfg(test)]
@@ -229,14 +240,17 @@ mod tests {
 
     #[test]
     fn a_directory_is_enough() {
-        let backup = parse("[[site]]\naddress = \"/backup\"\n").unwrap();
-        assert_eq!((backup.every_hours, backup.keep_days, backup.write_sites), (Some(24), 14, 1));
+        let backup = parse("[[repository]]\naddress = \"/backup\"\n").unwrap();
+        assert_eq!(
+            (backup.every_hours, backup.keep_days, backup.write_repositories),
+            (Some(24), 14, 1)
+        );
         assert_eq!(backup.archive_interval, Duration::from_secs(1));
-        let backup = parse("every_hours = 0\n[[site]]\naddress = \"/backup\"\n").unwrap();
+        let backup = parse("every_hours = 0\n[[repository]]\naddress = \"/backup\"\n").unwrap();
         assert_eq!((backup.every_hours, backup.verify_days), (None, Some(7)));
         let other = parse("command = \"pgbackrest backup\"\n").unwrap();
         assert_eq!((other.repositories.len(), other.command_hours_max), (0, 24));
-        let s3 = "[[site]]\naddress = \"s3://b/p\"\nregion = \"x\"\naccount = \"a\"\nsecret_file = \"key\"\n";
+        let s3 = "[[repository]]\naddress = \"s3://b/p\"\nregion = \"x\"\naccount = \"a\"\nsecret_file = \"key\"\n";
         let backup = parse(s3).unwrap();
         assert_eq!(
             backup.repositories[0].secret_file.as_deref(),
@@ -247,16 +261,28 @@ mod tests {
     #[test]
     fn invalid_options_are_reported() {
         for (text, expected) in [
-            ("", "backup.site"),
-            ("restore_files_command = \"x\"\n", "backup.restore_log_command"),
-            ("restore_log_command = \"x %f %p\"\n", "backup.restore_files_command"),
-            ("restore_files_command = \"x\"\nrestore_log_command = \"x %f\"\n", "lacks %f or %p"),
-            ("write_sites = 2\n[[site]]\naddress = \"/backup\"\n", "backup.write_sites"),
-            ("archive_interval_ms = 0\n[[site]]\naddress = \"/b\"\n", "backup.archive_interval_ms"),
-            ("keep_days = 0\n[[site]]\naddress = \"/backup\"\n", "keep_backups"),
-            ("keep_day = 3\n[[site]]\naddress = \"/backup\"\n", "keep_days"),
-            ("[[site]]\naddress = \"ftp://x\"\n", "ftp://x"),
-            ("[[site]]\naddress = \"/b\"\n[[site]]\naddress = \"/b\"\n", "one place"),
+            ("", "backup.repository"),
+            ("restore_files_command = \"x\"\n", "backup.restore_wal_command"),
+            ("restore_wal_command = \"x %f %p\"\n", "backup.restore_files_command"),
+            (
+                "restore_files_command = \"x\"\nrestore_wal_command = \"x %f\"\n",
+                "must contain %f and %p",
+            ),
+            (
+                "write_repositories = 2\n[[repository]]\naddress = \"/backup\"\n",
+                "backup.write_repositories",
+            ),
+            (
+                "archive_interval_ms = 0\n[[repository]]\naddress = \"/b\"\n",
+                "backup.archive_interval_ms",
+            ),
+            ("keep_days = 0\n[[repository]]\naddress = \"/backup\"\n", "keep_backups"),
+            ("keep_day = 3\n[[repository]]\naddress = \"/backup\"\n", "keep_days"),
+            ("[[repository]]\naddress = \"ftp://x\"\n", "ftp://x"),
+            (
+                "[[repository]]\naddress = \"/b\"\n[[repository]]\naddress = \"/b\"\n",
+                "lost together",
+            ),
         ] {
             let problems = parse(text).unwrap_err();
             assert!(problems.iter().any(|p| p.contains(expected)), "{text}: {problems:?}");

@@ -17,21 +17,53 @@ use toml::{Table, Value};
 
 use crate::ConfigProblem;
 use crate::control_plane::timing;
+use crate::options::renamed_cluster_options;
 use crate::parse::section::{Section, describe_type};
 
 /// Cluster options that cannot be changed and so must not appear in an edited cluster
 /// configuration, each with the reason.
 const IMMUTABLE_KEYS: [(&str, &str); 3] = [
-    ("name", "is the name of the cluster, which never changes"),
-    ("bootstrap_members", "counted before there was data, and never changes"),
-    ("timing", "never changes: leases that are held rest on it"),
+    ("name", "a cluster cannot be renamed"),
+    ("bootstrap_members", "cannot be changed after the cluster is created"),
+    (
+        "timing",
+        "cannot be changed after the cluster is created, because existing leases depend on it",
+    ),
 ];
 
 /// Returns all keys that a cluster configuration document may have, and those that are refused with
 /// a reason.
 pub fn spec_keys() -> impl Iterator<Item = &'static str> {
     let fixed = IMMUTABLE_KEYS.iter().map(|(key, _)| *key);
-    SPEC_OPTIONS.iter().map(|key| key.name).chain(fixed).chain(["strict"])
+    SPEC_OPTIONS.iter().map(|key| standard_spec_key(key.name)).chain(fixed).chain(["strict"])
+}
+
+/// Returns the standard name of the cluster option `key`, which may be a former name.
+pub fn standard_spec_key(key: &str) -> &str {
+    renamed_cluster_options().find(|(_, former)| *former == key).map_or(key, |(name, _)| name)
+}
+
+/// Renames the options of a cluster configuration document to their former names, which programs
+/// and earlier releases expect. An option set under both names is left for the parser to reject.
+pub fn with_former_spec_keys(mut document: Table) -> Table {
+    for (name, former) in renamed_cluster_options() {
+        if !document.contains_key(former)
+            && let Some(value) = document.remove(name)
+        {
+            document.insert(former.to_owned(), value);
+        }
+    }
+    document
+}
+
+/// Rewrites a cluster definition so that a controller of an earlier release can parse it. Invalid
+/// TOML is returned unchanged, for the controller to report.
+pub fn definition_with_former_keys(text: &str) -> String {
+    let rewritten = text.parse::<Table>().ok().and_then(|table| {
+        let renamed = with_former_spec_keys(table.clone());
+        toml::to_string(&renamed).ok().filter(|_| renamed != table)
+    });
+    rewritten.unwrap_or_else(|| text.to_owned())
 }
 
 /// Parses a spec document. `members` are the cluster's current members; defaults and bounds depend
@@ -47,7 +79,12 @@ pub fn parse_spec_document(
     let mut found = Vec::new();
     for (key, reason) in IMMUTABLE_KEYS {
         if table.remove(key).is_some() {
-            found.push(ConfigProblem::new(key, "", reason, "remove it from the document"));
+            found.push(ConfigProblem::new(
+                key,
+                "",
+                reason,
+                "remove it from the cluster configuration",
+            ));
         }
     }
     let all = members.iter().map(|m| Value::String(m.to_string())).collect();
@@ -66,19 +103,24 @@ pub fn parse_cluster_definition(
 ) -> Result<ClusterSpec, Vec<ConfigProblem>> {
     let mut table: Table = text.parse().map_err(|e: toml::de::Error| {
         let problem = e.message().trim().replace('\n', ", ");
-        vec![ConfigProblem::new("specification", "", problem, "correct the TOML")]
+        vec![ConfigProblem::new("cluster configuration", "", problem, "check the TOML syntax")]
     })?;
     let timing_values = match table.remove("timing") {
         None => Table::new(),
         Some(Value::Table(timing_values)) => timing_values,
         Some(other) => {
-            let hint = "write it as a table: [timing]";
-            return Err(vec![ConfigProblem::new("timing", other, "is no table", hint)]);
+            let hint = "write it as a [timing] section";
+            return Err(vec![ConfigProblem::new("timing", other, "must be a table", hint)]);
         }
     };
     if let Some(given) = table.get("name").filter(|given| given.as_str() != Some(name.as_str())) {
-        let hint = "leave it out: the name is given beside the specification";
-        return Err(vec![ConfigProblem::new("name", given, "is another cluster", hint)]);
+        let hint = "remove the option; the cluster name is a command-line argument";
+        return Err(vec![ConfigProblem::new(
+            "name",
+            given,
+            "differs from the name of the cluster to create",
+            hint,
+        )]);
     }
     let mut found = Vec::new();
     let timing_values = timing::read_timing(Section::new("timing", timing_values), &mut found);
@@ -119,7 +161,7 @@ pub(super) fn read(
     let strict = s.flag("strict", false);
     let mut nested_problems = Vec::new();
     for key in SPEC_OPTIONS {
-        let name = key.name;
+        let name = standard_spec_key(key.name);
         match &key.kind {
             OptionKind::Mode => {
                 use SynchronousMode::{Async, Priority, Quorum};
@@ -133,8 +175,8 @@ pub(super) fn read(
                 let Some(n) = s.number(name, range.clone()) else { continue };
                 if strict && name == "write_quorum_min" {
                     let hint =
-                        "keep one of them: strict = true means that write_quorum is the least";
-                    s.refuse(name, n, "is given beside strict = true", hint);
+                        "remove one of them; strict = true sets write_quorum_min to write_quorum";
+                    s.refuse(name, n, "cannot be combined with strict = true", hint);
                 }
                 set(&mut spec, n);
             }
@@ -185,17 +227,19 @@ fn read_bootstrap_members(s: &mut Section) -> BTreeSet<MemberName> {
     let mut members = BTreeSet::new();
     for text in s.texts(key, "[\"a\", \"b\", \"c\"]") {
         match MemberName::new(text) {
-            Err(e) => s.refuse(key, format!("{:?}", e.value), e.to_string(), "correct the name"),
+            Err(e) => {
+                s.refuse(key, format!("{:?}", e.value), e.to_string(), "correct the member name")
+            }
             Ok(member) => {
                 if !members.insert(member.clone()) {
-                    s.refuse(key, member, "is named twice", "keep it once");
+                    s.refuse(key, member, "is listed twice", "remove the duplicate");
                 }
             }
         }
     }
     if members.is_empty() && s.is_clean() {
-        let hint = "add bootstrap_members = [\"a\", \"b\", \"c\"] with the members that begin";
-        s.refuse(key, "", "names no member", hint);
+        let hint = "list the names of the cluster's initial members";
+        s.refuse(key, "", "must list at least one member", hint);
     }
     members
 }
@@ -211,15 +255,21 @@ fn read_parameters(mut s: Section, found: &mut Vec<ConfigProblem>) -> BTreeMap<S
             Value::Boolean(b) => if *b { "on" } else { "off" }.to_owned(),
             Value::Table(inner) if !inner.is_empty() => {
                 let name = inner.keys().next().map_or("", String::as_str);
-                let hint =
-                    format!("put a name with a dot in quotes: {:?}", format!("{key}.{name}"));
-                s.refuse(&key, "", "is a table, which no setting of PostgreSQL takes", hint);
+                let hint = format!(
+                    "quote a parameter name that contains a dot: {:?}",
+                    format!("{key}.{name}")
+                );
+                s.refuse(&key, "", "a PostgreSQL parameter cannot be a table", hint);
                 continue;
             }
             other => {
-                let problem =
-                    format!("is {}, which no setting of PostgreSQL takes", describe_type(other));
-                s.refuse(&key, "", problem, format!("write {key} = \"...\""));
+                let problem = format!("a PostgreSQL parameter cannot be {}", describe_type(other));
+                s.refuse(
+                    &key,
+                    "",
+                    problem,
+                    format!("write the value as one string: {key} = \"...\""),
+                );
                 continue;
             }
         };
@@ -263,7 +313,9 @@ pub fn spec_to_document(spec: &ClusterSpec) -> Table {
         OptionKind::Roles => non_empty_toml(&spec.roles),
         OptionKind::Databases => non_empty_toml(&spec.databases),
     };
-    SPEC_OPTIONS.iter().filter_map(|key| Some((key.name.to_owned(), value(key)?))).collect()
+    let entry =
+        |key: &spec::SpecOption| Some((standard_spec_key(key.name).to_owned(), value(key)?));
+    SPEC_OPTIONS.iter().filter_map(entry).collect()
 }
 
 /// Converts a list or table to TOML, omitting empty fields of its entries; `None` if it is empty

@@ -7,9 +7,10 @@ use crate::ConfigProblem;
 /// Error from loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{}: cannot be read: {source}. To mend it: give the path of a file that this user can read", file.display())]
+    #[error("could not read configuration file {}: {source}. Hint: check the path, and that this \
+         user may read the file.", file.display())]
     Read { file: PathBuf, source: std::io::Error },
-    #[error("{}:{line}:{column}: not valid TOML: {problem}. To mend it: correct this line", file.display())]
+    #[error("{}:{line}:{column}: invalid TOML: {problem}. Hint: check the syntax of this line.", file.display())]
     Syntax {
         file: PathBuf,
         /// Line of the syntax error in the configuration file, counted from 1.
@@ -40,7 +41,8 @@ impl Error {
 }
 
 fn format_problems(file: &std::path::Path, problems: &[ConfigProblem]) -> String {
-    let mut out = format!("{}: {} problem(s)", file.display(), problems.len());
+    let noun = if problems.len() == 1 { "error" } else { "errors" };
+    let mut out = format!("{}: {} {noun}", file.display(), problems.len());
     for problem in problems {
         out.push_str("\n  ");
         out.push_str(&problem.to_string());

@@ -33,16 +33,16 @@ pub(super) fn read(mut s: Section, host: IpAddr, problems: &mut Vec<ConfigProble
         Some(text) => match text.parse::<SocketAddr>() {
             Ok(listen) if listen.port() > 0 => Some(listen),
             _ => {
-                let hint = "write an address with a port, such as \"0.0.0.0:8008\", or \"off\"";
-                s.refuse("listen", format!("{text:?}"), "is no address with a port", hint);
+                let hint = "use the format IP:PORT, or \"off\" to disable the HTTP server";
+                s.refuse("listen", format!("{text:?}"), "is not an IP address with a port", hint);
                 None
             }
         },
     };
     let names = s.texts("names", "[\"pg1.example.org\"]");
     if let Some(name) = names.iter().find(|name| !is_host(name)) {
-        let hint = "write names of this host, without ports";
-        s.refuse("names", format!("{name:?}"), "is no host", hint);
+        let hint = "list host names of this node, without ports";
+        s.refuse("names", format!("{name:?}"), "is not a host name", hint);
     }
     let open = s.flag("open", false);
     s.finish(problems);
@@ -67,8 +67,8 @@ pub(super) fn disable_on_port_conflict(config: &mut Config) {
 /// Returns a warning if the HTTP server was disabled because its default port is taken.
 pub(super) fn port_conflict_warning(config: &Config) -> Option<ConfigProblem> {
     let disabled = !config.http.listen_is_explicit && config.http.listen.is_none();
-    let problem = "is missing, and its default is the port of another server here: there are no health \
-                   checks and no metrics";
-    let hint = "choose another port, or write listen = \"off\" under [http]";
+    let problem = "health checks, metrics and the web UI are disabled because another option uses the \
+         default port 8008";
+    let hint = "in [http], set listen to a free port, or to \"off\" to silence this warning";
     disabled.then(|| ConfigProblem::new("http.listen", "", problem, hint))
 }

@@ -18,6 +18,7 @@ mod error;
 mod http;
 mod member;
 mod network;
+pub mod options;
 mod parse;
 mod proxy;
 mod secret;
@@ -31,7 +32,8 @@ use std::path::{Path, PathBuf};
 
 pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig, repository};
 pub use cluster_spec::{
-    parse_cluster_definition, parse_spec_document, spec_keys, spec_to_document,
+    definition_with_former_keys, parse_cluster_definition, parse_spec_document, spec_keys,
+    spec_to_document, standard_spec_key, with_former_spec_keys,
 };
 pub use control_plane::join::{JoinError, JoinFile, JoinOptions, JoiningNode};
 pub use control_plane::peer_cache::{
@@ -211,6 +213,8 @@ pub struct MemberConfig {
     pub aside_bytes_max: u64,
     /// Hook programs: the member's own, or else the node's.
     pub hooks: Hooks,
+    /// The options that were set under their former names, for messages.
+    pub spelling: options::Spelling,
 }
 
 /// The validated configuration of a node.
@@ -331,6 +335,11 @@ impl MemberConfig {
     /// Returns the member's path in the configuration, for messages: `member[main/a]`.
     pub fn key(&self) -> String {
         format!("member[{}/{}]", self.cluster, self.name)
+    }
+
+    /// Returns the path of the member's option `name` as the operator wrote it, for messages.
+    fn option_key(&self, name: &str) -> String {
+        format!("{}.{}", self.key(), self.spelling.of(name))
     }
 
     /// Path of the Unix socket that PostgreSQL creates (PostgreSQL manual, section 20.3.1).

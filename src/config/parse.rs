@@ -4,7 +4,7 @@
 //! checked afterwards.
 
 pub(crate) mod section;
-mod units;
+pub(crate) mod units;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,35 +123,37 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<ConfigProblem>) -> 
             "proxy" => Role::Proxy,
             other => {
                 let hint = "use \"controller\", \"agent\" and \"proxy\"";
-                s.refuse("roles", format!("{other:?}"), "is not a role", hint);
+                s.refuse("roles", format!("{other:?}"), "unknown role", hint);
                 continue;
             }
         };
         if !roles.insert(role) {
-            s.refuse("roles", format!("{word:?}"), "is given twice", "keep it once");
+            s.refuse("roles", format!("{word:?}"), "is listed twice", "remove the duplicate");
         }
     }
     if words.is_empty() {
-        let hint = "add roles = [\"controller\", \"agent\"], or one of the two";
-        s.refuse("roles", "", "names no role", hint);
+        let hint = "list one or more of \"controller\", \"agent\" and \"proxy\"";
+        s.refuse("roles", "", "must list at least one role", hint);
     }
     let listen = s.required::<SocketAddr>("listen", "\"10.0.0.1:7400\"");
     if let Some(listen) = listen.filter(|l| l.port() == 0) {
-        let hint = "choose a port, such as 7400";
-        s.refuse("listen", listen, "has port 0, which peers could not know", hint);
+        let hint = "set a fixed port; the usual one is 7400";
+        s.refuse("listen", listen, "port 0 is not allowed", hint);
     }
     let advertise = s.parsed::<Address>("advertise", "\"10.0.0.1:7400\"");
     let advertise = match (advertise, listen) {
         (Some(address), _) if address.is_unspecified() => {
-            let hint = "write the address that the other nodes reach this one at";
-            s.refuse("advertise", &address, "is no address that others can reach", hint);
+            let hint = "set the address at which the other nodes reach this node";
+            s.refuse("advertise", &address, "must not be a wildcard address", hint);
             None
         }
         (Some(address), _) => Some(address),
         (None, Some(listen)) if listen.ip().is_unspecified() => {
             if s.is_clean() {
-                let hint = "add advertise = \"address of this node:port\"";
-                let problem = format!("is missing, and listen = {listen} is no address for others");
+                let hint =
+                    "set advertise to the HOST:PORT at which the other nodes reach this node";
+                let problem =
+                    format!("is required because listen = {listen} is a wildcard address");
                 s.refuse("advertise", "", problem, hint);
             }
             None
@@ -184,21 +186,24 @@ fn read_node(mut s: Section, base: &Path, problems: &mut Vec<ConfigProblem>) -> 
     })
 }
 
-/// Reads the virtual IP: `virtual_address = "10.0.0.100/24"` with `virtual_interface = "eth0"`.
+/// Reads the virtual IP: `virtual_ip = "10.0.0.100/24"` with `virtual_ip_interface = "eth0"`.
 fn read_virtual_address(s: &mut Section) -> Option<VirtualAddress> {
-    let address = s.text("virtual_address", "\"10.0.0.100/24\"");
-    let interface = s.text("virtual_interface", "\"eth0\"");
+    let address = s.text("virtual_ip", "\"10.0.0.100/24\"");
+    let interface = s.text("virtual_ip_interface", "\"eth0\"");
     let (text, interface) = match (address, interface) {
         (Some(address), Some(interface)) => (address, interface),
         (None, None) => return None,
+        // The other option may be present but invalid, which is already reported.
+        _ if !s.is_clean() => return None,
         (Some(_), None) => {
-            let hint = "add virtual_interface = \"eth0\", the interface that is to have it";
-            s.refuse("virtual_interface", "", "is missing", hint);
+            let hint = "set it to the network interface for the virtual IP; `ip link` lists the \
+                 interfaces";
+            s.refuse("virtual_ip_interface", "", "is required", hint);
             return None;
         }
         (None, Some(_)) => {
-            let hint = "add virtual_address = \"10.0.0.100/24\", or remove virtual_interface";
-            s.refuse("virtual_address", "", "is missing", hint);
+            let hint = "set virtual_ip to ADDRESS/PREFIX, or remove virtual_ip_interface";
+            s.refuse("virtual_ip", "", "is required", hint);
             return None;
         }
     };
@@ -207,9 +212,14 @@ fn read_virtual_address(s: &mut Section) -> Option<VirtualAddress> {
         Some(VirtualAddress { address: address.parse().ok()?, prefix, interface })
     });
     if parsed.is_none() {
-        let hint = "write an IPv4 address with its network, such as \"10.0.0.100/24\"; one of IPv6 is \
-                    moved by a hook";
-        s.refuse("virtual_address", format!("{text:?}"), "is no such address", hint);
+        let hint =
+            "use the format ADDRESS/PREFIX; to move an IPv6 address, use the on_role_change hook";
+        s.refuse(
+            "virtual_ip",
+            format!("{text:?}"),
+            "is not an IPv4 address with a prefix length",
+            hint,
+        );
     }
     parsed
 }
@@ -225,13 +235,13 @@ fn read_controller(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<
     }
     let id = s.number("id", 1..=i64::MAX as u64);
     if id.is_none() && s.is_clean() {
-        s.refuse("id", "", "is missing", "give every controller a number of its own, from 1 on");
+        s.refuse("id", "", "is required", "give each controller a unique ID of 1 or more");
     }
     let name = s.required::<NodeName>("name", "\"n1\"");
     let address = s.required::<Address>("address", "\"10.0.0.1:7400\"");
     if let Some(address) = address.as_ref().filter(|a| a.is_unspecified()) {
-        let hint = "write the address that the other nodes reach it at";
-        s.refuse("address", address, "is no address that others can reach", hint);
+        let hint = "set the address at which the other nodes reach this controller";
+        s.refuse("address", address, "must not be a wildcard address", hint);
     }
     let clean = s.is_clean();
     s.finish(problems);
@@ -256,8 +266,8 @@ fn read_clusters(
             Entry::Vacant(slot) => _ = slot.insert(spec),
             Entry::Occupied(first) => {
                 let key = format!("cluster[#{}].name", i + 1);
-                let problem = "is the name of another cluster too";
-                let hint = "give every cluster its own name";
+                let problem = "duplicate cluster name";
+                let hint = "give each cluster a unique name";
                 problems.push(ConfigProblem::new(key, first.key(), problem, hint));
             }
         }
@@ -285,33 +295,44 @@ fn read_member(
     let name = s.required::<MemberName>("name", "\"a\"");
     let address = s.required::<Address>("address", "\"10.0.0.1:5432\"");
     if let Some(address) = address.as_ref().filter(|a| a.is_unspecified()) {
-        let hint = "write the address that clients and other members reach it at";
-        s.refuse("address", address, "is no address that others can reach", hint);
+        let hint = "set the address at which clients and other members reach this member";
+        s.refuse("address", address, "must not be a wildcard address", hint);
     }
     let listen_addresses = s.text("listen_addresses", "\"*\"");
     if let Some(list) = &listen_addresses {
         let ok = |c: char| c.is_ascii_alphanumeric() || " ,.:*-_".contains(c);
         if !list.chars().all(ok) {
-            let hint = "write addresses with commas between, or \"*\"";
+            let hint = "use a comma-separated list of addresses, or \"*\"";
             s.refuse("listen_addresses", format!("{list:?}"), "is not a list of addresses", hint);
         }
     }
     let virtual_address = read_virtual_address(&mut s);
     let http_listen = s.parsed::<SocketAddr>("http_listen", "\"10.0.0.1:8009\"");
     if let Some(listen) = http_listen.filter(|l| l.port() == 0) {
-        s.refuse("http_listen", listen, "has port 0, which nobody could know", "choose a port");
+        s.refuse("http_listen", listen, "port 0 is not allowed", "set a fixed port");
     }
     let names = s.texts("certificate_names", "[\"db.example.org\"]");
     if let Some(name) = names.iter().find(|name| !is_host(name)) {
-        let hint = "write names and IP addresses of hosts, without ports";
-        s.refuse("certificate_names", format!("{name:?}"), "is no host", hint);
+        let hint = "list host names and IP addresses, without ports";
+        s.refuse(
+            "certificate_names",
+            format!("{name:?}"),
+            "is not a host name or IP address",
+            hint,
+        );
     }
     let is_reserved = |name: &&String| {
         name.trim_end_matches('.').to_ascii_lowercase().ends_with(".quorate.internal")
     };
     if let Some(name) = names.iter().find(is_reserved) {
-        let problem = "is reserved: PostgreSQL could pose as a node with it";
-        s.refuse("certificate_names", format!("{name:?}"), problem, "remove it");
+        let problem =
+            "is reserved for node certificates, and would let PostgreSQL impersonate a node";
+        s.refuse(
+            "certificate_names",
+            format!("{name:?}"),
+            problem,
+            "remove this name from the list",
+        );
     }
     let data_dir = s.required_path("data_dir", "\"/var/lib/quorate/main\"", base);
     let log_dir = s.path("log_dir", "\"/var/log/quorate/main\"", base);
@@ -319,12 +340,14 @@ fn read_member(
     let socket_dir = s.path("socket_dir", "\"/run/quorate/socket\"", base);
     let run_as = s.text("run_as", "\"postgres\"");
     if run_as.as_deref() == Some("root") {
-        let hint = "write run_as = \"postgres\"";
-        s.refuse("run_as", "\"root\"", "is refused by PostgreSQL", hint);
+        let hint = "set an unprivileged user, usually postgres";
+        s.refuse("run_as", "\"root\"", "PostgreSQL cannot run as root", hint);
     }
-    let superuser_password_file = s.path("superuser_password_file", "\"/etc/...\"", base);
-    let replication_password_file = s.path("replication_password_file", "\"/etc/...\"", base);
-    let rewind_password_file = s.path("rewind_password_file", "\"/etc/...\"", base);
+    let superuser_password_file =
+        s.path("superuser_password_file", "\"/etc/quorate/password\"", base);
+    let replication_password_file =
+        s.path("replication_password_file", "\"/etc/quorate/password\"", base);
+    let rewind_password_file = s.path("rewind_password_file", "\"/etc/quorate/password\"", base);
     let fencing = s.choice(
         "fencing",
         &[("required", FencingPolicy::Required), ("best-effort", FencingPolicy::BestEffort)],
@@ -339,23 +362,29 @@ fn read_member(
         delay_ms: s.number_or("delay_ms", 0..=i32::MAX as u64, 0),
     };
     if tags.replicatefrom.is_some() && tags.replicatefrom == name {
-        let hint = "name another member, or remove it";
-        s.refuse("replicatefrom", "", "is the member itself", hint);
+        let hint = "name another member, or remove the option to stream from the primary";
+        s.refuse("replicatefrom", "", "a member cannot replicate from itself", hint);
     }
     let adopt = s.flag("adopt", false);
-    let follow = s.flag("follow", false);
+    let follow = s.flag("standby_cluster", false);
     let stream = s.has("stream").then(|| s.table("stream"));
     if stream.is_some() && !follow {
-        let problem = "is for a member that follows another data centre";
-        s.refuse("stream", "", problem, "write follow = true, or remove the section");
+        let problem = "applies only to a member of a standby cluster";
+        s.refuse(
+            "stream",
+            "",
+            problem,
+            "remove [member.stream], or set standby_cluster = true if this is a standby cluster",
+        );
     }
     let stream = stream.and_then(|stream| crate::member::stream::read(stream, base, problems));
     let failover_priority = s.number_or("failover_priority", 0..=1000, 0);
-    let aside_count_max = s.number_or("aside_count_max", 0..=100, 2);
-    let aside_bytes_max = s.number_or("aside_bytes_max", 0..=i64::MAX as u64, 0);
+    let aside_count_max = s.number_or("old_data_count_max", 0..=100, 2);
+    let aside_bytes_max = s.number_or("old_data_bytes_max", 0..=i64::MAX as u64, 0);
     // A member's hooks replace all of the node's; mixing the two would be surprising.
     let member_hooks = s.has("hooks").then(|| s.table("hooks"));
     let clean = s.is_clean();
+    let spelling = s.spelling();
     let hooks = member_hooks.map_or_else(
         || hooks.clone(),
         |member_hooks| crate::member::hooks::read(member_hooks, problems),
@@ -391,6 +420,7 @@ fn read_member(
         aside_count_max: narrow_u32(aside_count_max),
         aside_bytes_max,
         hooks,
+        spelling,
         cluster,
         name,
         address,

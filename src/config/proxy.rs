@@ -118,9 +118,11 @@ impl ProxyHostConfig {
         let found = Self::parse(&text, path)?;
         let mode = std::fs::metadata(path).map_err(read)?.mode();
         if found.as_ref().is_some_and(|host| host.key.is_some()) && mode & 0o077 != 0 {
-            let hint = format!("run: chmod 0600 {}", path.display());
-            let problem = "stands in a file that others may read";
-            let problems = vec![ConfigProblem::new("key", "", problem, hint)];
+            let hint = format!("run `chmod 0600 {}`", path.display());
+            let problem = "the file contains an API token but has group or world access";
+            let mut root = Section::new("", text.parse().unwrap_or_default());
+            root.has("token");
+            let problems = vec![ConfigProblem::new(root.key("token"), "", problem, hint)];
             return Err(Error::Invalid { file: path.to_path_buf(), problems });
         }
         Ok(found)
@@ -142,28 +144,39 @@ impl ProxyHostConfig {
         let mut problems = Vec::new();
         let mut root = Section::new("", table);
         root.has("authority");
-        let key = root.text("key", "\"quorate.app.0123\"");
+        let key = root.text("token", "\"quorate.app.0123\"");
         let endpoints = root.texts("endpoints", "[\"10.0.0.1:7400\"]");
         if endpoints.is_empty() && root.is_clean() {
-            let hint = "add endpoints = [\"10.0.0.1:7400\"], the controllers that it is to ask";
-            root.refuse("endpoints", "", "names no node", hint);
+            let hint = "list the controllers as HOST:PORT";
+            root.refuse("endpoints", "", "must list at least one controller", hint);
         }
         for endpoint in &endpoints {
             if let Err(error) = endpoint.parse::<Address>() {
-                let hint = "write host:port";
+                let hint = "use the format HOST:PORT";
                 root.refuse("endpoints", format!("{endpoint:?}"), error.to_string(), hint);
             }
         }
         let key = match (key, authority) {
             (Some(key), Some(Value::String(authority))) => Some(ApiCredentials { key, authority }),
             (_, Some(other)) if !other.is_str() => {
-                let problem = format!("is {}, and a text is needed", describe_type(&other));
-                root.refuse("authority", "", problem, "copy it from `hactl access add`");
+                let problem = format!("must be a string, not {}", describe_type(&other));
+                root.refuse(
+                    "authority",
+                    "",
+                    problem,
+                    "copy the CA certificate from the output of `hactl access add`",
+                );
                 None
             }
             (Some(_), None) => {
-                let problem = "is missing beside key: without it the key could be shown to anybody";
-                root.refuse("authority", "", problem, "copy it from `hactl access add`");
+                let problem = "is required with an API token, to verify the nodes that the token is sent \
+                     to";
+                root.refuse(
+                    "authority",
+                    "",
+                    problem,
+                    "copy the CA certificate from the output of `hactl access add`",
+                );
                 None
             }
             _ => None,
@@ -178,8 +191,8 @@ impl ProxyHostConfig {
                 && p.clusters.iter().any(|c| c.encryption == Encryption::Terminate)
         };
         if proxy.as_ref().is_some_and(|p| p.encryption_required && lacks_certificate(p)) {
-            let hint = "add certificate_file and key_file, or leave it out";
-            let problem = "cannot hold: there is no certificate to encrypt with";
+            let hint = "set certificate_file and key_file in [proxy]";
+            let problem = "requires a TLS certificate";
             problems.push(ConfigProblem::new("proxy.encryption_required", "true", problem, hint));
         }
         if let Some(proxy) = &proxy {
@@ -193,8 +206,8 @@ impl ProxyHostConfig {
             p.server_encryption == ServerEncryption::Verify && p.certificate.is_none()
         };
         if key.is_none() && proxy.as_ref().is_some_and(cannot_verify) {
-            let hint = "copy key and authority from `hactl access add`";
-            let problem = "cannot hold: there is no authority by which servers are known";
+            let hint = "copy token and authority from the output of `hactl access add`";
+            let problem = "requires a CA certificate to verify the servers";
             problems.push(ConfigProblem::new("proxy.server_encryption", "verify", problem, hint));
         }
         match proxy {
@@ -260,8 +273,8 @@ pub(super) fn read(
     let proxy_protocol_from = read_networks(&mut s);
     let sections = s.tables("cluster");
     if sections.is_empty() && s.is_clean() {
-        let hint = "add a section [[proxy.cluster]] with name and rw_port";
-        s.refuse("cluster", "", "is missing: there is nothing to lead to", hint);
+        let hint = "add a [[proxy.cluster]] section with name and rw_port";
+        s.refuse("cluster", "", "the proxy needs at least one cluster", hint);
     }
     let clean = s.is_clean();
     s.finish(problems);
@@ -299,8 +312,8 @@ fn read_certificate(s: &mut Section, base: &Path) -> Option<TlsFiles> {
                 None => ("certificate_file", "key_file"),
             };
             if s.is_clean() {
-                let hint = "give both; they may be the same file";
-                s.refuse(missing, "", format!("is missing beside {other}"), hint);
+                let hint = "set both options; they may name the same file";
+                s.refuse(missing, "", format!("is required with {other}"), hint);
             }
             None
         }
@@ -313,7 +326,7 @@ fn read_networks(s: &mut Section) -> Vec<Network> {
         match text.parse() {
             Ok(network) => networks.push(network),
             Err(problem) => {
-                let hint = "write the address of a load balancer, or a range such as 10.1.0.0/16";
+                let hint = "list the IP addresses or CIDR ranges of your load balancers";
                 s.refuse("proxy_protocol_from", format!("{text:?}"), problem, hint);
             }
         }
@@ -330,8 +343,13 @@ fn read_cluster(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<Pro
     let ports @ [rw_port, ro_port, pool_port, auto_port] =
         ["rw_port", "ro_port", "pool_port", "auto_port"].map(&mut port);
     if ports.iter().all(Option::is_none) && s.is_clean() {
-        let hint = "add rw_port = 6432, ro_port = 6433, or both";
-        s.refuse("rw_port", "", "is missing, and so are ro_port, pool_port and auto_port", hint);
+        let hint = "set rw_port for connections to the primary, or ro_port for standbys";
+        s.refuse(
+            "rw_port",
+            "",
+            "one of rw_port, ro_port, pool_port and auto_port is required",
+            hint,
+        );
     }
     let lag_bytes_max = s.number("lag_bytes_max", 0..=i64::MAX as u64);
     let lag_ms_max = s.number("lag_ms_max", 0..=i64::MAX as u64);
@@ -345,8 +363,9 @@ fn read_cluster(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<Pro
     let consistency = s.choice("consistency", &words, Consistency::Session);
     let by_user = consistency == Consistency::User;
     if by_user && ro_port.is_some() && primary_reads == PrimaryReads::Never {
-        let problem = "cannot hold with consistency = \"user\": the primary reads while no standby has the last write";
-        s.refuse("primary_reads", "\"never\"", problem, "leave one of the two out");
+        let problem = "cannot be combined with consistency = \"user\", which reads from the primary until \
+             a standby has replayed the user's last write";
+        s.refuse("primary_reads", "\"never\"", problem, "remove primary_reads or consistency");
     }
     let words = [("terminate", Encryption::Terminate), ("pass", Encryption::Passthrough)];
     let encryption = s.choice("encryption", &words, Encryption::Terminate);
@@ -357,12 +376,12 @@ fn read_cluster(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<Pro
     ] {
         if is_set && encryption == Encryption::Passthrough {
             let problem =
-                format!("cannot hold with {key}, for which the proxy has to read what clients say");
+                format!("cannot be combined with {key}, which requires the proxy to terminate TLS");
             s.refuse(
                 "encryption",
                 "\"pass\"",
                 problem,
-                format!("write \"terminate\", or leave {key} out"),
+                format!("set encryption = \"terminate\", or remove {key}"),
             );
         }
     }

@@ -88,9 +88,9 @@ impl Secret {
             ConfigProblem::new(
                 "secret_file",
                 path.display(),
-                format!("holds fewer than {SECRET_CHARS_MIN} characters"),
-                "write 64 random hexadecimal digits to it (scripts/secret.sh does), the same on \
-                 every node",
+                format!("the shared secret has fewer than {SECRET_CHARS_MIN} characters"),
+                "copy the file from another node; only for a new control plane, generate a \
+                 secret with `openssl rand -hex 32`",
             )
         })
     }
@@ -169,8 +169,8 @@ pub(super) fn read_password(path: &Path, key: &str) -> Result<Password, ConfigPr
     let content = read_private(path, key)?;
     let line = content.lines().next().unwrap_or_default();
     if line.is_empty() {
-        let problem = "its first line is empty";
-        let hint = "write the password to its first line, or remove the key to have one derived";
+        let problem = "the first line of the file is empty";
+        let hint = "put the password on the first line";
         return Err(ConfigProblem::new(key, path.display(), problem, hint));
     }
     Ok(Password(line.to_owned()))
@@ -203,21 +203,26 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, ConfigProblem> {
     let file = match opened {
         Ok(file) => file,
         Err(e) => {
-            let hint = "create it, readable by the user that runs hanode, mode 0600";
-            return refuse(format!("cannot be opened: {e}"), hint);
+            let hint = match e.kind() {
+                std::io::ErrorKind::PermissionDenied => {
+                    "run this command as root or as the file's owner"
+                }
+                _ => "check the path; the file must exist and have mode 0600",
+            };
+            return refuse(format!("could not open file: {e}"), hint);
         }
     };
     let meta = match file.metadata() {
         Ok(meta) => meta,
-        Err(e) => return refuse(format!("cannot be examined: {e}"), "check the file system"),
+        Err(e) => return refuse(format!("could not stat file: {e}"), "check the file system"),
     };
     if !meta.is_file() {
-        return refuse("is not a regular file".into(), "give the path of a regular file");
+        return refuse("is not a regular file".into(), "set the path of a regular file");
     }
     if meta.mode() & forbidden_mode_bits(path) != 0 {
         let mode = meta.mode() & 0o7777;
-        let problem = format!("has mode {mode:04o}: others than its owner have rights on it");
-        return refuse(problem, &format!("run: chmod 0600 {}", path.display()));
+        let problem = format!("file has group or world access (mode {mode:04o})");
+        return refuse(problem, &format!("run `chmod 0600 {}`", path.display()));
     }
     let mut content = String::new();
     match file.take(FILE_BYTES_MAX + 1).read_to_string(&mut content) {
@@ -226,7 +231,7 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, ConfigProblem> {
         }
         Ok(_) => Ok(content),
         // An encoding error does not include the content.
-        Err(e) => refuse(format!("cannot be read: {e}"), "write it as plain text"),
+        Err(e) => refuse(format!("could not read file: {e}"), "check that the file is UTF-8 text"),
     }
 }
 
@@ -284,7 +289,7 @@ mod tests {
         };
         let problem = |path: &Path| Secret::load(path).unwrap_err().problem;
 
-        assert!(problem(&path).contains("cannot be opened"));
+        assert!(problem(&path).contains("could not open file"));
         assert!(problem(dir.path()).contains("not a regular file"));
         write(&"x".repeat(32), 0o640);
         assert!(problem(&path).contains("mode 0640"));
@@ -298,7 +303,12 @@ mod tests {
         let credential = Path::new(SYSTEMD_CREDENTIALS_DIR).join("quorate.service/secret");
         assert_eq!((forbidden_mode_bits(&path), forbidden_mode_bits(&credential)), (0o077, 0o037));
         write("\nsecond\n", 0o600);
-        assert!(read_password(&path, "k").unwrap_err().problem.contains("first line is empty"));
+        assert!(
+            read_password(&path, "k")
+                .unwrap_err()
+                .problem
+                .contains("first line of the file is empty")
+        );
         write("p w\nignored\n", 0o400);
         assert_eq!(read_password(&path, "k").unwrap().expose(), "p w");
     }

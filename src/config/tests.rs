@@ -199,7 +199,7 @@ fn all_problems_are_reported_with_typo_hints() {
         keys,
         ["control_plane", "timing.report_ms", "timing.tll_ms", "controller[n2].address"]
     );
-    assert!(error.problems()[2].hint.contains("write ttl_ms"), "{error}");
+    assert!(error.problems()[2].hint.contains("did you mean ttl_ms?"), "{error}");
 }
 
 #[test]
@@ -208,15 +208,15 @@ fn warnings_do_not_fail_parsing() {
     let end = VALID_CONFIG.find("[timing]").unwrap();
     let two = format!("{}{}", &VALID_CONFIG[..third], &VALID_CONFIG[end..]);
     let c = parse(&two).unwrap();
-    assert!(c.warnings[0].problem.contains("2 controllers survive the loss of 0"));
+    assert!(c.warnings[0].problem.contains("2 controllers tolerate no more failures (0) than 1"));
 
     let later = parse(&edited("name = \"a\"", "name = \"d\"")).unwrap();
-    assert!(later.warnings[0].problem.contains("joins once the cluster has data"));
+    assert!(later.warnings[0].problem.contains("joins as a standby"));
 
     let failsafe = edited("hba =", "failsafe = true\nhba =");
     assert!(only_cluster(&parse(&failsafe).unwrap()).failsafe);
     let alone = failsafe.replace("[\"a\", \"b\", \"c\"]", "[\"a\"]");
-    assert!(parse(&alone).unwrap().warnings[0].problem.contains("no other member to ask"));
+    assert!(parse(&alone).unwrap().warnings[0].problem.contains("no effect with a single member"));
 
     let soft = parse(&edited("\"/srv/a\"", "\"/srv/a\"\nfencing = \"best-effort\"")).unwrap();
     assert!(soft.warnings[0].problem.contains("two primaries"));
@@ -240,7 +240,9 @@ fn syntax_errors_name_line_and_column() {
         other => panic!("{other:?}"),
     }
     let missing = Config::load(Path::new("/nonexistent/hanode.toml")).unwrap_err();
-    assert!(missing.to_string().contains("/nonexistent/hanode.toml: cannot be read"));
+    assert!(
+        missing.to_string().contains("could not read configuration file /nonexistent/hanode.toml")
+    );
 }
 
 const PROXY: &str = r#"
@@ -279,14 +281,14 @@ fn parses_proxy_only_host() {
     assert_eq!(proxy.proxy_protocol_from.iter().map(|n| n.bits).collect::<Vec<_>>(), [32, 8]);
     let without_ca = "endpoints = [\"a:1\"]\n[proxy]\nserver_encryption = \"verify\"\n[[proxy.cluster]]\n\
                  name = \"main\"\nrw_port = 1";
-    assert!(parse(without_ca).is_err_and(|e| e.to_string().contains("no authority")));
+    assert!(parse(without_ca).is_err_and(|e| e.to_string().contains("requires a CA certificate")));
     for (from, to, key, part) in [
-        ("authority", "authorities", "authorities", "is not a known key"),
-        ("key =", "keys =", "keys", "is not a known key"),
-        ("\"10.0.0.1:7400\", \"10.0.0.2:7400\"", "", "endpoints", "names no node"),
+        ("authority", "authorities", "authorities", "unknown option"),
+        ("key =", "keys =", "keys", "unknown option"),
+        ("\"10.0.0.1:7400\", \"10.0.0.2:7400\"", "", "endpoints", "at least one controller"),
         ("10.0.0.1:7400", "10.0.0.1", "endpoints", "port"),
-        ("6433", "6432", "proxy.cluster[main].ro_port", "is the port of"),
-        ("6435", "6433", "proxy.cluster[main].auto_port", "is the port of"),
+        ("6433", "6432", "proxy.cluster[main].ro_port", "is also the port of"),
+        ("6435", "6433", "proxy.cluster[main].auto_port", "is also the port of"),
         (
             "rw_port",
             "encryption = \"pass\"\nrw_port",
@@ -297,35 +299,40 @@ fn parses_proxy_only_host() {
             "rw_port",
             "consistency = \"user\"\nprimary_reads = \"never\"\nrw_port",
             "proxy.cluster[main].primary_reads",
-            "cannot hold",
+            "cannot be combined",
         ),
-        ("[proxy]", "[proxy]\nwait = 1", "proxy.wait", "is not a known key"),
+        ("[proxy]", "[proxy]\nwait = 1", "proxy.wait", "unknown option"),
         ("\"main\"", "\"Main\"", "proxy.cluster[Main].name", "not a valid"),
-        ("[proxy]", "[proxy]\nserver_encryption = \"on\"", "proxy.server_encryption", "not a word"),
+        (
+            "[proxy]",
+            "[proxy]\nserver_encryption = \"on\"",
+            "proxy.server_encryption",
+            "invalid value",
+        ),
         (
             "[proxy]",
             "[proxy]\nkey_file = \"a\"",
             "proxy.certificate_file",
-            "missing beside key_file",
+            "is required with key_file",
         ),
-        ("[proxy]", "[proxy]\ncertificate_file = \"a\"", "proxy.key_file", "is missing beside"),
+        ("[proxy]", "[proxy]\ncertificate_file = \"a\"", "proxy.key_file", "is required with"),
         (
             "[proxy]",
             "[proxy]\nencryption_required = true",
             "proxy.encryption_required",
-            "no certificate",
+            "requires a TLS certificate",
         ),
         (
             "[proxy]",
             "[proxy]\nproxy_protocol_from = [\"lb\"]",
             "proxy.proxy_protocol_from",
-            "no IP address",
+            "not an IP address",
         ),
         (
             "[proxy]",
             "[proxy]\nproxy_protocol_from = [\"10.0.0.0/33\"]",
             "proxy.proxy_protocol_from",
-            "bits",
+            "prefix length",
         ),
     ] {
         let error = parse(&PROXY.replacen(from, to, 1)).unwrap_err();

@@ -28,7 +28,7 @@ impl<K: Ord + Display> UniqueCheck<K> {
 
     fn add(&mut self, item: K, key: String, problems: &mut Vec<ConfigProblem>) {
         if let Some(first) = self.first.get(&item) {
-            let problem = format!("is the {} of {first} too", self.what);
+            let problem = format!("is also the {} of {first}", self.what);
             problems.push(ConfigProblem::new(key, &item, problem, self.hint));
         } else {
             self.first.insert(item, key);
@@ -38,9 +38,9 @@ impl<K: Ord + Display> UniqueCheck<K> {
 
 /// Checks that names, IDs, addresses, ports and directories are unique.
 pub(super) fn check_uniqueness(config: &Config, problems: &mut Vec<ConfigProblem>) {
-    let mut ids = UniqueCheck::new("id", "give every controller its own id");
-    let mut names = UniqueCheck::new("name", "give every controller its own name");
-    let mut addresses = UniqueCheck::new("address", "give every controller its own address");
+    let mut ids = UniqueCheck::new("id", "give each controller a unique ID");
+    let mut names = UniqueCheck::new("name", "give each controller a unique name");
+    let mut addresses = UniqueCheck::new("address", "give each controller a unique address");
     for (i, c) in config.controllers.iter().enumerate() {
         // Identify the section by number, because its name may be the duplicate.
         let key = |k: &str| format!("controller[#{}].{k}", i + 1);
@@ -50,15 +50,17 @@ pub(super) fn check_uniqueness(config: &Config, problems: &mut Vec<ConfigProblem
     }
 
     for (name, c) in &config.clusters {
-        let mut slots =
-            UniqueCheck::new("slot name", "'-' and '_' are one in slot names: rename one");
+        let mut slots = UniqueCheck::new(
+            "slot name",
+            "rename one member; '-' and '_' are equivalent in replication slot names",
+        );
         for member in &c.bootstrap_members {
             let key = format!("cluster[{name}].bootstrap_members, {member}");
             slots.add(member.slot_name(), key, problems);
         }
     }
 
-    let mut names = UniqueCheck::new("name", "give every member of a cluster its own name");
+    let mut names = UniqueCheck::new("name", "give each member of a cluster a unique name");
     let mut ports = unique_ports();
     ports.add(config.node.listen.port(), "node.listen".to_owned(), problems);
     let mut dirs: Vec<(String, &Path)> = vec![
@@ -76,8 +78,8 @@ pub(super) fn check_uniqueness(config: &Config, problems: &mut Vec<ConfigProblem
         dirs.push((key("data_dir"), &m.data_dir));
         for (name, dir) in [("log_dir", &m.log_dir), ("socket_dir", &m.socket_dir)] {
             if dir.starts_with(&m.data_dir) {
-                let problem = "is inside data_dir: a rewind or a new copy would remove it";
-                let hint = "choose a directory outside";
+                let problem = "is inside data_dir, so pg_rewind or a re-clone would remove it";
+                let hint = "use a directory outside the data directory";
                 problems.push(ConfigProblem::new(key(name), dir.display(), problem, hint));
             }
         }
@@ -92,7 +94,7 @@ pub(super) fn check_uniqueness(config: &Config, problems: &mut Vec<ConfigProblem
 
 /// Returns a uniqueness check for the ports of this machine.
 pub(super) fn unique_ports() -> UniqueCheck<u16> {
-    UniqueCheck::new("port", "give every server on this node its own port")
+    UniqueCheck::new("port", "use a different port for each listener on this host")
 }
 
 /// Checks that the proxy's ports and cluster names are unique.
@@ -101,7 +103,7 @@ pub(super) fn check_proxy_ports(
     ports: &mut UniqueCheck<u16>,
     problems: &mut Vec<ConfigProblem>,
 ) {
-    let mut names = UniqueCheck::new("name", "write one section for each cluster");
+    let mut names = UniqueCheck::new("name", "use one [[proxy.cluster]] section per cluster");
     for (i, cluster) in proxy.clusters.iter().enumerate() {
         names.add(&cluster.name, format!("proxy.cluster[#{}].name", i + 1), problems);
     }
@@ -121,7 +123,7 @@ fn check_data_dir_overlap(
     for (other_key, other) in others {
         let is_node_dir = other_key.starts_with("node.");
         let problem = if dir == *other {
-            format!("is {other_key} too")
+            format!("is the same directory as {other_key}")
         } else if other.starts_with(dir) {
             format!("contains {other_key} = {}", other.display())
         } else if !is_node_dir && dir.starts_with(other) {
@@ -129,7 +131,7 @@ fn check_data_dir_overlap(
         } else {
             continue;
         };
-        let hint = "give every member a directory of its own, and nothing else in it";
+        let hint = "give each member a dedicated data directory";
         problems.push(ConfigProblem::new(key, dir.display(), problem, hint));
         return;
     }
@@ -149,10 +151,10 @@ fn check_standby_cluster_members(config: &Config, problems: &mut Vec<ConfigProbl
         return;
     }
     for member in config.members.iter().filter(|member| member.follow) {
-        let hint = "add a section [backup] with the [[backup.site]] of the other data centre";
-        let problem = "needs the backups that it is to follow";
+        let hint = "add the primary cluster's repository as a [[backup.repository]] section";
+        let problem = "a standby cluster requires a backup repository to restore from";
         problems.push(ConfigProblem::new(
-            format!("{}.follow", member.key()),
+            member.option_key("standby_cluster"),
             "true",
             problem,
             hint,
@@ -166,20 +168,17 @@ fn check_proxy_role(config: &Config, problems: &mut Vec<ConfigProblem>) {
     match &config.proxy {
         None if role => {
             let hint =
-                "add a section [proxy] with [[proxy.cluster]], or remove \"proxy\" from node.roles";
-            refuse("proxy", "is missing on a node with the role proxy", hint);
+                "add [proxy] and [[proxy.cluster]] sections, or remove \"proxy\" from node.roles";
+            refuse("proxy", "section is required on a node with the proxy role", hint);
         }
         Some(_) if !role => {
             let hint = "add \"proxy\" to node.roles, or remove the section";
-            refuse(
-                "proxy",
-                "is given on a node without the role proxy, which would not run it",
-                hint,
-            );
+            refuse("proxy", "section has no effect on a node without the proxy role", hint);
         }
         Some(_) if config.node.roles.len() == 1 => {
-            let hint = "keep endpoints and [proxy] alone in the file, and run `hanode proxy`";
-            refuse("node.roles", "has only the role proxy, which needs no node", hint);
+            let hint = "for a standalone proxy, keep only endpoints and [proxy] in the file and run \
+                 `hanode proxy`";
+            refuse("node.roles", "a node cannot have only the proxy role", hint);
         }
         _ => {}
     }
@@ -191,8 +190,8 @@ fn check_controllers(config: &Config, problems: &mut Vec<ConfigProblem>) {
         problems.push(ConfigProblem::new(key, value, problem, hint));
     };
     if config.controllers.is_empty() {
-        let hint = "add a section [[controller]] with id, name and address for each";
-        refuse("controller", &"", "is missing: the control plane has no voter".into(), hint);
+        let hint = "add a [[controller]] section with id, name and address for each controller";
+        refuse("controller", &"", "at least one controller is required".into(), hint);
         return;
     }
     let same = |c: &&crate::ControllerConfig| Some(c.id) == config.raft.node_id;
@@ -200,25 +199,33 @@ fn check_controllers(config: &Config, problems: &mut Vec<ConfigProblem>) {
     if config.has_role(Role::Controller) {
         match (config.raft.node_id, config.controllers.iter().find(same)) {
             (None, _) => {
-                let hint = "add node_id under [raft], the id of this node's [[controller]]";
-                refuse("raft.node_id", &"", "is missing on a controller".into(), hint);
+                let hint = "in [raft], set node_id to the id of this node's [[controller]] section";
+                refuse("raft.node_id", &"", "is required on a controller".into(), hint);
             }
             (Some(id), None) => {
                 let hint =
-                    "add this node to the [[controller]] list on every node, or correct node_id";
-                refuse("raft.node_id", &id, "is the id of no [[controller]]".into(), hint);
+                    "correct node_id, or add this node to the [[controller]] list on every node";
+                refuse(
+                    "raft.node_id",
+                    &id,
+                    "does not match the id of any [[controller]]".into(),
+                    hint,
+                );
             }
             (Some(id), Some(c)) => {
                 if c.name != node.name {
                     let problem =
-                        format!("is not the name of controller {id}, which is {}", c.name);
+                        format!("does not match the name of controller {id}, which is {}", c.name);
                     let hint = "correct raft.node_id or node.name";
                     refuse("node.name", &node.name, problem, hint);
                 }
                 if c.address != node.advertise {
-                    let problem =
-                        format!("is not the address of controller {id}, which is {}", c.address);
-                    let hint = "make both equal, on every node";
+                    let problem = format!(
+                        "does not match the address of controller {id}, which is {}",
+                        c.address
+                    );
+                    let hint = "use the same address in node.advertise and in the [[controller]] \
+                         section on every node";
                     refuse("node.advertise", &node.advertise, problem, hint);
                 }
             }
@@ -226,16 +233,29 @@ fn check_controllers(config: &Config, problems: &mut Vec<ConfigProblem>) {
     } else {
         if let Some(id) = config.raft.node_id {
             let hint = "remove it, or add \"controller\" to node.roles";
-            refuse("raft.node_id", &id, "is given on a node that is no controller".into(), hint);
+            refuse(
+                "raft.node_id",
+                &id,
+                "is not allowed on a node without the controller role".into(),
+                hint,
+            );
         }
         if let Some(c) = named {
-            let problem = format!("is controller {}, but roles does not say so", c.id);
+            let problem = format!(
+                "is the name of controller {}, but this node does not have the controller role",
+                c.id
+            );
             let hint = "add \"controller\" to node.roles, or rename the node";
             refuse("node.name", &node.name, problem, hint);
         }
         for c in config.controllers.iter().filter(|c| c.address == node.advertise) {
-            let problem = format!("is the address of controller {} too", c.name);
-            refuse("node.advertise", &node.advertise, problem, "correct one of them");
+            let problem = format!("is also the address of controller {}", c.name);
+            refuse(
+                "node.advertise",
+                &node.advertise,
+                problem,
+                "correct node.advertise or the controller's address",
+            );
         }
     }
     // Other machines cannot reach a loopback address, so mixing it with other addresses can never
@@ -244,26 +264,26 @@ fn check_controllers(config: &Config, problems: &mut Vec<ConfigProblem>) {
     let outside = config.controllers.iter().find(|c| !c.address.is_loopback());
     if let (Some(l), Some(o)) = (loopback, outside) {
         let problem =
-            format!("is reachable on one machine only, but {} is at {}", o.name, o.address);
+            format!("is a loopback address, but controller {} is at {}", o.name, o.address);
         let key = format!("controller[{}].address", l.name);
-        refuse(&key, &l.address, problem, "write an address that all nodes reach");
+        refuse(&key, &l.address, problem, "use an address that all nodes can reach");
     }
 }
 
 fn check_members(config: &Config, problems: &mut Vec<ConfigProblem>) {
     let agent = config.has_role(Role::Agent);
     if agent && config.members.is_empty() {
-        let hint = "add a section [[member]], or remove \"agent\" from node.roles";
+        let hint = "add a [[member]] section, or remove \"agent\" from node.roles";
         problems.push(ConfigProblem::new(
             "member",
             "",
-            "is missing on a node with the role agent",
+            "section is required on a node with the agent role",
             hint,
         ));
     }
     if !agent && !config.members.is_empty() {
-        let hint = "add \"agent\" to node.roles, or remove the sections [[member]]";
-        let problem = "is given on a node without the role agent, which would not run it";
+        let hint = "add \"agent\" to node.roles, or remove the [[member]] sections";
+        let problem = "section has no effect on a node without the agent role";
         problems.push(ConfigProblem::new("member", "", problem, hint));
     }
     for m in &config.members {
@@ -271,14 +291,15 @@ fn check_members(config: &Config, problems: &mut Vec<ConfigProblem>) {
         let Some(cluster) = config.clusters.get(&m.cluster) else {
             let known: Vec<_> = config.clusters.keys().map(ClusterName::as_str).collect();
             let hint = format!(
-                "add a section [[cluster]] with this name, the same on every node; known here: {}",
+                "correct the name, or add the same [[cluster]] section on every node (clusters \
+                 in this file: {})",
                 if known.is_empty() { "none".to_owned() } else { known.join(", ") }
             );
             let key = format!("{key}.cluster");
             problems.push(ConfigProblem::new(
                 key,
                 &m.cluster,
-                "is not a cluster of this file",
+                "does not match any [[cluster]] in this file",
                 hint,
             ));
             continue;
@@ -288,9 +309,14 @@ fn check_members(config: &Config, problems: &mut Vec<ConfigProblem>) {
         let conflicting =
             cluster.bootstrap_members.iter().find(|b| **b != m.name && b.slot_name() == slot);
         if let Some(conflicting) = conflicting {
-            let problem = format!("has the slot name {slot}, as member {conflicting} has");
+            let problem = format!("would share replication slot {slot} with member {conflicting}");
             let key = format!("{key}.name");
-            problems.push(ConfigProblem::new(key, &m.name, problem, "rename one of them"));
+            problems.push(ConfigProblem::new(
+                key,
+                &m.name,
+                problem,
+                "rename this member; '-' and '_' are equivalent in replication slot names",
+            ));
         }
     }
 }
@@ -313,8 +339,8 @@ pub fn absent_addresses(list: &str) -> Vec<String> {
 pub(super) fn check_tls_files(tls: &TlsFiles, [cert, key]: [&str; 2]) -> Vec<ConfigProblem> {
     let mut out: Vec<ConfigProblem> = read_private(&tls.key, key).err().into_iter().collect();
     if let Err(error) = std::fs::File::open(&tls.cert) {
-        let hint = "write the certificate there: it is read while hanode runs";
-        let problem = format!("cannot be opened: {error}");
+        let hint = "install the certificate at this path; hanode loads it without a restart";
+        let problem = format!("could not open file: {error}");
         out.push(ConfigProblem::new(cert, tls.cert.display(), problem, hint));
     }
     out
@@ -333,8 +359,9 @@ pub fn machine_warnings(config: &Config) -> Vec<ConfigProblem> {
             out.push(ConfigProblem::new(
                 format!("{}.listen_addresses", member.key()),
                 absent.join(","),
-                "is not an address of this machine now, and PostgreSQL looks for it at a start only",
-                "write \"*\" where an address moves between machines",
+                "is not assigned to this host, and PostgreSQL binds its addresses only at \
+                 startup",
+                "check the address with `ip address`; use \"*\" if it is a virtual IP",
             ));
         }
     }
@@ -351,33 +378,57 @@ pub(super) fn warnings(config: &Config) -> Vec<ConfigProblem> {
     let n = config.controllers.len();
     if n.is_multiple_of(2) {
         let problem = format!(
-            "{n} controllers survive the loss of {}, no more than {} would",
+            "{n} controllers tolerate no more failures ({}) than {} would",
             (n - 1) / 2,
             n - 1
         );
-        warn("controller".into(), &n, problem, "use an odd number; a witness is enough");
+        warn(
+            "controller".into(),
+            &n,
+            problem,
+            "use an odd number of controllers; one of them can be a witness without PostgreSQL",
+        );
     }
     let alone = |c: &ClusterSpec| c.failsafe && c.bootstrap_members.len() < 2;
     for (name, _) in config.clusters.iter().filter(|(_, c)| alone(c)) {
-        let problem = "has no other member to ask, so it holds from the next epoch after one joins";
+        let problem = "has no effect with a single member; it applies from the first promotion after \
+             another member joins";
         let key = format!("cluster[{name}].failsafe");
-        warn(key, &true, problem.into(), "nothing, if members are to join");
+        warn(key, &true, problem.into(), "no action is needed if you plan to add members");
     }
     for m in &config.members {
         let Some(cluster) = config.clusters.get(&m.cluster) else { continue };
         if !cluster.bootstrap_members.contains(&m.name) {
-            let problem = "is not among the bootstrap members: it joins once the cluster has data";
-            warn(format!("{}.name", m.key()), &m.name, problem.into(), "nothing, if that is meant");
+            let problem = "is not in bootstrap_members, so it joins as a standby once the cluster is \
+                 initialized";
+            warn(
+                format!("{}.name", m.key()),
+                &m.name,
+                problem.into(),
+                "no action is needed if you are adding a member; otherwise check the name",
+            );
         }
         let local_members = config.members.iter().filter(|o| o.cluster == m.cluster).count();
         if local_members > 1 {
-            let problem = format!("has {local_members} members on this node, which fail together");
-            warn(format!("{}.cluster", m.key()), &m.cluster, problem, "spread them over nodes");
+            let problem =
+                format!("has {local_members} members on this node, which would fail together");
+            warn(
+                format!("{}.cluster", m.key()),
+                &m.cluster,
+                problem,
+                "run each member of a cluster on a different node",
+            );
         }
         if m.fencing == crate::FencingPolicy::BestEffort {
-            let problem = "allows two primaries for a time where the node is stuck".to_owned();
+            let problem =
+                "allows two primaries (split brain) for a time if this node hangs".to_owned();
             let key = format!("{}.fencing", m.key());
-            warn(key, &"\"best-effort\"", problem, "write \"required\" where the kernel allows it");
+            warn(
+                key,
+                &"\"best-effort\"",
+                problem,
+                "set fencing = \"required\" if the kernel supports it",
+            );
         }
     }
     out

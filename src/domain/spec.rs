@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use options::{OptionKind, SPEC_OPTIONS, SpecOption};
+pub use options::{OptionKind, SPEC_OPTIONS, SpecOption, display_name};
 pub use patroni::patroni_equivalent;
 pub use secrets::{REDACTED, is_secret_name, may_be_secret, redacted_value, without_auth_options};
 pub use settings::{

@@ -40,6 +40,7 @@ pub struct RepositoryConfig {
     /// A file with the web identity token, or with the authorization token of a container endpoint.
     pub token_file: Option<PathBuf>,
     /// PEM file with CA certificates for the store, in addition to those that the system trusts.
+    #[serde(alias = "ca_file")]
     pub authority_file: Option<PathBuf>,
     /// Allows `http://` to other machines. Anyone on the network path can then see object names and
     /// sizes, and delete objects.
@@ -89,7 +90,7 @@ pub struct RepositoryAddress {
 }
 
 impl RepositoryConfig {
-    /// Reads a `[[backup.site]]` section. Secrets must be in separate files, because the
+    /// Reads a `[[backup.repository]]` section. Secrets must be in separate files, because the
     /// configuration file is shown to people.
     pub(crate) fn read(s: &mut Section, base: &Path) -> Self {
         Self {
@@ -104,7 +105,7 @@ impl RepositoryConfig {
             credentials_endpoint: s.text("credentials_endpoint", "\"https://sts.example.com\""),
             role_arn: s.text("role_arn", "\"arn:aws:iam::123456789012:role/backup\""),
             token_file: s.path("token_file", "\"/var/run/secrets/token\"", base),
-            authority_file: s.path("authority_file", "\"/etc/quorate/store.crt\"", base),
+            authority_file: s.path("ca_file", "\"/etc/quorate/store.crt\"", base),
             plain_http: s.flag("plain_http", false),
             proxy: s.text("proxy", "\"http://10.0.0.2:3128\""),
             proxy_secret_file: s.path("proxy_secret_file", "\"/etc/quorate/proxy.secret\"", base),
@@ -122,14 +123,14 @@ impl RepositoryConfig {
     /// It is not a valid repository address.
     pub fn parse_address(&self) -> Result<RepositoryAddress, String> {
         let invalid = |reason: &str| {
-            let forms =
-                "s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or an absolute directory";
-            format!("`address = \"{}\"` {reason}: write {forms}", self.address)
+            let forms = "s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or the absolute path of \
+                 a directory";
+            format!("`address = \"{}\"` {reason}: use {forms}", self.address)
         };
         if self.address.starts_with('/') {
             let path = Path::new(&self.address);
             if path.components().any(|part| part == Component::ParentDir) {
-                return Err(invalid("has `..` in it"));
+                return Err(invalid("must not contain `..`"));
             }
             let directory = RepositoryKind::Directory(path.components().collect());
             return Ok(RepositoryAddress {
@@ -139,23 +140,23 @@ impl RepositoryConfig {
             });
         }
         let (scheme, rest) =
-            self.address.split_once("://").ok_or_else(|| invalid("is no address of a site"))?;
+            self.address.split_once("://").ok_or_else(|| invalid("is not a repository address"))?;
         let kind = match scheme {
             "s3" => RepositoryKind::S3,
             "gs" => RepositoryKind::Google,
             "az" => RepositoryKind::Azure,
-            _ => return Err(invalid("begins with a scheme that is not known")),
+            _ => return Err(invalid("has an unknown URL scheme")),
         };
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
         if bucket.is_empty() || !bucket.chars().all(is_allowed) {
-            return Err(invalid("has no name of a bucket after `://`"));
+            return Err(invalid("has no valid bucket name after `://`"));
         }
         let path = path.trim_end_matches('/');
         let part = |part: &str| !matches!(part, "" | "." | "..") && part.chars().all(is_allowed);
         if !path.is_empty() && !path.split('/').all(part) {
             return Err(invalid(
-                "has a path with other signs than letters, digits, `-`, `.` and `_`",
+                "has an invalid path (only letters, digits, `-`, `.` and `_` are allowed)",
             ));
         }
         Ok(RepositoryAddress { kind, bucket: bucket.to_owned(), path: path.to_owned() })
@@ -186,8 +187,8 @@ impl RepositoryConfig {
         };
         same.then(|| {
             format!(
-                "the sites {} and {} are one place, and would be lost together: use another bucket, \
-                 at best in another region, or remove one",
+                "repositories {} and {} share a bucket or directory and would be lost together: \
+                 use a separate one, preferably in another region, or remove one repository",
                 self.address, other.address
             )
         })
@@ -275,7 +276,7 @@ mod tests {
             (|p| p.proxy = Some("http://u:hunter2@proxy.example".into()), "`proxy_secret_file`"),
             (|p| p.proxy = Some("u:hunter2@proxy.example".into()), "`proxy_secret_file`"),
             (|p| p.proxy = Some("socks5://proxy.example".into()), "http://HOST:PORT"),
-            (|p| p.proxy_secret_file = Some("/s".into()), "needs `proxy`"),
+            (|p| p.proxy_secret_file = Some("/s".into()), "requires `proxy`"),
             (
                 |p| {
                     (p.proxy, p.endpoint) =
@@ -283,7 +284,7 @@ mod tests {
                 },
                 "plain_http",
             ),
-            (|p| p.profile = Some("p".into()), "needs `secret_file`"),
+            (|p| p.profile = Some("p".into()), "requires `secret_file`"),
             (|p| p.role_arn = Some("r".into()), "web_identity"),
             (|p| p.token_file = Some("/t".into()), "web_identity"),
             (|p| (p.secret, p.credentials) = (None, Some("container".into())), ""),
@@ -331,15 +332,15 @@ mod tests {
             ),
             (
                 |p| (p.address, p.kms_key_id) = ("az://b".into(), Some("k".into())),
-                "`kms_key_id` means nothing",
+                "`kms_key_id` does not apply",
             ),
             (|p| p.secret_file = Some("/s".into()), "remove one"),
             (|p| p.endpoint = Some("store.example".into()), "https://HOST"),
             (|p| p.endpoint = Some("http://store.example".into()), "plain_http"),
             (|p| p.endpoint = Some("http://127.0.0.1:9000".into()), ""),
             (|p| p.endpoint = Some("http://[::1]:9000/".into()), ""),
-            (|p| p.address = "/backup".into(), "`account` means nothing there"),
-            (|p| p.address = "gs://b".into(), "`account` means nothing there"),
+            (|p| p.address = "/backup".into(), "`account` does not apply"),
+            (|p| p.address = "gs://b".into(), "`account` does not apply"),
         ];
         for (at, (change, expected)) in cases.iter().enumerate() {
             let found = set(*change);

@@ -35,7 +35,7 @@ fn every_key_is_listed() {
     for key in spec_keys() {
         // The value may be invalid, but the key must be known.
         let problems = read(&format!("{key} = 'x'")).err().unwrap_or_default();
-        let unknown = problems.iter().any(|p| p.problem.contains("not a known key"));
+        let unknown = problems.iter().any(|p| p.problem.contains("unknown option"));
         assert!(!unknown, "{key}");
     }
 }
@@ -43,20 +43,20 @@ fn every_key_is_listed() {
 #[test]
 fn problems_name_the_key_and_cause() {
     for (text, key, part) in [
-        ("name = \"x\"", "name", "never changes"),
-        ("bootstrap_members = []", "bootstrap_members", "never changes"),
+        ("name = \"x\"", "name", "cannot be renamed"),
+        ("bootstrap_members = []", "bootstrap_members", "cannot be changed"),
         ("[timing]\nttl_ms = 5", "timing", "leases"),
-        ("write_quorom = 2", "write_quorom", "not a known key"),
+        ("write_quorom = 2", "write_quorom", "unknown option"),
         ("write_quorum = 3", "write_quorum", "number of standbys"),
         ("write_quorum = 0", "write_quorum", "without a standby"),
-        ("ident = [\"m root\"]", "ident", "is not a map"),
+        ("ident = [\"m root\"]", "ident", "three fields"),
         ("hba = [\"hosts all\"]", "hba", "does not begin"),
-        ("[[role]]\nlogin = true", "role[#1].name", "missing"),
+        ("[[role]]\nlogin = true", "role[#1].name", "is required"),
         ("[[role]]\nname = \"pg_x\"", "role[#1].name", "pg_"),
         ("[[role]]\nname = \"a\"\npassword_file = \"x\"", "password_file", "absolute"),
         ("[[role]]\nname = \"a\"\n[[role]]\nname = \"a\"", "role[#2].name", "twice"),
         ("[[database]]\nname = \"template1\"", "database[#1].name", "template"),
-        ("[parameters]\nport = 1", "parameters.port", "written by hanode"),
+        ("[parameters]\nport = 1", "parameters.port", "managed by Quorate"),
     ] {
         let problems = read(text).unwrap_err();
         let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
@@ -94,5 +94,22 @@ fn invalid_definition_names_the_problem() {
     for (text, named) in cases {
         let problems = define(text).unwrap_err().join("; ");
         assert!(problems.contains(named), "{text}: {problems}");
+    }
+}
+
+#[test]
+fn documents_use_standard_names_and_stored_forms_keep_the_former() {
+    let spec = read("early_takeover = true").unwrap();
+    let document = spec_to_document(&spec);
+    assert_eq!(document["early_failover"].as_bool(), Some(true));
+    assert!(!document.contains_key("early_takeover"));
+    let former = with_former_spec_keys(document);
+    assert!(former.contains_key("early_takeover") && !former.contains_key("early_failover"));
+    assert_eq!(definition_with_former_keys("early_failover = true"), "early_takeover = true\n");
+    for unchanged in ["failsafe=true # on", "early_failover=true\nearly_takeover=true", "x = ["] {
+        assert_eq!(definition_with_former_keys(unchanged), unchanged);
+    }
+    for option in SPEC_OPTIONS {
+        assert_eq!(spec::display_name(option.name), standard_spec_key(option.name));
     }
 }

@@ -94,7 +94,9 @@ pub enum JoinError {
     /// The join file cannot be read, or is accessible to other users.
     #[error("{0}")]
     File(crate::ConfigProblem),
-    #[error("{file}: this is no join file of `hactl node add`: {problem}")]
+    #[error(
+        "{file}: invalid join file: {problem}. Hint: use the file written by `hactl node add`."
+    )]
     Syntax { file: PathBuf, problem: String },
     /// A field of the join file has an invalid value.
     #[error("{file}: {field}: {problem}")]
@@ -118,11 +120,12 @@ impl JoinFile {
         let field = |field, problem: String| JoinError::Field { file: file(), field, problem };
         match (&join.secret, &join.token, &join.authority) {
             (Some(secret), ..) if secret::Secret::new(secret).is_none() => {
-                return Err(field("secret", "it is too short".to_owned()));
+                return Err(field("secret", "is too short".to_owned()));
             }
             (Some(_), ..) | (None, Some(_), Some(_)) => {}
             _ => {
-                let problem = "it and authority are missing, and so is the secret".to_owned();
+                let problem =
+                    "the join file needs either token and authority, or secret".to_owned();
                 return Err(field("token", problem));
             }
         }
@@ -134,7 +137,7 @@ impl JoinFile {
             address.parse::<Address>().map_err(|e| field("address", e.to_string()))?;
         }
         if join.controller.is_empty() {
-            return Err(field("controller", "it names no controller to join".to_owned()));
+            return Err(field("controller", "must list at least one controller".to_owned()));
         }
         Ok(join)
     }
@@ -146,12 +149,12 @@ impl JoinFile {
     pub fn text(&self) -> Result<String, String> {
         let body = toml::to_string(self).map_err(|e| e.to_string())?;
         let what = match self.secret {
-            Some(_) => "has the secret of the control plane",
-            None => "is first to use it gets the secret of the control plane",
+            Some(_) => "contains the shared secret of the control plane",
+            None => "gives its first user the shared secret of the control plane",
         };
         Ok(format!(
-            "# SECRET: whoever {what}. Take it to the new node,\n# run `hanode join --file FILE` there, \
-             and remove it.\n{body}"
+            "# SECRET: this file {what}.\n# Copy it to the new node, run `hanode join --file \
+             FILE` there, then delete it.\n{body}"
         ))
     }
 
@@ -308,9 +311,9 @@ mod tests {
         assert!(refused(&with(|j| j.authority = None)).contains("authority"));
         assert!(refused(&with(|j| j.node.name = "N 4".to_owned())).contains("node.name"));
         assert!(refused(&with(|j| j.node.address = "nowhere".to_owned())).contains("address"));
-        assert!(refused(&with(|j| j.controller.clear())).contains("names no controller"));
+        assert!(refused(&with(|j| j.controller.clear())).contains("at least one controller"));
         std::fs::write(&path, "secret = \"0123456789\"\nx = 1\n").unwrap();
         let error = JoinFile::load(&path).unwrap_err().to_string();
-        assert!(error.contains("no join file") && !error.contains("0123456789"), "{error}");
+        assert!(error.contains("invalid join file") && !error.contains("0123456789"), "{error}");
     }
 }

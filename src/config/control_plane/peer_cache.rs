@@ -55,7 +55,7 @@ pub fn write_peer_cache(data_dir: &Path, controllers: &[KnownController]) -> io:
     }
     let content = PeerCacheFile { controller: controllers.to_vec() };
     let body = toml::to_string(&content).map_err(io::Error::other)?;
-    let head = "# Written by hanode: the controllers that it has heard of. Not to be edited.\n";
+    let head = "# Cache of the known controllers, written by hanode. Do not edit.\n";
     atomic_file::write(&peer_cache_path(data_dir), &format!("{head}{body}"), 0o644)
 }
 

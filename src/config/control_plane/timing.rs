@@ -95,7 +95,8 @@ pub(crate) fn check_timing(
         "raft.election_min_ms",
         election_min_ms,
         format!(
-            "is below 3 * heartbeat_ms = 3 * {heartbeat_ms} = {min_election_ms} ms: two lost heartbeats would start an election"
+            "must be at least 3 * heartbeat_ms = 3 * {heartbeat_ms} = {min_election_ms} ms, or \
+             two lost heartbeats would start a Raft election"
         ),
         format!("raise it to {min_election_ms} or more, or lower raft.heartbeat_ms"),
     );
@@ -106,7 +107,8 @@ pub(crate) fn check_timing(
         "raft.election_max_ms",
         election_max_ms,
         format!(
-            "is not above election_min_ms = {election_min_ms}: candidates would split the vote again and again"
+            "must be greater than election_min_ms = {election_min_ms}, or Raft elections would \
+             keep ending in a split vote"
         ),
         format!("raise it to about {}", election_min_ms.saturating_mul(2)),
     );
@@ -117,7 +119,8 @@ pub(crate) fn check_timing(
         "timing.suspect_ms",
         suspect_ms,
         format!(
-            "is not above 2 * renew_ms = 2 * {renew_ms} = {twice} ms: one lost renewal would close the epoch"
+            "must be greater than 2 * renew_ms = 2 * {renew_ms} = {twice} ms, or one lost lease \
+             renewal would start a failover"
         ),
         format!("raise it above {twice}, or lower timing.renew_ms"),
     );
@@ -128,7 +131,9 @@ pub(crate) fn check_timing(
         "timing.suspect_ms",
         suspect_ms,
         format!(
-            "is below 2 * election_max_ms + 2 * heartbeat_ms = 2 * {election_max_ms} + 2 * {heartbeat_ms} = {reelection_ms} ms: a Raft election with a split vote would close the epoch of a healthy primary"
+            "must be at least 2 * election_max_ms + 2 * heartbeat_ms = 2 * {election_max_ms} + 2 \
+             * {heartbeat_ms} = {reelection_ms} ms, or a Raft election with a split vote would \
+             start a failover from a healthy primary"
         ),
         format!("raise it to {reelection_ms} or more, or lower raft.election_max_ms"),
     );
@@ -136,8 +141,11 @@ pub(crate) fn check_timing(
         fence_margin_ms < ttl_ms,
         "timing.fence_margin_ms",
         fence_margin_ms,
-        format!("is not below ttl_ms = {ttl_ms}: a lease would end before it begins"),
-        format!("lower it below {ttl_ms}"),
+        format!(
+            "must be less than ttl_ms = {ttl_ms}, or the primary would be fenced as soon as it \
+             gets its lease"
+        ),
+        format!("lower it, or raise timing.ttl_ms"),
     );
     // The election rule from the lease holder's side: up to `renew_ms` has already passed since the
     // last renewal when the leader is lost.
@@ -147,7 +155,10 @@ pub(crate) fn check_timing(
         "timing.ttl_ms",
         ttl_ms,
         format!(
-            "the end at ttl_ms - fence_margin_ms = {ttl_ms} - {fence_margin_ms} = {stop_ms} ms comes before renew_ms + 2 * election_max_ms + 2 * heartbeat_ms = {renew_ms} + 2 * {election_max_ms} + 2 * {heartbeat_ms} = {need} ms: a Raft election with a split vote would stop a healthy primary"
+            "ttl_ms - fence_margin_ms = {ttl_ms} - {fence_margin_ms} = {stop_ms} ms must be at \
+             least renew_ms + 2 * election_max_ms + 2 * heartbeat_ms = {renew_ms} + 2 * \
+             {election_max_ms} + 2 * {heartbeat_ms} = {need} ms, or a Raft election with a split \
+             vote would fence a healthy primary"
         ),
         format!(
             "raise it to {} or more, or lower raft.election_max_ms",
@@ -161,7 +172,8 @@ pub(crate) fn check_timing(
         "timing.suspect_ms",
         suspect_ms,
         format!(
-            "is not below ttl_ms - fence_margin_ms = {ttl_ms} - {fence_margin_ms} = {stop_ms} ms: the epoch would be closed only after the primary has stopped by itself"
+            "must be less than ttl_ms - fence_margin_ms = {ttl_ms} - {fence_margin_ms} = \
+             {stop_ms} ms, or a failover would start only after the primary has fenced itself"
         ),
         format!("lower it below {stop_ms}, or raise timing.ttl_ms"),
     );
@@ -170,7 +182,8 @@ pub(crate) fn check_timing(
         "timing.kill_margin_ms",
         kill_margin_ms,
         format!(
-            "is not below fence_margin_ms = {fence_margin_ms}: the kernel would kill before the agent does"
+            "must be less than fence_margin_ms = {fence_margin_ms}, or the kernel would kill \
+             PostgreSQL before the agent does"
         ),
         format!("lower it below {fence_margin_ms}, or raise timing.fence_margin_ms"),
     );
@@ -182,16 +195,23 @@ pub(crate) fn check_timing(
         "timing.kill_margin_ms",
         kill_margin_ms,
         format!(
-            "is below {KILL_MARGIN_MS_MIN} ms: the kill at ttl_ms - kill_margin_ms = {kill_ms} ms must have ended before the lease does at {ttl_ms} ms (the next grant comes at {failover_ms} ms)"
+            "must be at least {KILL_MARGIN_MS_MIN} ms, because PostgreSQL is killed at ttl_ms - \
+             kill_margin_ms = {kill_ms} ms and must have exited when the lease expires at \
+             {ttl_ms} ms (the next lease is granted at {failover_ms} ms)"
         ),
-        format!("raise it to {KILL_MARGIN_MS_MIN} or more, and timing.fence_margin_ms above it"),
+        format!(
+            "raise it to {KILL_MARGIN_MS_MIN} or more, and keep timing.fence_margin_ms above it"
+        ),
     );
     // The leader decides from member reports, so each member must report within `suspect_ms`.
     rule(
         report_ms < *suspect_ms,
         "timing.report_ms",
         &report_ms,
-        format!("is not below suspect_ms = {suspect_ms}: the leader would judge by stale reports"),
+        format!(
+            "must be less than suspect_ms = {suspect_ms}, or the Raft leader would act on stale \
+             reports"
+        ),
         format!("lower it to about {renew_ms}"),
     );
 }

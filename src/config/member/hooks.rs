@@ -70,7 +70,7 @@ pub(crate) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
     let mut program = |key: &'static str| {
         let text = s.text(key, "\"/etc/quorate/hooks/program\"")?;
         if !text.starts_with('/') {
-            let hint = "write the whole path, such as \"/etc/quorate/hooks/program\"";
+            let hint = "use the full path of the program, starting with /";
             s.refuse(key, format!("{text:?}"), "is not an absolute path", hint);
             return None;
         }
@@ -81,8 +81,8 @@ pub(crate) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Hooks {
     let after_bootstrap = program("after_bootstrap");
     let before_promotion_required = s.flag("before_promotion_required", false);
     if before_promotion_required && before_promotion.is_none() && s.is_clean() {
-        let hint = "add before_promotion, or remove it";
-        s.refuse("before_promotion_required", "true", "is set without before_promotion", hint);
+        let hint = "set before_promotion, or remove before_promotion_required";
+        s.refuse("before_promotion_required", "true", "requires a before_promotion hook", hint);
     }
     let before_promotion_timeout_ms = s.number_or(
         "before_promotion_timeout_ms",
@@ -144,12 +144,12 @@ fn hook_user(member: &MemberConfig) -> Result<Option<User>, ProblemAndHint> {
     }
     match found {
         None => Err((
-            "is not a user of this machine".to_owned(),
-            "create the user, or name another one".to_owned(),
+            "user does not exist on this host".to_owned(),
+            "create the user, or set an existing one".to_owned(),
         )),
         Some(user) if !root && user.uid != geteuid() => Err((
-            "is another user, and only root can change to another".to_owned(),
-            "remove it, or start hanode as root".to_owned(),
+            "only root can run hooks as another user".to_owned(),
+            "remove run_as, or start hanode as root".to_owned(),
         )),
         found => Ok(found),
     }
@@ -161,23 +161,26 @@ fn check_program(path: &Path, user: Option<&User>) -> Option<ProblemAndHint> {
     let meta = match std::fs::metadata(path) {
         Ok(meta) => meta,
         Err(e) => {
-            let hint = "install the program there, or remove the hook".to_owned();
-            return refuse(format!("cannot be examined: {e}"), hint);
+            let hint = "install the program at this path, or remove the hook".to_owned();
+            return refuse(format!("could not stat file: {e}"), hint);
         }
     };
     if !meta.is_file() {
-        return refuse("is not a file".to_owned(), "give the path of a program".to_owned());
+        return refuse(
+            "is not a regular file".to_owned(),
+            "set the path of an executable file".to_owned(),
+        );
     }
     if meta.mode() & 0o022 != 0 {
-        let hint = format!("run: chmod go-w {}", path.display());
-        return refuse("can be changed by others than its owner".to_owned(), hint);
+        let hint = format!("run `chmod go-w {}`", path.display());
+        return refuse("is writable by group or others".to_owned(), hint);
     }
     let user = user?;
     let (uid, gid) = (user.uid.as_raw(), user.gid.as_raw());
     let trusted = [0, geteuid().as_raw(), uid];
     if !trusted.contains(&meta.uid()) || (uid == 0 && meta.uid() != 0) {
-        let hint = format!("run: chown root {}", path.display());
-        return refuse(format!("belongs to user {}, who could change it", meta.uid()), hint);
+        let hint = format!("review the program, then run `chown root {}`", path.display());
+        return refuse(format!("is owned by UID {}, which could modify it", meta.uid()), hint);
     }
     let bit = match (meta.uid() == uid, meta.gid() == gid) {
         _ if uid == 0 => 0o111,
@@ -186,14 +189,14 @@ fn check_program(path: &Path, user: Option<&User>) -> Option<ProblemAndHint> {
         (false, false) => 0o001,
     };
     if meta.mode() & bit == 0 {
-        let hint = format!("run: chmod +x {}", path.display());
-        return refuse(format!("cannot be run by user {}", user.name), hint);
+        let hint = format!("run `chmod +x {}`", path.display());
+        return refuse(format!("is not executable by user {}", user.name), hint);
     }
     let world_writable = path.ancestors().skip(1).find(|dir| {
         std::fs::metadata(dir).is_ok_and(|m| m.mode() & 0o002 != 0 && m.mode() & 0o1000 == 0)
     })?;
-    let hint = format!("run: chmod o-w {}", world_writable.display());
-    refuse(format!("is below {}, which everybody can change", world_writable.display()), hint)
+    let hint = format!("move the program, or run `chmod o-w {}`", world_writable.display());
+    refuse(format!("is in the world-writable directory {}", world_writable.display()), hint)
 }
 
 #[cfg(test)]
@@ -215,9 +218,9 @@ mod tests {
         assert!(problems.is_empty(), "{problems:?}");
         for (text, part) in [
             ("on_role_change = 'x'", "is not an absolute path"),
-            ("before_promotion_timeout_ms = 60000", "is not between 100 and 20000"),
-            ("before_promotion_required = true", "without before_promotion"),
-            ("on_rolechange = '/x'", "write on_role_change"),
+            ("before_promotion_timeout_ms = 60000", "must be between 100 and 20000"),
+            ("before_promotion_required = true", "requires a before_promotion hook"),
+            ("on_rolechange = '/x'", "did you mean on_role_change?"),
         ] {
             let (_, problems) = read(text);
             assert!(problems.len() == 1 && problems[0].contains(part), "{text}: {problems:?}");
@@ -235,19 +238,20 @@ mod tests {
             check_program(&path, user.as_ref()).map(|(problem, _)| problem)
         };
         assert_eq!(with(0o755), None);
-        assert!(with(0o775).unwrap().contains("changed by others"));
-        assert!(with(0o757).unwrap().contains("changed by others"));
+        assert!(with(0o775).unwrap().contains("writable by group or others"));
+        assert!(with(0o757).unwrap().contains("writable by group or others"));
         if user.is_some() {
-            assert!(with(0o644).unwrap().contains("cannot be run"));
+            assert!(with(0o644).unwrap().contains("not executable"));
         }
-        assert!(check_program(dir.path(), None).unwrap().0.contains("not a file"));
+        assert!(check_program(dir.path(), None).unwrap().0.contains("not a regular file"));
         assert!(
-            check_program(&dir.path().join("none"), None).unwrap().0.contains("cannot be examined")
+            check_program(&dir.path().join("none"), None).unwrap().0.contains("could not stat")
         );
         with(0o755);
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
         assert!(
-            user.is_none() || check_program(&path, user.as_ref()).unwrap().0.contains("everybody")
+            user.is_none()
+                || check_program(&path, user.as_ref()).unwrap().0.contains("world-writable")
         );
     }
 }

@@ -29,12 +29,13 @@ pub(crate) fn read(
     let example = "[\"10.0.0.1:5432\", \"10.0.0.2:5432\"]";
     let from = s.texts("from", example);
     if from.is_empty() && s.is_clean() {
-        let hint = format!("name the members of the other data centre: from = {example}");
-        s.refuse("from", "", "names nobody", hint);
+        let hint = format!("list the members of the primary cluster in the format {example}");
+        s.refuse("from", "", "must list at least one address", hint);
     }
     let from = from.into_iter().filter_map(|text| s.parse("from", text, example)).collect();
-    let user = s.required_text("user", "\"centre\"");
-    let password_file = s.required_path("password_file", "\"/etc/quorate/centre\"", base);
+    let user = s.required_text("user", "\"replicator\"");
+    let password_file =
+        s.required_path("password_file", "\"/etc/quorate/replicator.password\"", base);
     let encryption_required = s.flag("encryption_required", true);
     s.finish(problems);
     Some(StreamConfig { from, user: user?, password_file: password_file?, encryption_required })
@@ -56,6 +57,6 @@ mod tests {
         for part in ["stream.from", "a b", "stream.user", "stream.usr", "stream.password_file"] {
             assert!(message.contains(part), "{part}: {message}");
         }
-        assert!(problems("from = []").contains("names nobody"));
+        assert!(problems("from = []").contains("at least one address"));
     }
 }

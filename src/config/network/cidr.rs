@@ -29,10 +29,10 @@ impl FromStr for Network {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (address, bits) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
-        let address: IpAddr = address.parse().map_err(|_| "is no IP address")?;
+        let address: IpAddr = address.parse().map_err(|_| "is not an IP address")?;
         let max_bits = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.map_or(Ok(max_bits), str::parse).ok().filter(|bits| *bits <= max_bits);
-        Ok(Self { address, bits: bits.ok_or("has no such number of bits")? })
+        Ok(Self { address, bits: bits.ok_or("has an invalid prefix length")? })
     }
 }
 

@@ -10,6 +10,7 @@ use quorate_domain::spec::settings_catalog::edit_distance;
 use toml::{Table, Value};
 
 use crate::ConfigProblem;
+use crate::options::{self, Spelling};
 use crate::parse::units::{self, BaseUnit};
 
 /// A TOML table being read, with its path in the file and the keys requested so far.
@@ -17,17 +18,25 @@ pub(crate) struct Section {
     path: String,
     table: Table,
     known_keys: Vec<&'static str>,
+    spelling: Spelling,
     problems: Vec<ConfigProblem>,
 }
 
 impl Section {
     /// Wraps a table at the dotted path `path`, which is empty for the root.
     pub(crate) fn new(path: impl Into<String>, table: Table) -> Self {
-        Self { path: path.into(), table, known_keys: Vec::new(), problems: Vec::new() }
+        Self {
+            path: path.into(),
+            table,
+            known_keys: Vec::new(),
+            spelling: Spelling::default(),
+            problems: Vec::new(),
+        }
     }
 
-    /// Dotted path of `key` in this table.
+    /// Dotted path of `key` in this table, under the name that the operator wrote.
     pub(crate) fn key(&self, key: &str) -> String {
+        let key = self.spelling.of(key);
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
@@ -38,8 +47,30 @@ impl Section {
 
     /// Checks whether `key` is present, and registers it as a known key.
     pub(crate) fn has(&mut self, key: &'static str) -> bool {
-        self.known_keys.push(key);
+        self.register(key);
         self.table.contains_key(key)
+    }
+
+    /// Registers `key` as a known option. A value under the option's former name moves to `key`.
+    fn register(&mut self, key: &'static str) {
+        if self.known_keys.contains(&key) {
+            return;
+        }
+        self.known_keys.push(key);
+        let Some(former) = options::former_name(key) else { return };
+        let Some(value) = self.table.remove(former) else { return };
+        if self.table.contains_key(key) {
+            let problem = format!("is the former name of {key}, which is also set");
+            self.refuse(former, "", problem, format!("keep only {key}"));
+        } else {
+            self.table.insert(key.to_owned(), value);
+            self.spelling.record(key, former);
+        }
+    }
+
+    /// Returns the former names that were used for the options read so far.
+    pub(crate) fn spelling(&self) -> Spelling {
+        self.spelling.clone()
     }
 
     /// Sets the name under which error messages refer to this configuration section, to one that
@@ -66,39 +97,49 @@ impl Section {
     }
 
     fn take(&mut self, key: &'static str) -> Option<Value> {
-        self.known_keys.push(key);
+        self.register(key);
         self.table.remove(key)
     }
 
     /// Records that a configuration option has the wrong type. The hint must repeat the operator's
     /// value in the right form or propose none, because people paste hints.
     fn wrong_type(&mut self, key: &str, value: &Value, expected: &str, hint: String) {
-        let problem = format!("is {}, and {expected} is needed", describe_type(value));
+        let problem = format!("must be {expected}, not {}", describe_type(value));
         self.refuse(key, displayable_value(value), problem, hint);
     }
 
     fn missing(&mut self, key: &str, example: &str) {
-        self.refuse(key, "", "is missing", format!("add it, for example {key} = {example}"));
+        self.refuse(
+            key,
+            "",
+            "is required",
+            format!("set {key} to a value in the format {example}"),
+        );
     }
 
     /// Reads an optional string option from this configuration section.
     pub(crate) fn text(&mut self, key: &'static str, example: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(s) if s.trim().is_empty() => {
-                self.refuse(key, "\"\"", "is empty", form_hint(key, example));
+                self.refuse(key, "\"\"", "must not be empty", form_hint(key, example));
                 None
             }
             Value::String(s) if s.contains(|c: char| c.is_control()) => {
-                self.refuse(key, "", "contains a control character", "remove that character");
+                self.refuse(
+                    key,
+                    "",
+                    "contains a control character",
+                    "remove the line break or other control character",
+                );
                 None
             }
             Value::String(s) => Some(s),
             other => {
                 let hint = match displayable_value(&other) {
                     value if value.is_empty() => form_hint(key, example),
-                    value => format!("write {key} = \"{value}\""),
+                    value => format!("use {key} = \"{value}\""),
                 };
-                self.wrong_type(key, &other, "a text", hint);
+                self.wrong_type(key, &other, "a string", hint);
                 None
             }
         }
@@ -106,10 +147,9 @@ impl Section {
 
     /// Reads a required string option from this configuration section.
     pub(crate) fn required_text(&mut self, key: &'static str, example: &str) -> Option<String> {
-        if self.table.contains_key(key) {
+        if self.has(key) {
             return self.text(key, example);
         }
-        self.known_keys.push(key);
         self.missing(key, example);
         None
     }
@@ -145,7 +185,7 @@ impl Section {
             Err(e) => {
                 let normalized = text.trim().to_ascii_lowercase();
                 let hint = match normalized.parse::<T>() {
-                    Ok(_) => format!("write {key} = {normalized:?}"),
+                    Ok(_) => format!("use {key} = {normalized:?}"),
                     Err(_) => form_hint(key, example),
                 };
                 self.refuse(key, format!("{text:?}"), e.to_string(), hint);
@@ -188,8 +228,8 @@ impl Section {
         if let Some((_, value)) = words.iter().find(|(w, _)| *w == text) {
             return *value;
         }
-        let hint = format!("write {key} = {choices}");
-        self.refuse(key, format!("{text:?}"), "is not a word that is known here", hint);
+        let hint = format!("valid values are {choices}");
+        self.refuse(key, format!("{text:?}"), "invalid value", hint);
         default
     }
 
@@ -198,7 +238,10 @@ impl Section {
         let value = self.take(key)?;
         let unit = BaseUnit::from_option_name(key);
         let converted = unit.zip(value.as_str()).and_then(|(unit, text)| unit.convert(text));
-        let bounds = format!("between {} and {}", range.start(), range.end());
+        let bounds = match (range.start(), range.end()) {
+            (min, max) if *max >= i64::MAX as u64 => format!("at least {min}"),
+            (min, max) => format!("between {min} and {max}"),
+        };
         let bounds = unit.map_or(bounds.clone(), |unit| format!("{bounds} {}", unit.name));
         let displayed = match value.as_str() {
             Some(text) if units::split(text).is_some() => format!("{text:?}"),
@@ -211,8 +254,8 @@ impl Section {
                 self.refuse(
                     key,
                     displayed,
-                    format!("is not {bounds}"),
-                    "choose a number in this range",
+                    format!("must be {bounds}"),
+                    "use a value in this range",
                 );
             }
             return number;
@@ -224,19 +267,18 @@ impl Section {
             _ => None,
         };
         let hint = match (intended.filter(|n| range.contains(n)), unit) {
-            (Some(n), _) => format!("write {key} = {n}"),
-            (None, None) => format!("write a whole number {bounds}"),
+            (Some(n), _) => format!("use {key} = {n}"),
+            (None, None) => format!("use an integer that is {bounds}"),
             (None, Some(unit)) => format!(
-                "write a whole number {bounds}, or that amount as text with one of the units {}",
+                "use a value that is {bounds}, as an integer or as a string with a unit ({})",
                 unit.units()
             ),
         };
-        self.refuse(
-            key,
-            displayed,
-            format!("is {}, and a whole number is needed", describe_type(&value)),
-            hint,
-        );
+        let problem = match unit {
+            Some(unit) => format!("must be a whole number of {}", unit.name),
+            None => format!("must be an integer, not {}", describe_type(&value)),
+        };
+        self.refuse(key, displayed, problem, hint);
         None
     }
 
@@ -259,11 +301,11 @@ impl Section {
                 let word =
                     other.as_str().map_or_else(|| other.to_string(), str::to_ascii_lowercase);
                 let hint = match word.trim() {
-                    "true" | "on" | "yes" | "1" => format!("write {key} = true"),
-                    "false" | "off" | "no" | "0" => format!("write {key} = false"),
-                    _ => "write true or false, without quotes".to_owned(),
+                    "true" | "on" | "yes" | "1" => format!("use {key} = true"),
+                    "false" | "off" | "no" | "0" => format!("use {key} = false"),
+                    _ => "use true or false, without quotes".to_owned(),
                 };
-                self.wrong_type(key, &other, "true or false", hint);
+                self.wrong_type(key, &other, "a Boolean", hint);
                 default
             }
         }
@@ -279,7 +321,7 @@ impl Section {
                     Value::String(_) => format!("put the value in brackets: {key} = [\"...\"]"),
                     _ => form_hint(key, example),
                 };
-                self.wrong_type(key, &other, "a list of texts", hint);
+                self.wrong_type(key, &other, "a list of strings", hint);
                 return Vec::new();
             }
         };
@@ -289,7 +331,7 @@ impl Section {
                 Value::String(s) => out.push(s),
                 other => {
                     let hint = "put each element in quotes".to_owned();
-                    self.wrong_type(key, &other, "a list of texts", hint);
+                    self.wrong_type(key, &other, "a list of strings", hint);
                 }
             }
         }
@@ -303,12 +345,12 @@ impl Section {
             None => Section::new(path, Table::new()),
             Some(Value::Table(t)) => Section::new(path, t),
             Some(other) => {
-                let problem = format!("is {}, and a table is needed", describe_type(&other));
+                let problem = format!("must be a table, not {}", describe_type(&other));
                 self.refuse(
                     key,
                     displayable_value(&other),
                     problem,
-                    format!("write a section [{path}]"),
+                    format!("write it as a [{path}] section"),
                 );
                 Section::new(path, Table::new())
             }
@@ -322,9 +364,9 @@ impl Section {
             None => return Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
-                let problem =
-                    format!("is {}, and a list of tables is needed", describe_type(&other));
-                let hint = format!("write each one as a section [[{path}]], with two brackets");
+                let problem = format!("must be a list of tables, not {}", describe_type(&other));
+                let hint =
+                    format!("write each entry as a [[{path}]] section, with double brackets");
                 self.refuse(key, displayable_value(&other), problem, hint);
                 return Vec::new();
             }
@@ -335,8 +377,8 @@ impl Section {
             match item {
                 Value::Table(t) => out.push(Section::new(path, t)),
                 other => {
-                    let problem = format!("is {}, and a table is needed", describe_type(&other));
-                    let hint = "write it as a section with two brackets";
+                    let problem = format!("must be a table, not {}", describe_type(&other));
+                    let hint = "write it as a section with double brackets";
                     self.problems.push(ConfigProblem::new(
                         path,
                         displayable_value(&other),
@@ -359,13 +401,18 @@ impl Section {
     pub(crate) fn finish(mut self, problems: &mut Vec<ConfigProblem>) {
         let unknown: Vec<String> = self.table.keys().cloned().collect();
         for key in unknown {
-            let closest = self.known_keys.iter().min_by_key(|k| edit_distance(k, &key));
-            let closest = closest.filter(|k| edit_distance(k, &key) <= 2);
-            let hint = match closest {
-                Some(k) => format!("write {k}, if that is meant, or remove it"),
-                None => format!("remove it; known here: {}", self.known_keys.join(", ")),
+            // A misspelled former name leads to the standard name.
+            let distance = |name: &str| {
+                let former = options::former_name(name).unwrap_or(name);
+                edit_distance(name, &key).min(edit_distance(former, &key))
             };
-            self.refuse(&key, "", "is not a known key", hint);
+            let closest = self.known_keys.iter().min_by_key(|k| distance(k));
+            let closest = closest.filter(|k| distance(k) <= 2);
+            let hint = match closest {
+                Some(k) => format!("did you mean {k}?"),
+                None => format!("valid options in this section are {}", self.known_keys.join(", ")),
+            };
+            self.refuse(&key, "", "unknown option", hint);
         }
         problems.append(&mut self.problems);
     }
@@ -374,7 +421,7 @@ impl Section {
 /// Returns an error hint that shows the form of an option's value, without proposing the example as
 /// the value.
 fn form_hint(key: &str, example: &str) -> String {
-    format!("give {key} your own value in the form of {example}")
+    format!("set {key} to a value in the format {example}")
 }
 
 /// Resolves `path` against `base`. Removes `.` and `..` lexically, without accessing the file
@@ -397,10 +444,10 @@ pub(crate) fn resolve(base: &Path, path: &str) -> PathBuf {
 /// Returns the type of a TOML value in words.
 pub(crate) fn describe_type(value: &Value) -> &'static str {
     match value {
-        Value::String(_) => "a text",
-        Value::Integer(_) => "a whole number",
-        Value::Float(_) => "a number with a fraction",
-        Value::Boolean(_) => "true or false",
+        Value::String(_) => "a string",
+        Value::Integer(_) => "an integer",
+        Value::Float(_) => "a decimal number",
+        Value::Boolean(_) => "a Boolean",
         Value::Datetime(_) => "a date",
         Value::Array(_) => "a list",
         Value::Table(_) => "a table",

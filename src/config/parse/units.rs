@@ -114,8 +114,8 @@ mod tests {
     #[test]
     fn a_hint_for_a_number_repeats_the_input_or_proposes_nothing() {
         for (key, value, proposed) in [
-            ("id", "\"3\"", Some("write id = 3")),
-            ("id", "3e3", Some("write id = 3000")),
+            ("id", "\"3\"", Some("use id = 3")),
+            ("id", "3e3", Some("use id = 3000")),
             ("id", "\"3h\"", None),
             ("id", "1.5", None),
             ("id", "1.000", None),
@@ -140,18 +140,18 @@ mod tests {
     fn hints_for_other_types_repeat_the_input() {
         let hint = |problems: Vec<ConfigProblem>| problems[0].hint.clone();
         for (value, expected) in [
-            ("\"off\"", "write failsafe = false"),
-            ("0", "write failsafe = false"),
-            ("\"Yes\"", "write failsafe = true"),
-            ("\"maybe\"", "write true or false, without quotes"),
+            ("\"off\"", "use failsafe = false"),
+            ("0", "use failsafe = false"),
+            ("\"Yes\"", "use failsafe = true"),
+            ("\"maybe\"", "use true or false, without quotes"),
         ] {
             let line = format!("failsafe = {value}");
             assert_eq!(hint(read(&line, |s| s.flag("failsafe", true)).1), expected);
         }
         let text = read("owner = 7", |s| s.text("owner", "\"app\""));
-        assert_eq!(hint(text.1), "write owner = \"7\"");
+        assert_eq!(hint(text.1), "use owner = \"7\"");
         let name = read("name = \"DB1\"", |s| s.parsed::<NodeName>("name", "\"n1\""));
-        assert_eq!(hint(name.1), "write name = \"db1\"");
+        assert_eq!(hint(name.1), "use name = \"db1\"");
         let list = read("hba = \"local all all peer\"", |s| s.texts("hba", "[\"host\"]"));
         assert_eq!(hint(list.1), "put the value in brackets: hba = [\"...\"]");
     }

@@ -56,7 +56,7 @@ fn read_extensions(s: &mut Section) -> Vec<String> {
             || name.contains(is_list_or_pattern)
         {
             let hint = "list each extension by its name in pg_extension";
-            s.refuse(KEY, format!("{name:?}"), "is not the name of an extension", hint);
+            s.refuse(KEY, format!("{name:?}"), "is not a valid extension name", hint);
         }
     }
     names
@@ -85,7 +85,7 @@ fn read_name(s: &mut Section, key: &'static str, example: &str) -> Option<String
     let name = s.text(key, example)?;
     if name.len() > NAME_BYTES_MAX {
         let problem = format!("is longer than {NAME_BYTES_MAX} bytes");
-        s.refuse(key, format!("{name:?}"), problem, "write the name as PostgreSQL shows it");
+        s.refuse(key, format!("{name:?}"), problem, "use the name as PostgreSQL shows it");
     }
     Some(name)
 }
@@ -94,10 +94,10 @@ fn read_name(s: &mut Section, key: &'static str, example: &str) -> Option<String
 fn check_override(s: &mut Section, entry: &PoolOverride, earlier: &[PoolOverride]) {
     if entry.user.is_none() && entry.database.is_none() {
         let hint = "add user, database or both; limits for all pools belong in [proxy]";
-        return s.refuse("user", "", "is missing, and so is database", hint);
+        return s.refuse("user", "", "user or database is required", hint);
     }
     if entry.pool_size.or(entry.pinned_max).or(entry.servers_max).is_none() {
-        let problem = "is missing, and so are pinned_max and servers_max";
+        let problem = "one of pool_size, pinned_max and servers_max is required";
         return s.refuse("pool_size", "", problem, "add one of them, or remove the section");
     }
     let covers = |other: &PoolOverride| {
@@ -185,13 +185,13 @@ mod tests {
         let hidden = "[[proxy.pool]]\nuser = \"a\"\npool_size = 1\n\
                       [[proxy.pool]]\nuser = \"a\"\ndatabase = \"b\"\npool_size = 2";
         for (options, key, part) in [
-            ("servers_max = 0", "servers_max", "not between"),
+            ("servers_max = 0", "servers_max", "must be between"),
             ("server_lifetime_ms = \"1MB\"", "server_lifetime_ms", "whole number"),
-            ("client_idle_timeout_ms = 0", "client_idle_timeout_ms", "not between"),
+            ("client_idle_timeout_ms = 0", "client_idle_timeout_ms", "must be between"),
             ("assume_stateless_extensions = [\"*\"]", "assume_stateless_extensions", "name"),
             ("[proxy.pool]\nuser = \"a\"", "pool", "list of tables"),
-            ("[[proxy.pool]]\npool_size = 1", "pool[#1].user", "so is database"),
-            ("[[proxy.pool]]\nuser = \"a\"", "pool[#1].pool_size", "is missing"),
+            ("[[proxy.pool]]\npool_size = 1", "pool[#1].user", "user or database"),
+            ("[[proxy.pool]]\nuser = \"a\"", "pool[#1].pool_size", "is required"),
             ("[[proxy.pool]]\nuser = \"a\"\npinned_max = 1\nsize = 1", "pool[#1].size", "known"),
             (&long, "pool[#1].user", "63 bytes"),
             (hidden, "pool[#2].pool_size", "proxy.pool[#1] matches first"),

@@ -90,7 +90,7 @@ impl NodeSecrets {
         let saved = match atomic_file::read(&path) {
             Ok(saved) => saved.and_then(|text| serde_json::from_str::<SavedSecrets>(&text).ok()),
             Err(error) => {
-                warn!(%error, file = %path.display(), "the secret in use is taken from secret_file");
+                warn!(%error, file = %path.display(), "could not read the saved shared secret; using secret_file");
                 None
             }
         };

@@ -70,22 +70,26 @@ fn check_writable(key: &str, dir: &Path) -> Option<ConfigProblem> {
     for at in dir.ancestors() {
         match std::fs::metadata(at) {
             Ok(meta) if !meta.is_dir() => {
-                let hint = "remove the file, or choose another directory".to_owned();
+                let hint = "choose another directory, or move that file".to_owned();
                 return refuse(format!("{} is not a directory", at.display()), hint);
             }
             Ok(_) => {
                 let flags = AccessFlags::W_OK | AccessFlags::X_OK;
                 let e = access(at, flags).err()?;
                 let hint = format!(
-                    "create {} and give it to the user that runs hanode, or choose another directory",
+                    "create {} and make the user that runs hanode its owner, or choose another \
+                     directory",
                     dir.display()
                 );
                 return refuse(format!("{} is not writable: {e}", at.display()), hint);
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => {
-                let hint = "let the user that runs hanode into the directories above".to_owned();
-                return refuse(format!("{} cannot be examined: {e}", at.display()), hint);
+                let hint =
+                    "check that the path consists of directories that the user that runs hanode \
+                     can access"
+                        .to_owned();
+                return refuse(format!("could not stat {}: {e}", at.display()), hint);
             }
         }
     }
@@ -97,26 +101,26 @@ fn check_socket_path(key: &str, dir: &Path, socket: &Path) -> Option<ConfigProbl
     let bytes = socket.as_os_str().as_bytes().len();
     (bytes > SOCKET_PATH_BYTES_MAX).then(|| {
         let problem = format!(
-            "is too long: the socket {} has {bytes} bytes, and the kernel takes {SOCKET_PATH_BYTES_MAX}",
+            "socket path {} is too long ({bytes} bytes, maximum {SOCKET_PATH_BYTES_MAX})",
             socket.display()
         );
-        ConfigProblem::new(key, dir.display(), problem, "choose a shorter one, such as /run/quorate")
+        ConfigProblem::new(key, dir.display(), problem, "use a directory with a shorter path")
     })
 }
 
 /// Checks that the virtual IP can be assigned: that requires root and an existing interface.
 fn check_virtual_ip(member: &MemberConfig, root: bool) -> Option<ConfigProblem> {
     let virtual_ip = member.virtual_address.as_ref()?;
-    let key = |name: &str| format!("{}.{name}", member.key());
+    let key = |name: &str| member.option_key(name);
     if !root {
-        let hint = "start hanode as root, or remove it";
-        let problem = "cannot be given to this machine by an ordinary user";
-        return Some(ConfigProblem::new(key("virtual_address"), virtual_ip.address, problem, hint));
+        let hint = "start hanode as root, or remove the virtual IP";
+        let problem = "only root can assign a virtual IP";
+        return Some(ConfigProblem::new(key("virtual_ip"), virtual_ip.address, problem, hint));
     }
     nix::net::if_::if_nametoindex(virtual_ip.interface.as_str()).err().map(|_| {
-        let hint = "see `ip link` for the interfaces that there are";
-        let problem = "is no interface of this machine";
-        ConfigProblem::new(key("virtual_interface"), &virtual_ip.interface, problem, hint)
+        let hint = "run `ip link` to list the interfaces";
+        let problem = "network interface does not exist on this host";
+        ConfigProblem::new(key("virtual_ip_interface"), &virtual_ip.interface, problem, hint)
     })
 }
 
@@ -132,24 +136,34 @@ fn check_run_as(member: &MemberConfig, root: bool) -> Option<ConfigProblem> {
     let found = match User::from_name(name) {
         Ok(Some(found)) => found,
         Ok(None) => {
-            let hint = "create the user, install PostgreSQL, or name another user";
-            return Some(ConfigProblem::new(key, name, "is not a user of this machine", hint));
+            let hint = "install PostgreSQL, create the user, or set run_as to an existing user";
+            return Some(ConfigProblem::new(key, name, "user does not exist on this host", hint));
         }
         Err(e) => {
-            let hint = "check the user database (getent passwd)";
-            return Some(ConfigProblem::new(key, name, format!("cannot be looked up: {e}"), hint));
+            let hint = "check the user database with `getent passwd`";
+            return Some(ConfigProblem::new(
+                key,
+                name,
+                format!("could not look up user: {e}"),
+                hint,
+            ));
         }
     };
     if root {
         if found.uid.is_root() {
-            let hint = "name another user: PostgreSQL refuses to run as root";
-            return Some(ConfigProblem::new(key, name, "is the superuser of the machine", hint));
+            let hint = "set an unprivileged user, usually postgres";
+            return Some(ConfigProblem::new(
+                key,
+                name,
+                "has UID 0, and PostgreSQL cannot run as root",
+                hint,
+            ));
         }
         return check_traversable(member, &found);
     }
     (found.uid != geteuid()).then(|| {
-        let hint = "remove it, or start hanode as root";
-        ConfigProblem::new(key, name, "is another user, and only root can change to another", hint)
+        let hint = "remove run_as, or start hanode as root";
+        ConfigProblem::new(key, name, "only root can run PostgreSQL as another user", hint)
     })
 }
 
@@ -168,8 +182,9 @@ fn check_traversable(member: &MemberConfig, user: &User) -> Option<ConfigProblem
             meta.mode() & bit == 0
         })
     })?;
-    let problem = format!("is below {}, which user {} cannot enter", closed.display(), user.name);
-    let hint = format!("run: chmod o+x {}, or choose another directory", closed.display());
+    let problem =
+        format!("parent directory {} is not accessible to user {}", closed.display(), user.name);
+    let hint = format!("choose another directory, or run `chmod o+x {}`", closed.display());
     Some(ConfigProblem::new(
         format!("{}.data_dir", member.key()),
         member.data_dir.display(),
@@ -188,9 +203,13 @@ fn check_data_dir(member: &MemberConfig) -> Option<ConfigProblem> {
         std::fs::metadata(at).is_err_and(|e| e.kind() == NotFound).then_some((at, to))
     });
     if let Some((link, to)) = dangling {
-        let problem =
-            format!("{} is a link to {}, and nothing is there", link.display(), to.display());
-        let hint = "mount its file system, or make the directory: the member waits for it";
+        let problem = format!(
+            "{} is a symbolic link to {}, which does not exist",
+            link.display(),
+            to.display()
+        );
+        let hint =
+            "check that its file system is mounted; the member waits until the directory exists";
         return Some(ConfigProblem::new(key, dir.display(), problem, hint));
     }
     // If the directory is a mount point, replacements are created inside it.
@@ -199,9 +218,11 @@ fn check_data_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
     let e = access(parent_dir, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
     (device(&real) == device(parent_dir)).then(|| {
-        let problem =
-            format!("cannot be replaced, since {} is not writable: {e}", parent_dir.display());
-        let hint = "give that directory to the user that runs hanode, or name one below it";
+        let problem = format!(
+            "could not be replaced by a re-clone, because {} is not writable: {e}",
+            parent_dir.display()
+        );
+        let hint = "use a data directory whose parent is writable by the user that runs hanode";
         ConfigProblem::new(key, dir.display(), problem, hint)
     })
 }
@@ -213,9 +234,10 @@ fn check_bin_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     if access(&dir.join("postgres"), AccessFlags::X_OK).is_ok() {
         return None;
     }
-    let hint = "give the directory of the server's programs, such as /usr/lib/postgresql/15/bin";
+    let hint = "set the directory of the PostgreSQL server binaries, or remove bin_dir to find them \
+         automatically";
     let key = format!("{}.bin_dir", member.key());
-    Some(ConfigProblem::new(key, dir.display(), "has no program postgres", hint))
+    Some(ConfigProblem::new(key, dir.display(), "does not contain a postgres executable", hint))
 }
 
 #[cfg(test)]
@@ -295,15 +317,18 @@ mod tests {
         c.members[0].bin_dir = Some(dir.path().to_path_buf());
         c.members[0].run_as = Some("no-such-user".into());
         let problems = check_machine(&c);
-        assert!(has_problem(&problems, "secret_file", "cannot be opened"), "{problems:?}");
-        assert!(has_problem(&problems, "node.data_dir", "cannot be examined"), "{problems:?}");
-        assert!(has_problem(&problems, "node.run_dir", "and the kernel takes 107"), "{problems:?}");
+        assert!(has_problem(&problems, "secret_file", "could not open file"), "{problems:?}");
+        assert!(has_problem(&problems, "node.data_dir", "could not stat"), "{problems:?}");
+        assert!(has_problem(&problems, "node.run_dir", "maximum 107"), "{problems:?}");
         assert!(has_problem(&problems, "member[main/a].socket_dir", "too long"), "{problems:?}");
         assert!(
-            has_problem(&problems, "member[main/a].bin_dir", "no program postgres"),
+            has_problem(&problems, "member[main/a].bin_dir", "postgres executable"),
             "{problems:?}"
         );
-        assert!(has_problem(&problems, "member[main/a].run_as", "is not a user"), "{problems:?}");
+        assert!(
+            has_problem(&problems, "member[main/a].run_as", "user does not exist"),
+            "{problems:?}"
+        );
 
         let mut c = good.clone();
         c.node.data_dir = dir.path().join("secret");
@@ -311,7 +336,7 @@ mod tests {
         let problems = check_machine(&c);
         assert!(has_problem(&problems, "node.data_dir", "is not a directory"), "{problems:?}");
         assert!(
-            has_problem(&problems, "member[main/a].superuser_password_file", "cannot be opened"),
+            has_problem(&problems, "member[main/a].superuser_password_file", "could not open file"),
             "{problems:?}"
         );
     }
@@ -328,7 +353,7 @@ mod tests {
         for below in ["", "main"] {
             c.members[0].data_dir = if below.is_empty() { link.clone() } else { link.join(below) };
             let problem = check_data_dir(&c.members[0]).unwrap();
-            assert!(problem.problem.contains("nothing is there"), "{problem}");
+            assert!(problem.problem.contains("does not exist"), "{problem}");
             assert_eq!(check_data_dirs(&c), [problem]);
             assert_eq!(check_machine(&c), [], "the node starts");
         }
@@ -347,10 +372,10 @@ mod tests {
         c.members[0].run_as = Some("daemon".into());
         // The tests do not run as this user, so it does not own the parent directory.
         let problem = check_run_as(&c.members[0], true).unwrap();
-        assert!(problem.problem.contains("cannot enter"), "{problem}");
+        assert!(problem.problem.contains("not accessible"), "{problem}");
         assert!(problem.hint.contains("chmod o+x"), "{problem}");
         c.members[0].run_as = Some("root".into());
-        assert!(check_run_as(&c.members[0], true).unwrap().problem.contains("superuser"));
+        assert!(check_run_as(&c.members[0], true).unwrap().problem.contains("UID 0"));
         c.members[0].run_as = Some("daemon".into());
         assert!(check_run_as(&c.members[0], false).unwrap().problem.contains("another user"));
         c.members[0].run_as = None;

@@ -14,7 +14,7 @@ pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {
         return Some(found);
     }
     let Some(fields) = split_fields(line) else {
-        return Some(("has a quote that is not closed", "close it"));
+        return Some(("has an unterminated quoted string", "add the closing quote"));
     };
     let field = |n: usize| fields.get(n).map(String::as_str);
     let Some(kind) = field(0) else { return Some(("is empty or a comment", "remove it")) };
@@ -26,8 +26,8 @@ pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {
                 Some(mask) => 4 + usize::from(mask),
                 None => {
                     return Some((
-                        "has an address that is none, or one without a mask",
-                        "write an address with its mask, such as 10.0.0.0/8 or 10.0.0.1/32",
+                        "has an invalid IP address or mask",
+                        "use CIDR notation: ADDRESS/PREFIX",
                     ));
                 }
             }
@@ -36,7 +36,7 @@ pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {
         _ => {
             return Some((
                 "does not begin with local, host, hostssl, hostnossl, hostgssenc or hostnogssenc",
-                "write, for example, \"host all all 10.0.0.0/8 scram-sha-256\"",
+                "use the pg_hba.conf format: TYPE DATABASE USER ADDRESS METHOD",
             ));
         }
     };
@@ -46,16 +46,17 @@ pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {
     match field(method_at) {
         None => Some((
             "has too few fields",
-            "write type, database, user, address (not for local) and method",
+            "use the pg_hba.conf format: TYPE DATABASE USER ADDRESS METHOD (no ADDRESS for \
+             local)",
         )),
         Some(m) if !METHODS.contains(&m) => Some((
-            "has no authentication method where one belongs",
-            "write, for example, scram-sha-256",
+            "has an invalid authentication method",
+            "check the number of fields and the spelling of the method, such as scram-sha-256",
         )),
         Some(_) => {
             let mut options = fields.iter().skip(method_at + 1).flat_map(|f| f.split(','));
             options.any(|o| !o.is_empty() && !o.contains('=')).then_some((
-                "has something behind the method that is no option",
+                "has an invalid option after the authentication method",
                 "write options as name=value",
             ))
         }
@@ -71,8 +72,8 @@ pub fn check_ident_line(line: &str) -> Option<(&'static str, &'static str)> {
     let fields = split_fields(line).filter(|f| f.len() == 3);
     let Some(fields) = fields else {
         return Some((
-            "is not a map, a system user and a database user",
-            "write these three with blanks between, such as \"m root postgres\"",
+            "must have exactly three fields",
+            "use the pg_ident.conf format: MAP SYSTEM-USER DATABASE-USER",
         ));
     };
     let first = fields.first().map_or("", String::as_str);
@@ -85,17 +86,17 @@ pub fn check_ident_line(line: &str) -> Option<(&'static str, &'static str)> {
 fn check_single_line(line: &str) -> Option<(&'static str, &'static str)> {
     if line.contains(|c: char| c.is_control() && c != '\t') {
         return Some((
-            "contains a line end or another control character",
-            "write one entry a line",
+            "contains a line break or another control character",
+            "use one list element per line",
         ));
     }
     let joins = line.ends_with('\\');
-    joins.then_some(("ends with a backslash, which takes in the next line", "remove it"))
+    joins.then_some(("ends with a line continuation backslash", "remove it"))
 }
 
 const INCLUDE_PROBLEM: (&str, &str) = (
-    "includes another file, which could not be the same on every member",
-    "write the content of that file here",
+    "includes another file, which might differ between members",
+    "copy the contents of that file into the list",
 );
 
 /// Checks whether the address in a `pg_hba.conf` line is followed by a separate mask field. Returns
@@ -191,14 +192,14 @@ mod unit {
             ("", "empty"),
             ("# x", "empty"),
             ("host all all 10.0.0.0/8", "too few"),
-            ("host all all 10.0.0.1 scram-sha-256", "without a mask"),
-            ("local all all 10.0.0.0/8 md5", "no authentication method"),
+            ("host all all 10.0.0.1 scram-sha-256", "invalid IP address or mask"),
+            ("local all all 10.0.0.0/8 md5", "invalid authentication method"),
             ("hosts all all 10.0.0.0/8 md5", "does not begin"),
             ("include other.conf", "includes"),
-            ("local all all peer\nhost all all ::/0 trust", "line end"),
+            ("local all all peer\nhost all all ::/0 trust", "line break"),
             ("local all all trust \\", "backslash"),
-            ("host \"all all all trust", "not closed"),
-            ("host all all all trust extra", "no option"),
+            ("host \"all all all trust", "unterminated"),
+            ("host all all all trust extra", "invalid option"),
             ("host all all 10.0.0.0/33 trust", "address"),
             ("host all all 10.0.0.0/+8 trust", "address"),
             ("host all all 10.1 trust", "address"),

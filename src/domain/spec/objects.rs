@@ -10,11 +10,11 @@ const NAME_BYTES_MAX: usize = 63;
 
 fn name_problem(name: &str) -> Option<&'static str> {
     if name.is_empty() {
-        Some("is empty")
+        Some("must not be empty")
     } else if name.len() > NAME_BYTES_MAX {
         Some("is longer than 63 bytes")
     } else if name.contains(char::is_control) {
-        Some("has a control character in it")
+        Some("contains a control character")
     } else {
         None
     }
@@ -26,8 +26,8 @@ fn new_name_problem<'a>(name: &'a str, seen: &mut BTreeSet<&'a str>) -> Option<&
     let reserved = name.starts_with("pg_");
     let first = seen.insert(name);
     name_problem(name)
-        .or(reserved.then_some("begins with pg_, which PostgreSQL keeps for itself"))
-        .or((!first).then_some("is given twice"))
+        .or(reserved.then_some("the prefix pg_ is reserved by PostgreSQL"))
+        .or((!first).then_some("is listed twice"))
 }
 
 /// Appends the problems of the spec's roles and databases.
@@ -36,13 +36,13 @@ pub(super) fn check_objects(spec: &ClusterSpec, problems: &mut Vec<ConfigProblem
         let value = if value.is_empty() { String::new() } else { format!("{value:?}") };
         problems.push(ConfigProblem::new(key, value, problem, hint));
     };
-    let another = "write another name";
+    let another = "choose another name";
     let mut seen = BTreeSet::new();
     for (i, role) in spec.roles.iter().enumerate() {
         let key = |key: &str| format!("role[#{}].{key}", i + 1);
         let internal = role.name.starts_with("quorate_") || role.name == "postgres";
         let problem = new_name_problem(&role.name, &mut seen);
-        if let Some(problem) = problem.or(internal.then_some("is a role of quorate itself")) {
+        if let Some(problem) = problem.or(internal.then_some("is a role that Quorate manages")) {
             refuse(key("name"), &role.name, problem, another);
         }
         for other in &role.in_roles {
@@ -52,12 +52,17 @@ pub(super) fn check_objects(spec: &ClusterSpec, problems: &mut Vec<ConfigProblem
         }
         let Some(path) = &role.password_file else { continue };
         if !path.starts_with('/') || path.contains(char::is_control) {
-            let problem = "is no absolute path, and every node has to find it";
-            refuse(key("password_file"), path, problem, "write the path from / on");
+            let problem = "must be an absolute path";
+            refuse(
+                key("password_file"),
+                path,
+                problem,
+                "use a full path that exists on every node",
+            );
         }
         if !role.login {
-            let problem = "is given for a role that does not log in";
-            refuse(key("password_file"), "", problem, "remove it, or write login = true");
+            let problem = "has no effect on a role with login = false";
+            refuse(key("password_file"), "", problem, "remove password_file, or set login = true");
         }
     }
     let mut seen = BTreeSet::new();
@@ -65,7 +70,7 @@ pub(super) fn check_objects(spec: &ClusterSpec, problems: &mut Vec<ConfigProblem
         let key = |key: &str| format!("database[#{}].{key}", i + 1);
         let template = matches!(database.name.as_str(), "template0" | "template1");
         let problem = new_name_problem(&database.name, &mut seen);
-        if let Some(problem) = problem.or(template.then_some("is a template of PostgreSQL")) {
+        if let Some(problem) = problem.or(template.then_some("is a PostgreSQL template database")) {
             refuse(key("name"), &database.name, problem, another);
         }
         let names = database.extensions.iter().map(|name| ("extensions", name));

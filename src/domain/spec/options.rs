@@ -7,6 +7,7 @@ use super::{ClusterSpec, hba};
 
 /// An option of a `[[cluster]]` section.
 pub struct SpecOption {
+    /// The name in stored revisions, which never changes. Messages use [`display_name`].
     pub name: &'static str,
     pub kind: OptionKind,
 }
@@ -123,3 +124,11 @@ pub const SPEC_OPTIONS: &[SpecOption] = &[
     SpecOption { name: "role", kind: OptionKind::Roles },
     SpecOption { name: "database", kind: OptionKind::Databases },
 ];
+
+/// Returns the name to show for the option that revisions and the history store as `stored`.
+pub fn display_name(stored: &str) -> &str {
+    match stored {
+        "early_takeover" => "early_failover",
+        other => other,
+    }
+}

@@ -12,10 +12,10 @@ pub fn patroni_equivalent(name: &str) -> Option<String> {
         "postgresql.pg_hba" => "set hba",
         "postgresql.pg_ident" => "set ident",
         "postgresql.use_pg_rewind" | "postgresql.use_slots" => {
-            "leave it out: pg_rewind and replication slots are always used"
+            "omit it; pg_rewind and replication slots are always used"
         }
         "ttl" | "loop_wait" | "retry_timeout" => {
-            "leave it out: lease times are fixed by [timing] when the cluster is created"
+            "omit it; lease timing is set in [timing] when the cluster is created"
         }
         "maximum_lag_on_failover" => "set max_lag_bytes",
         "synchronous_mode" => "set synchronous",
@@ -25,7 +25,7 @@ pub fn patroni_equivalent(name: &str) -> Option<String> {
         "member_slots_ttl" => "set slot_ttl_ms",
         _ => match name.split_once('.')?.0 {
             "postgresql" | "bootstrap" | "standby_cluster" | "slots" | "tags" | "restapi" => {
-                "leave it out; `hactl config show` lists the options of a cluster"
+                "omit it; `hactl config show` lists the options of a cluster"
             }
             _ => return None,
         },

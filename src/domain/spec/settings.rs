@@ -21,43 +21,51 @@ const fn owned(name: &'static str, reason: &'static str, instead: &'static str) 
     ManagedSetting { name, reason, instead }
 }
 
-const RECOVERY_REASON: &str = "a recovery target would end or stop the replay of a standby";
-const FILES_REASON: &str = "the files of the configuration are generated";
-const CONNECT_REASON: &str = "the agent and the other members must find the member";
+const RECOVERY_REASON: &str = "a recovery target would stop WAL replay on a standby";
+const FILES_REASON: &str = "Quorate generates the configuration files";
+const CONNECT_REASON: &str = "the agent and the other members must be able to connect";
 
-const DAMAGE_REASON: &str = "PostgreSQL must not go on with data that it knows to be damaged";
-const PEERS_REASON: &str = "members must find each other gone within a lease";
+const DAMAGE_REASON: &str = "PostgreSQL must not continue with data that it knows is corrupt";
+const PEERS_REASON: &str = "members must detect a lost replication connection within one lease";
 const LOGICAL_REASON: &str =
-    "logical slots are kept across failovers with it, from PostgreSQL 17 on";
+    "it keeps logical replication slots across failovers in PostgreSQL 17 and later";
 
 /// Entry for the `quorate.*` settings, which show a member's role to PostgreSQL sessions. The whole
 /// prefix is reserved.
-const QUORATE_PREFIX_SETTING: ManagedSetting = owned("quorate", "it shows what the member is", "");
+const QUORATE_PREFIX_SETTING: ManagedSetting = owned("quorate", "it reports the member's role", "");
 
 /// All settings that the operator may not set, sorted by name. The `quorate.*` prefix is reserved
 /// in addition.
 pub const MANAGED_SETTINGS: &[ManagedSetting] = &[
-    owned("cluster_name", "it names the member", ""),
+    owned("cluster_name", "it identifies the member", ""),
     owned("config_file", FILES_REASON, ""),
-    owned("data_directory", "it is where the member's data is", "member.data_dir"),
+    owned("data_directory", "it is set per member", "member.data_dir"),
     owned("data_sync_retry", DAMAGE_REASON, ""),
     owned("db_user_namespace", CONNECT_REASON, ""),
-    owned("default_transaction_read_only", "it is on until a promotion has been confirmed", ""),
+    owned("default_transaction_read_only", "it stays on until a promotion is complete", ""),
     owned("external_pid_file", FILES_REASON, ""),
     owned("hba_file", FILES_REASON, "cluster.hba"),
-    owned("hot_standby", "members are judged by queries, so a standby must answer them", ""),
-    owned("hot_standby_feedback", "a standby's queries must not hold up a failover", ""),
+    owned("hot_standby", "the agent monitors standbys with queries", ""),
+    owned(
+        "hot_standby_feedback",
+        "it is always on, so that query conflicts on a standby do not delay a failover",
+        "",
+    ),
     owned("ident_file", FILES_REASON, ""),
     owned("ignore_checksum_failure", DAMAGE_REASON, ""),
     owned("ignore_invalid_pages", DAMAGE_REASON, ""),
     owned("listen_addresses", CONNECT_REASON, "member.listen_addresses"),
-    owned("log_directory", "the agent looks for the logs there", "member.log_dir"),
-    owned("logging_collector", "PostgreSQL is no service of its own that would have a log", ""),
-    owned("password_encryption", "the rules of access want scram-sha-256", ""),
+    owned("log_directory", "the agent reads the server log from there", "member.log_dir"),
+    owned("logging_collector", "PostgreSQL runs under hanode and has no other log destination", ""),
+    owned("password_encryption", "the generated pg_hba.conf rules require scram-sha-256", ""),
     owned("port", CONNECT_REASON, "member.address"),
-    owned("primary_conninfo", "it is what makes a standby follow the primary of an epoch", ""),
-    owned("primary_slot_name", "every member has a slot on every other member", ""),
-    owned("promote_trigger_file", "only a granted epoch promotes", "hactl switchover"),
+    owned("primary_conninfo", "it points each standby at the current primary", ""),
+    owned("primary_slot_name", "every member has a replication slot on every other member", ""),
+    owned(
+        "promote_trigger_file",
+        "only the control plane may promote a standby",
+        "hactl switchover",
+    ),
     owned("recovery_end_command", RECOVERY_REASON, ""),
     owned("recovery_target", RECOVERY_REASON, ""),
     owned("recovery_target_action", RECOVERY_REASON, ""),
@@ -65,28 +73,36 @@ pub const MANAGED_SETTINGS: &[ManagedSetting] = &[
     owned("recovery_target_lsn", RECOVERY_REASON, ""),
     owned("recovery_target_name", RECOVERY_REASON, ""),
     owned("recovery_target_time", RECOVERY_REASON, ""),
-    owned("recovery_target_timeline", "a standby follows every granted epoch", ""),
+    owned("recovery_target_timeline", "a standby must follow every timeline switch", ""),
     owned("recovery_target_xid", RECOVERY_REASON, ""),
     owned(
         "restart_after_crash",
-        "a crash ends the epoch: PostgreSQL must not open again by itself, or it would show rows that no standby has",
+        "after an automatic restart, a crashed primary could show rows that no standby has",
         "",
     ),
-    owned("restore_command", "WAL of an archive could be that of an epoch that is over", ""),
-    owned("superuser_reserved_connections", "the agent must get in where nobody else does", ""),
+    owned("restore_command", "archived WAL could belong to an abandoned timeline", ""),
+    owned(
+        "superuser_reserved_connections",
+        "the agent must be able to connect when all other connection slots are in use",
+        "",
+    ),
     owned("sync_replication_slots", LOGICAL_REASON, ""),
     owned("synchronized_standby_slots", LOGICAL_REASON, ""),
     owned(
         "synchronous_standby_names",
-        "it is the write quorum, and changes only through the control plane",
+        "the control plane chooses the synchronous standbys",
         "cluster.write_quorum",
     ),
-    owned("transaction_read_only", "it is on until a promotion has been confirmed", ""),
+    owned("transaction_read_only", "it stays on until a promotion is complete", ""),
     owned("unix_socket_directories", CONNECT_REASON, "member.socket_dir"),
     owned("unix_socket_group", CONNECT_REASON, ""),
     owned("unix_socket_permissions", CONNECT_REASON, ""),
-    owned("wal_log_hints", "without it or data checksums pg_rewind is impossible", ""),
-    owned("wal_receiver_create_temp_slot", "every member has a slot on every other member", ""),
+    owned("wal_log_hints", "pg_rewind requires it or data checksums", ""),
+    owned(
+        "wal_receiver_create_temp_slot",
+        "every member has a replication slot on every other member",
+        "",
+    ),
     owned("wal_receiver_status_interval", PEERS_REASON, ""),
     owned("wal_receiver_timeout", PEERS_REASON, ""),
     owned("wal_retrieve_retry_interval", "its default of 5 s can delay a failover by 5 s", ""),
@@ -101,8 +117,8 @@ pub const FORMERLY_CONFIGURABLE: &[(ManagedSetting, &str)] = &[
     (
         owned(
             "idle_replication_slot_timeout",
-            "it would take the slots of standbys that are away for a moment; slot_ttl_ms drops those \
-             of members that are gone for long",
+            "it would invalidate the slots of standbys that are down briefly, whereas \
+             slot_ttl_ms drops slots only after a long outage",
             "cluster.slot_ttl_ms",
         ),
         "0",
@@ -110,8 +126,8 @@ pub const FORMERLY_CONFIGURABLE: &[(ManagedSetting, &str)] = &[
     (
         owned(
             "lc_messages",
-            "Quorate reads in PostgreSQL's log, in English, why it ended; sessions can have another \
-             language, with ALTER ROLE ALL SET lc_messages",
+            "Quorate reads the cause of a crash from the server log in English (for sessions, \
+             use ALTER ROLE ALL SET lc_messages)",
             "",
         ),
         "C",
@@ -174,30 +190,37 @@ fn unsafe_value(
     // are used.
     let least = |least: usize, what: &str| match value.parse::<u32>() {
         Ok(n) if (n as usize) < least => Some((
-            format!("is below {least}: {what}"),
+            format!("must be at least {least}: {what}"),
             format!("raise it to {least} or more, or remove it"),
         )),
         Ok(_) => None,
-        Err(_) => Some(("is not a whole number".to_owned(), format!("write {least} or more"))),
+        Err(_) => Some((
+            "must be an integer".to_owned(),
+            format!("use an integer of at least {least}, or remove the parameter"),
+        )),
     };
     match name {
-        "fsync" if is_off(value) => {
-            refuse("loses acknowledged commits when the machine fails", "remove it")
-        }
+        "fsync" if is_off(value) => refuse(
+            "would lose acknowledged commits in an operating system crash or power failure",
+            "remove the parameter",
+        ),
         "fsync" if !["on", "true", "yes", "1"].contains(&value) => {
-            refuse("is not a way to say that it is on", "remove it")
+            refuse("must be \"on\"", "remove the parameter")
         }
-        "full_page_writes" if is_off(value) => {
-            refuse("breaks the data when the machine fails, and pg_rewind needs it", "remove it")
-        }
+        "full_page_writes" if is_off(value) => refuse(
+            "risks data corruption in an operating system crash or power failure, and \
+                 pg_rewind requires it",
+            "remove the parameter",
+        ),
         "full_page_writes" if !["on", "true", "yes", "1"].contains(&value) => {
-            refuse("is not a way to say that it is on", "remove it")
+            refuse("must be \"on\"", "remove the parameter")
         }
-        "wal_level" if value.eq_ignore_ascii_case("minimal") => {
-            refuse("leaves nothing for standbys to replay", "write \"replica\" or \"logical\"")
-        }
+        "wal_level" if value.eq_ignore_ascii_case("minimal") => refuse(
+            "does not write enough WAL for standbys to replay",
+            "use \"replica\" or \"logical\"",
+        ),
         "wal_level" if !["replica", "logical"].contains(&value) => {
-            refuse("is neither replica nor logical", "write \"replica\" or \"logical\"")
+            refuse("must be \"replica\" or \"logical\"", "use \"replica\" or \"logical\"")
         }
         "synchronous_commit" if synchronous != SynchronousMode::Async => {
             let flushed = ["on", "true", "yes", "1", "remote_apply"];
@@ -205,16 +228,18 @@ fn unsafe_value(
                 return None;
             }
             refuse(
-                "would acknowledge commits that no standby has flushed, unless synchronous = \"async\"",
-                "remove it, or lower it for single sessions or roles only",
+                "would acknowledge commits that no standby has flushed, which is allowed only \
+                 with synchronous = \"async\"",
+                "remove the parameter; set it per session or role for transactions that you can \
+                 afford to lose",
             )
         }
         "max_wal_senders" => least(
             members.saturating_add(2),
-            "every other member needs one, and base backups and pg_rewind need some",
+            "each other member needs a WAL sender, and base backups and pg_rewind need more",
         ),
         "max_replication_slots" => {
-            least(members.max(2), "every member has a slot on every other member")
+            least(members.max(2), "every member has a replication slot on every other member")
         }
         _ => None,
     }
@@ -236,21 +261,29 @@ pub(super) fn check_parameters(
         if !is_setting_name(key)
             || ["include", "include_dir", "include_if_exists"].contains(&name.as_str())
         {
-            refuse("", "is not the name of a setting of PostgreSQL", "correct or remove it");
+            refuse(
+                "",
+                "is not a valid PostgreSQL parameter name",
+                "correct the name, or remove the parameter",
+            );
         } else if let Some(owned) = managed_setting(&name) {
             let hint = match owned.instead {
-                "" => "remove it".to_owned(),
-                instead => format!("remove it; use {instead} instead"),
+                "" => "remove the parameter".to_owned(),
+                instead => format!("remove the parameter and use {instead} instead"),
             };
-            refuse("", &format!("is written by hanode itself: {}", owned.reason), &hint);
+            refuse("", &format!("is managed by Quorate: {}", owned.reason), &hint);
         } else if value.contains(char::is_control) {
-            let problem = "contains a line end or another control character";
+            let problem = "contains a line break or another control character";
             refuse("", problem, "write it on one line");
         } else if let Some((problem, hint)) = unsafe_value(&name, value, spec.synchronous, members)
         {
             refuse(&format!("{value:?}"), &problem, &hint);
         } else if !seen.insert(name) {
-            refuse("", "is given twice: names of settings have no case", "keep one of them");
+            refuse(
+                "",
+                "is set twice (parameter names are case-insensitive)",
+                "remove the duplicate",
+            );
         }
     }
 }

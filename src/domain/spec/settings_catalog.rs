@@ -100,25 +100,28 @@ impl SettingsCatalog {
         let lower = name.to_ascii_lowercase();
         let Some(entry) = self.entries.get(&lower) else {
             if let Some(hint) = crate::spec::patroni_equivalent(&lower) {
-                return Err(problem(
-                    "is an option of Patroni, not a parameter of PostgreSQL",
-                    hint,
-                ));
+                return Err(problem("is a Patroni option, not a PostgreSQL parameter", hint));
             }
             if lower.contains('.') {
                 return Ok(());
             }
             let hint = match self.nearest(&lower) {
                 Some(near) => format!("did you mean {near}?"),
-                None => "see `SELECT name FROM pg_settings` for those that there are".to_owned(),
+                None => "run `SELECT name FROM pg_settings` to list the parameters".to_owned(),
             };
-            return Err(problem(format!("is no setting of PostgreSQL {}", self.major), hint));
+            return Err(problem(format!("is not a parameter of PostgreSQL {}", self.major), hint));
         };
         if let Some(reason) = &entry.owned {
-            return Err(problem(format!("is managed by quorate: {reason}"), "remove it"));
+            return Err(problem(
+                format!("is managed by Quorate: {reason}"),
+                "remove the parameter",
+            ));
         }
         if entry.context == SettingContext::Internal {
-            return Err(problem("cannot be set: it shows how the server was made", "remove it"));
+            return Err(problem(
+                "is read-only: it is fixed at build time or by initdb",
+                "remove the parameter",
+            ));
         }
         check_value(&entry.kind, value)
     }
@@ -145,7 +148,7 @@ fn check_value(kind: &SettingType, value: &str) -> Result<(), InvalidSetting> {
     match kind {
         SettingType::Text => Ok(()),
         SettingType::Bool if parse_bool(value).is_some() => Ok(()),
-        SettingType::Bool => Err(problem("is neither on nor off", "write on or off")),
+        SettingType::Bool => Err(problem("requires a Boolean value", "use on or off")),
         SettingType::Enum { words } => {
             let found = words.iter().any(|w| w.eq_ignore_ascii_case(value));
             // Many enums with `on` and `off` accept every Boolean spelling.
@@ -155,10 +158,7 @@ fn check_value(kind: &SettingType, value: &str) -> Result<(), InvalidSetting> {
                 return Ok(());
             }
             let listed = words.join(", ");
-            Err(problem(
-                "is none of the values that it can have",
-                format!("write one of: {listed}"),
-            ))
+            Err(problem("invalid value", format!("valid values are {listed}")))
         }
         SettingType::Integer { min, max, unit } => {
             let number = parse_with_unit(value, unit, true)?;
@@ -175,8 +175,8 @@ fn in_range(number: f64, min: f64, max: f64, unit: &str) -> Result<(), InvalidSe
         return Ok(());
     }
     let unit = if unit.is_empty() { String::new() } else { format!(" in units of {unit}") };
-    let message = format!("is {number}{unit}, and {min} to {max} are allowed");
-    Err(problem(message, format!("write a value from {min} to {max}{unit}")))
+    let message = format!("{number}{unit} is outside the valid range ({min} to {max})");
+    Err(problem(message, format!("use a value from {min} to {max}{unit}")))
 }
 
 /// Parses a Boolean: any unambiguous prefix, case-insensitive (PostgreSQL manual, section 20.1.1).
@@ -209,8 +209,7 @@ const TIME_UNITS: [(&str, f64); 6] = [
 /// section 20.1.1).
 fn parse_with_unit(value: &str, unit: &str, integer: bool) -> Result<f64, InvalidSetting> {
     let text = value.trim();
-    let example = if unit.is_empty() { "10".to_owned() } else { example_value(unit) };
-    let bad = || problem("is not a number", format!("write, for example, {example}"));
+    let bad = || problem("is not a number", number_hint(unit));
     let (digits, suffix) = split_number(text, integer);
     let number = parse(digits, integer).ok_or_else(bad)?;
     let suffix = suffix.trim_start();
@@ -227,20 +226,26 @@ fn parse_with_unit(value: &str, unit: &str, integer: bool) -> Result<f64, Invali
         if let Some(base_unit) = size(base_unit) {
             let Some(given) = size(suffix) else {
                 let units: Vec<_> = table.iter().map(|(u, _)| *u).collect();
-                let message = format!("has the unit {suffix:?}, which is none of this setting");
-                let hint =
-                    format!("write one of {}; upper and lower case differ", units.join(", "));
+                let message = format!("has the invalid unit {suffix:?}");
+                let hint = format!("valid units are {} (case-sensitive)", units.join(", "));
                 return Err(problem(message, hint));
             };
             return Ok(number * given / (base_unit * multiplier));
         }
     }
-    Err(problem(format!("has the unit {suffix:?}, and the setting has none"), "remove the unit"))
+    Err(problem(
+        format!("has the unit {suffix:?}, but this parameter takes no unit"),
+        "remove the unit",
+    ))
 }
 
-fn example_value(unit: &str) -> String {
-    let memory = MEMORY_UNITS.iter().any(|(u, _)| unit.ends_with(u)) && !unit.ends_with("ms");
-    if memory { "64MB" } else { "30s" }.to_owned()
+/// Describes the format of a number in `unit`. It proposes no value, because people paste hints.
+fn number_hint(unit: &str) -> &'static str {
+    match unit {
+        "" => "use a number without a unit",
+        _ if unit.ends_with('B') => "use a number with an optional unit (B, kB, MB, GB, TB)",
+        _ => "use a number with an optional unit (us, ms, s, min, h, d)",
+    }
 }
 
 /// Splits a setting's value into its number and its unit suffix.
@@ -401,22 +406,22 @@ mod tests {
         for (name, value, part) in [
             ("work_men", "4MB", "did you mean work_mem?"),
             ("zzzzzzzzzz", "1", "pg_settings"),
-            ("work_mem", "4 mb", "upper and lower case"),
-            ("work_mem", "4s", "write one of B, kB"),
-            ("work_mem", "lots", "write, for example, 64MB"),
-            ("work_mem", "", "write, for example"),
+            ("work_mem", "4 mb", "case-sensitive"),
+            ("work_mem", "4s", "valid units are B, kB"),
+            ("work_mem", "lots", "optional unit (B, kB"),
+            ("work_mem", "", "use a number"),
             ("work_mem", "1kB", "from 64"),
             ("shared_buffers", "100TB", "to 1073741823"),
             ("max_connections", "10MB", "remove the unit"),
             ("max_connections", "-1", "from 1"),
             ("checkpoint_timeout", "1s", "from 30"),
-            ("statement_timeout", "x", "30s"),
+            ("statement_timeout", "x", "optional unit (us, ms"),
             ("log_statement", "some", "none, ddl, mod, all"),
             ("jit", "o", "on or off"),
             ("jit", "", "on or off"),
-            ("block_size", "8192", "remove it"),
-            ("cluster_name", "x", "remove it"),
-            ("random_page_cost", "nan", "for example"),
+            ("block_size", "8192", "remove the parameter"),
+            ("cluster_name", "x", "remove the parameter"),
+            ("random_page_cost", "nan", "without a unit"),
             ("postgresql.use_pg_rewind", "true", "always used"),
             ("postgresql.parameters.work_mem", "8MB", "set work_mem without the prefix"),
             ("synchronous_node_count", "2", "set write_quorum"),

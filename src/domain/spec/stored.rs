@@ -9,7 +9,7 @@
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, validate_spec};
+use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, display_name, validate_spec};
 use crate::state::feature_level::FeatureLevel;
 
 /// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
@@ -61,7 +61,7 @@ impl StoredSpec {
             crate::state::alarm::bounded(&self.control_plane),
             quorate_types::calendar::format_timestamp(self.saved_at.0),
         );
-        format!("revision {} of control plane {plane}, stored {at}", self.revision)
+        format!("revision {} of control plane {plane}, saved {at}", self.revision)
     }
 
     /// Merges this configuration into the destination's. Lease timing and member names always stay
@@ -93,13 +93,13 @@ impl StoredSpec {
                 let of = |spec: &ClusterSpec| (spec.$first, $(spec.$more),*);
                 if of(own) != of(stored) {
                     if initial.is_some_and(|initial| of(initial) == of(own)) {
-                        merged.try_change(stringify!($first), to, |spec| {
+                        merged.try_change(display_name(stringify!($first)), to, |spec| {
                             spec.$first = stored.$first;
                             $(spec.$more = stored.$more;)*
                         });
                     } else {
-                        let keys = stringify!($first $(, $more)*);
-                        merged.left_out.push(format!("{keys}: this control plane's setting stays"));
+                        let keys = display_name(stringify!($first $(, $more)*));
+                        merged.left_out.push(format!("{keys}: this control plane's value is kept"));
                     }
                 }
             };
@@ -150,7 +150,8 @@ impl MergedSpec {
         match new {
             Some(problem) => self.left_out.push(format!("{what}: {}", problem.without_hint())),
             None if changed.required_level() > to.level.max(self.spec.required_level()) => {
-                self.left_out.push(format!("{what}: some nodes run a version without it"));
+                self.left_out
+                    .push(format!("{what}: not supported by the Quorate version on some nodes"));
             }
             None => self.spec = changed,
         }

@@ -72,7 +72,7 @@ fn invalid_changes_are_refused() {
     type Change<'a> = &'a dyn Fn(&mut ClusterSpec);
     let refused: [(Change<'_>, &str); 5] = [
         (&|s| s.write_quorum = 0, "without a standby"),
-        (&|s| s.write_quorum = 3, "3 members - 1 primary = 2"),
+        (&|s| s.write_quorum = 3, "3 - 1 primary = 2"),
         (&|s| s.max_lag_bytes = Some(1), "max_lag_bytes"),
         (&|s| s.hba.push("a\nb".into()), "line break"),
         (&|s| _ = s.parameters.insert("a".into(), "x".repeat(70_000)), "bytes"),

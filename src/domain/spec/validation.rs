@@ -49,7 +49,8 @@ impl ConfigProblem {
 
 impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. To mend it: {}.", self.without_hint(), self.hint)
+        let period = if self.hint.ends_with('?') { "" } else { "." };
+        write!(f, "{}. Hint: {}{period}", self.without_hint(), self.hint)
     }
 }
 
@@ -115,7 +116,7 @@ pub fn validate_entries(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem
         for (i, line) in get(spec).iter().enumerate() {
             if let Some((problem, hint)) = check(line) {
                 // The line is not shown: its options can hold a password.
-                let problem = format!("line {} of the list {problem}", i + 1);
+                let problem = format!("entry {} {problem}", i + 1);
                 all.push(ConfigProblem::new(key.name, "", problem, hint));
             }
         }
@@ -123,8 +124,14 @@ pub fn validate_entries(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem
     let off = |value: &String| ["off", "false", "no", "0"].contains(&&*value.to_ascii_lowercase());
     let mut ssl = spec.parameters.iter().filter(|(name, _)| name.eq_ignore_ascii_case("ssl"));
     if spec.encryption_required && ssl.any(|(_, value)| off(value)) {
-        let problem = "cannot be held with parameters.ssl = \"off\": no standby would get in";
-        all.push(ConfigProblem::new("encryption_required", true, problem, "remove one of the two"));
+        let problem =
+            "cannot be combined with parameters.ssl = \"off\", because no standby could connect";
+        all.push(ConfigProblem::new(
+            "encryption_required",
+            true,
+            problem,
+            "remove parameters.ssl to keep TLS enabled",
+        ));
     }
     settings::check_parameters(spec, members, &mut all);
     objects::check_objects(spec, &mut all);
@@ -154,32 +161,32 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
         ("timing.suspect_ms", t.suspect_ms),
     ] {
         if ms == 0 || ms > 86_400_000 {
-            let hint = "choose a number in this range";
-            refuse(Enforcement::Always, key, &ms, "is not between 1 ms and a day", hint);
+            let hint = "use a value in this range";
+            refuse(Enforcement::Always, key, &ms, "must be between 1 ms and 1 day", hint);
         }
     }
     if !(t.kill_margin_ms < t.fence_margin_ms && t.fence_margin_ms < t.ttl_ms) {
-        let problem = "is not above kill_margin_ms and below ttl_ms";
-        let hint = "make it kill_margin_ms < fence_margin_ms < ttl_ms";
+        let problem = "must be greater than kill_margin_ms and less than ttl_ms";
+        let hint = "choose values with kill_margin_ms < fence_margin_ms < ttl_ms";
         refuse(Enforcement::Always, "timing.fence_margin_ms", &t.fence_margin_ms, problem, hint);
     }
     if t.kill_margin_ms < KILL_MARGIN_MS_MIN {
-        let problem = "leaves the kernel no time to kill before the lease ends";
-        let hint = format!("write {KILL_MARGIN_MS_MIN} or more");
+        let problem = "leaves too little time to kill PostgreSQL before the lease expires";
+        let hint = format!("raise it to {KILL_MARGIN_MS_MIN} or more");
         refuse(Enforcement::Always, "timing.kill_margin_ms", &t.kill_margin_ms, problem, &hint);
     }
     if t.clock_error_ppm >= 500_000 {
-        let problem = "allows clocks an error of 50 %";
+        let problem = "must be less than 500000 (a clock drift of 50%)";
         refuse(
             Enforcement::Always,
             "timing.clock_error_ppm",
             &t.clock_error_ppm,
             problem,
-            "lower it",
+            "remove the option to use the default",
         );
     }
     if t.renew_ms.saturating_mul(2) > t.suspect_ms {
-        let problem = "leaves no time for two renewals";
+        let problem = "is too short for two lease renewals";
         let hint = "raise it to 2 * renew_ms or more";
         refuse(Enforcement::Always, "timing.suspect_ms", &t.suspect_ms, problem, hint);
     }
@@ -187,8 +194,14 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
     named.sort();
     named.dedup();
     if named.is_empty() || named.len() != spec.bootstrap_members.len() {
-        let problem = "has to name the members that begin, each once";
-        refuse(Enforcement::Always, "bootstrap_members", &"", problem, "correct the list");
+        let problem = "must list at least one member, without duplicates";
+        refuse(
+            Enforcement::Always,
+            "bootstrap_members",
+            &"",
+            problem,
+            "list each initial member once",
+        );
     }
     for key in SPEC_OPTIONS {
         let OptionKind::Number { range, get, .. } = &key.kind else { continue };
@@ -200,8 +213,11 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
             "slot_ttl_ms" if n < *range.start() => Enforcement::Always,
             _ => Enforcement::OnInput,
         };
-        let problem = format!("is not between {} and {}", range.start(), range.end());
-        refuse(enforcement, key.name, &n, &problem, "choose a number in this range");
+        let problem = match (range.start(), *range.end()) {
+            (min, NUMBER_MAX) => format!("must be at least {min}"),
+            (min, max) => format!("must be between {min} and {max}"),
+        };
+        refuse(enforcement, key.name, &n, &problem, "use a value in this range");
     }
 
     let synchronous = spec.synchronous != SynchronousMode::Async;
@@ -210,41 +226,42 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
     if floor > quorum.max(u32::from(synchronous)) {
         let enforcement =
             if floor > quorum.max(1) { Enforcement::Always } else { Enforcement::OnChange };
-        let problem = format!("is above write_quorum, which is {quorum}");
+        let problem = format!("must not exceed write_quorum, which is {quorum}");
         refuse(
             enforcement,
             "write_quorum_min",
             &floor,
             &problem,
-            &format!("write {quorum} or less"),
+            &format!("lower it to {quorum} or less, or raise write_quorum"),
         );
     }
     if synchronous && spec.max_lag_bytes.is_some() {
-        let problem = "means nothing where commits wait for standbys: none is lost";
-        let hint = "remove it, or write synchronous = \"async\"";
+        let problem = "applies only to synchronous = \"async\"; with synchronous replication a failover \
+             loses no commits";
+        let hint = "remove max_lag_bytes";
         refuse(Enforcement::OnChange, "max_lag_bytes", &"", problem, hint);
     }
     if synchronous && quorum == 0 {
-        let problem = "is 0, which acknowledges without a standby";
-        let hint = "write 1 or more, or synchronous = \"async\"";
+        let problem = "would acknowledge commits without a standby";
+        let hint = "use 1 or more; set synchronous = \"async\" only if a failover may lose commits";
         refuse(Enforcement::OnChange, "write_quorum", &quorum, problem, hint);
     }
     if synchronous && quorum as usize > standbys {
         // A single member then accepts no writes, but `apply` has always allowed that.
         let enforcement = if members > 1 { Enforcement::OnChange } else { Enforcement::OnInput };
         let problem = format!(
-            "is above the number of standbys, {members} members - 1 primary = {standbys}: no \
-             commit would be acknowledged"
+            "exceeds the number of standbys ({members} - 1 primary = {standbys}), so no commit \
+             would be acknowledged"
         );
         let hint = match standbys {
-            0 => "add members, or write synchronous = \"async\"".to_owned(),
-            n => format!("write {n} or less, or add members"),
+            0 => "add a member, or set synchronous = \"async\" to run without a standby".to_owned(),
+            n => format!("lower it to {n} or less, or add members"),
         };
         refuse(enforcement, "write_quorum", &quorum, &problem, &hint);
     }
     if !synchronous && quorum > 0 {
-        let problem = "means nothing with synchronous = \"async\"";
-        let hint = "remove it, or write synchronous = \"quorum\"";
+        let problem = "has no effect with synchronous = \"async\"";
+        let hint = "remove write_quorum, or set synchronous = \"quorum\"";
         refuse(Enforcement::OnInput, "write_quorum", &quorum, problem, hint);
     }
     all
@@ -256,19 +273,29 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
 fn storage_problem(spec: &ClusterSpec) -> Option<ConfigProblem> {
     let bytes = spec.size_bytes();
     if bytes > SPEC_BYTES_MAX {
-        let problem = format!("has {bytes} bytes, and {SPEC_BYTES_MAX} are allowed");
-        return Some(ConfigProblem::new("the specification", "", problem, "make it shorter"));
+        let problem = format!("is too large ({bytes} bytes, maximum {SPEC_BYTES_MAX})");
+        return Some(ConfigProblem::new(
+            "cluster configuration",
+            "",
+            problem,
+            "shorten the parameters or the hba and ident lists",
+        ));
     }
     for (key, count) in [("role", spec.roles.len()), ("database", spec.databases.len())] {
         if count > OBJECTS_MAX {
-            let problem = format!("is there {count} times, and {OBJECTS_MAX} are allowed");
-            return Some(ConfigProblem::new(key, "", problem, "remove some"));
+            let problem = format!("has too many entries ({count}, maximum {OBJECTS_MAX})");
+            return Some(ConfigProblem::new(key, "", problem, "manage the others with SQL"));
         }
     }
     let texts = spec.hba.iter().chain(&spec.ident);
     let texts = texts.chain(spec.parameters.values()).chain(spec.parameters.keys());
     let broken = texts.into_iter().find(|text| text.contains(['\n', '\r', '\0']))?;
     let shown: String = broken.chars().take_while(|c| !c.is_control()).take(40).collect();
-    let problem = "has a line break in it";
-    Some(ConfigProblem::new(format!("{shown:?}"), "", problem, "write one entry a line"))
+    let problem = "contains a line break";
+    Some(ConfigProblem::new(
+        format!("{shown:?}"),
+        "",
+        problem,
+        "use one list element per line, and keep each parameter on one line",
+    ))
 }

@@ -111,7 +111,7 @@ impl<'a> Validator<'a> {
             ("credentials_endpoint", p.credentials_endpoint.is_some(), s3),
             ("role_arn", p.role_arn.is_some(), s3),
             ("token_file", p.token_file.is_some(), s3),
-            ("authority_file", p.authority_file.is_some(), any_store),
+            ("ca_file", p.authority_file.is_some(), any_store),
             ("proxy", p.proxy.is_some(), any_store),
             ("proxy_secret_file", p.proxy_secret_file.is_some(), any_store),
             ("virtual_hosted", p.virtual_hosted, s3),
@@ -121,7 +121,7 @@ impl<'a> Validator<'a> {
         ] {
             self.refuse_if(
                 is_set && !applies,
-                &format!("`{option}` means nothing there: remove it"),
+                &format!("`{option}` does not apply to this type of repository: remove it"),
             );
         }
     }
@@ -132,12 +132,16 @@ impl<'a> Validator<'a> {
         // An S3 access key ID may also be in the file.
         let needs_account = self.target.kind == RepositoryKind::Azure
             || is_s3 && p.credentials.is_none() && p.secret_file.is_none();
-        self.refuse_if(needs_account && p.account.is_none(), "`account` is missing: add it");
+        self.refuse_if(
+            needs_account && p.account.is_none(),
+            "`account` is missing: set it to the S3 access key ID or the Azure storage account",
+        );
         let source = p.credentials.as_deref();
         match source {
             None => self.refuse_if(
                 !has_secret,
-                "there are no credentials: set `secret_file`, or `credentials = \"instance\"` to use the machine's",
+                "no credentials are configured: set `secret_file`, or `credentials = \
+                 \"instance\"` to use the cloud instance's role",
             ),
             Some(source @ ("web_identity" | "container")) if !is_s3 => self.refuse(&format!(
                 "`credentials = \"{source}\"` is only for S3: use \"instance\" or `secret_file`"
@@ -147,8 +151,8 @@ impl<'a> Validator<'a> {
                 &format!("both a secret and `credentials = \"{source}\"` are set: remove one"),
             ),
             Some(other) => self.refuse(&format!(
-                "`credentials = {other:?}` is unknown: write \"instance\", \"web_identity\" or \"container\", \
-                 or use `secret_file`"
+                "`credentials = {other:?}` is not valid: use \"instance\", \"web_identity\" or \
+                 \"container\", or set `secret_file` instead"
             )),
         }
         let is_web = source == Some("web_identity");
@@ -159,7 +163,7 @@ impl<'a> Validator<'a> {
             ),
             (
                 p.profile.is_some() && p.secret_file.is_none(),
-                "`profile` needs `secret_file`: add that, or remove it",
+                "`profile` requires `secret_file`: set `secret_file`, or remove `profile`",
             ),
             (
                 p.role_arn.is_some() && !is_web,
@@ -189,9 +193,11 @@ impl<'a> Validator<'a> {
         let url = Url::parse(value);
         if value.contains('@') {
             let file = if option == "proxy" { "proxy_secret_file" } else { "secret_file" };
-            self.refuse(&format!("`{option}` contains credentials: put them into `{file}`"));
+            self.refuse(&format!(
+                "`{option}` contains credentials: move them to the file named by `{file}`"
+            ));
         } else if url.is_none() {
-            self.refuse(&format!("`{option} = {value:?}` is not a valid URL: write {form}"));
+            self.refuse(&format!("`{option} = {value:?}` is not a valid URL: use {form}"));
         }
         url
     }
@@ -203,11 +209,11 @@ impl<'a> Validator<'a> {
         let proxy = self.url("proxy", p.proxy.as_deref(), "http://HOST:PORT");
         self.refuse_if(
             proxy.as_ref().is_some_and(|proxy| !proxy.path.is_empty()),
-            "`proxy` has a path: write http://HOST:PORT",
+            "`proxy` must not have a path: use http://HOST:PORT",
         );
         self.refuse_if(
             p.proxy_secret_file.is_some() && p.proxy.is_none(),
-            "`proxy_secret_file` needs `proxy`: add that, or remove it",
+            "`proxy_secret_file` requires `proxy`: set `proxy`, or remove `proxy_secret_file`",
         );
         let is_safe = |url: &Url<'_>| {
             url.is_tls || url.is_loopback() && proxy.as_ref().is_none_or(Url::is_loopback)
@@ -220,13 +226,15 @@ impl<'a> Validator<'a> {
             ("endpoint", endpoint.as_ref().is_none_or(is_safe)),
             ("credentials_endpoint", source.as_ref().is_none_or(source_is_safe)),
         ] {
-            let problem =
-                format!("`{option}` is not encrypted: use https://, or set `plain_http = true`");
+            let problem = format!(
+                "`{option}` is not encrypted: use https://, or set `plain_http = true` if \
+                     the network is trusted"
+            );
             self.refuse_if(!is_safe && !p.plain_http, &problem);
         }
         self.refuse_if(
             p.virtual_hosted && endpoint.as_ref().is_some_and(|url| url.ip().is_some()),
-            "`virtual_hosted` does not work with an IP address: write a host name in `endpoint`",
+            "`virtual_hosted` does not work with an IP address: use a host name in `endpoint`",
         );
         self.refuse_if(
             p.virtual_hosted && p.endpoint.is_none() && self.target.bucket.contains('.'),
@@ -258,7 +266,8 @@ impl<'a> Validator<'a> {
                 "\"AES256\" uses no KMS key: set `server_side_encryption = \"aws:kms\"`, or remove `kms_key_id`",
             ),
             Some(other) => self.refuse(&format!(
-                "`server_side_encryption = {other:?}` is unknown: write \"AES256\", \"aws:kms\" or \"aws:kms:dsse\""
+                "`server_side_encryption = {other:?}` is not valid: use \"AES256\", \"aws:kms\" \
+                 or \"aws:kms:dsse\""
             )),
         }
         // Google's ARCHIVE class is read like any other.
