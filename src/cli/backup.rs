@@ -46,7 +46,7 @@ pub(super) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
-    /// List base backups, and show the time range to which each cluster can be restored
+    /// List base backups and the recovery window of each cluster
     List,
     /// Take a base backup of this node's member now
     Now {
@@ -64,11 +64,11 @@ enum BackupCommand {
         #[arg(long)]
         no_repair: bool,
     },
-    /// Run a test restore of the newest backup next to the data of this node's member
+    /// Verify the newest backup with a test restore on this node
     Verify {
-        /// Read all repositories instead of the next in rotation, and restore into an empty
+        /// Read every repository instead of the next one in rotation, and restore into an empty
         /// directory
-        #[arg(long)]
+        #[arg(long = "full", visible_alias = "whole")]
         whole: bool,
     },
     /// Show which retention rule keeps each backup
@@ -86,21 +86,21 @@ enum BackupCommand {
     /// Encrypt new backups and WAL with a new key. Keys that were printed earlier cannot decrypt
     /// them
     RotateKey(key::RotateArgs),
-    /// Use an empty or different location in place of the repository that was there, on all members
+    /// Accept an empty or replaced repository, on all members
     AcceptRepository(accept::AcceptArgs),
-    /// Print the cluster configuration that the repository stores
+    /// Print the cluster configuration that is stored in the repository
     Config(config::ConfigArgs),
-    /// Continue the backups of a lost cluster after it was restored into a new control plane
+    /// Resume the backups of a lost cluster that was restored into a new control plane
     Resume(ResumeArgs),
 }
 
 /// Options that locate the backup configuration, the key and the repository.
 #[derive(Debug, Args)]
 pub(super) struct BackupConfigArgs {
-    /// hanode's configuration on this node, or a file with only the section [backup]
+    /// This node's hanode.toml, or a file with only a [backup] section
     #[arg(long, global = true, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     config: PathBuf,
-    /// A file with the key as `hactl backup key` printed it, for when the secret is lost
+    /// File with the encryption key from `hactl backup key`. Needed if the shared secret is lost
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Read only this repository: its address, or its number in the configuration (from 1). Not for
@@ -149,7 +149,7 @@ impl BackupConfigArgs {
             |problem: quorate_config::ConfigProblem| Failure::Usage(problem.to_string());
         let text = |path: &PathBuf| match atomic_file::read(path) {
             Ok(Some(text)) => Ok(text),
-            Ok(None) => Err(Failure::Usage(format!("{}: there is no such file", path.display()))),
+            Ok(None) => Err(Failure::Usage(format!("{}: no such file", path.display()))),
             Err(error) => Err(Failure::Usage(format!("{}: {error}", path.display()))),
         };
         let mut key = self.key_file.as_ref().map(text).transpose()?;
@@ -177,9 +177,12 @@ impl BackupConfigArgs {
             key = backup.key_file.as_ref().map(text).transpose()?;
         }
         if secrets.is_empty() && key.is_none() {
-            let hint = "give secret_file in it, or the printed key by --key-file";
+            let hint =
+                "set secret_file in it, or pass the output of `hactl backup key` with --key-file";
             let file = self.config.display();
-            return Err(Failure::Usage(format!("{file}: says nothing of the secret: {hint}")));
+            return Err(Failure::Usage(format!(
+                "{file}: neither a secret nor an encryption key is configured: {hint}"
+            )));
         }
         quorate_backup::tune_allocator();
         let repositories = node_config::open_repositories(&backup)
@@ -269,14 +272,20 @@ fn select_member(
     cluster: Option<&str>,
 ) -> Result<BackupMember, Failure> {
     let Some(node) = &backup_context.node else {
-        return Err(Failure::Usage("this machine has no node, so no member either".to_owned()));
+        return Err(Failure::Usage(
+            "this command needs a node's hanode.toml, but --config names a file with backup \
+             options only; run it on the node of a member"
+                .to_owned(),
+        ));
     };
     let members = node_config::members(node).map_err(failed)?;
     let mut matching = members.into_iter().filter(|m| cluster.is_none_or(|name| name == m.cluster));
     match (matching.next(), matching.next()) {
         (Some(member), None) => Ok(member),
-        (None, _) => Err(failed("this node has no member of that cluster")),
-        _ => Err(Failure::Usage("this node has several members: name one by --cluster".to_owned())),
+        (None, _) => Err(failed("this node has no member of the selected cluster")),
+        _ => Err(Failure::Usage(
+            "this node has several members: select one with --cluster".to_owned(),
+        )),
     }
 }
 
@@ -307,15 +316,20 @@ async fn back_up_now(
     if !can_be_restored {
         return Err(Failure::refused(
             format!(
-                "backup {} is taken, and cannot be restored yet: its log, up to {}, is not at the sites",
+                "backup {} was taken but cannot be restored yet: its WAL up to {} is not \
+                 archived",
                 summary.id, summary.stop
             ),
-            "`hactl status` says how far the log there is behind; the backup counts once it is there",
+            "check the WAL archiving lag with `hactl status`; the backup becomes usable once its \
+             WAL is archived",
         ));
     }
     output::value(format, &summary, || {
         let (all, new) = (bytes(summary.data_bytes), bytes(summary.new_bytes));
-        format!("backup {} of {}: {all}, of which {new} are new\n", summary.id, member.cluster)
+        format!(
+            "backup {} of {} completed: {all} in total, {new} new\n",
+            summary.id, member.cluster
+        )
     })
 }
 
@@ -352,16 +366,16 @@ fn step_text(step: Step<'_>) -> String {
             let done = replay.segments.load(Ordering::Relaxed);
             format!("WAL: segment {done} of at most {}", total_segments.max(done))
         }
-        Step::FinishRestore => "the data is restored".to_owned(),
-        Step::PauseFollower => "the standby stops".to_owned(),
-        Step::StopServer => "PostgreSQL stops".to_owned(),
-        Step::RestoreNewestBackup => "the newest backup is restored".to_owned(),
+        Step::FinishRestore => "finishing the restore".to_owned(),
+        Step::PauseFollower => "stopping the standby".to_owned(),
+        Step::StopServer => "stopping PostgreSQL".to_owned(),
+        Step::RestoreNewestBackup => "restoring the newest backup".to_owned(),
         Step::Rehearse(replay) => {
-            format!("test start: {} WAL files replayed", replay.segments.load(Ordering::Relaxed))
+            format!("test start: WAL files replayed: {}", replay.segments.load(Ordering::Relaxed))
         }
-        Step::AlignWithRepository => "data and sites are compared".to_owned(),
+        Step::AlignWithRepository => "comparing the data with the repository".to_owned(),
         Step::ReplayToEnd(replay) => {
-            format!("log: {} files", replay.segments.load(Ordering::Relaxed))
+            format!("WAL files replayed: {}", replay.segments.load(Ordering::Relaxed))
         }
     }
 }
@@ -370,7 +384,7 @@ fn step_text(step: Step<'_>) -> String {
 pub(super) fn file_progress_text(progress: &quorate_backup::base::Progress) -> String {
     let done = progress.done.load(Ordering::Relaxed);
     match progress.total.load(Ordering::Relaxed) {
-        0 => "PostgreSQL begins".to_owned(),
+        0 => "waiting for PostgreSQL".to_owned(),
         total => format!("files: {}% of {}", done * 100 / total, bytes(total)),
     }
 }

@@ -13,6 +13,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use quorate_domain::spec::display_name;
 use quorate_pb::v1;
 use toml::Table;
 
@@ -24,6 +25,7 @@ use crate::failure::Failure;
 use crate::operate::switchover::requested_by;
 use crate::render::output::{self, Format, time};
 use crate::render::table::{CellText, Column, Screen, render};
+use crate::target::ClusterArg;
 use document::{set, unset};
 
 /// Arguments of `hactl config`.
@@ -38,19 +40,58 @@ enum ConfigCommand {
     /// Show the cluster configuration, and the changes that are pending a restart
     Show(ShowArgs),
     /// Edit the cluster configuration in $VISUAL, $EDITOR or vi
-    Edit(ChangeArgs),
+    Edit(EditArgs),
     /// Set options, such as write_quorum=2, or PostgreSQL parameters, such as work_mem=64MB
     Set(SetArgs),
     /// Replace the whole cluster configuration with a file
     Apply(ApplyArgs),
-    /// Show the latest revisions
-    History,
+    /// List recent revisions of the cluster configuration
+    History(ClusterArg),
     /// Roll back to an earlier revision
     Rollback(RollbackArgs),
 }
 
+impl ConfigArgs {
+    /// Returns the positional cluster argument, if the subcommand has one.
+    pub(super) fn target(&self) -> Option<&ClusterArg> {
+        match &self.verb {
+            ConfigCommand::Show(args) => Some(&args.target),
+            ConfigCommand::Edit(args) => Some(&args.target),
+            ConfigCommand::Apply(args) => Some(&args.target),
+            ConfigCommand::History(target) => Some(target),
+            ConfigCommand::Set(_) | ConfigCommand::Rollback(_) => None,
+        }
+    }
+}
+
 #[derive(Debug, Args)]
-struct ShowArgs {
+struct EditArgs {
+    #[command(flatten)]
+    target: ClusterArg,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+/// Arguments of `hactl edit-config`, which follow those of `patronictl edit-config`.
+#[derive(Debug, Args)]
+pub(super) struct EditConfigArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
+    /// Set an option instead of opening an editor. May be given more than once
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Set a PostgreSQL parameter instead of opening an editor. May be given more than once
+    #[arg(short, long, value_name = "NAME=VALUE")]
+    pg: Vec<String>,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+/// Arguments of `hactl config show`.
+#[derive(Debug, Args)]
+pub(super) struct ShowArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
     /// The revision to show. Default: the current one
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
@@ -59,7 +100,7 @@ struct ShowArgs {
 /// Options of every command that changes the configuration.
 #[derive(Debug, Args)]
 struct ChangeArgs {
-    /// Only check, and show what would change
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -89,6 +130,8 @@ struct SetArgs {
 
 #[derive(Debug, Args)]
 struct ApplyArgs {
+    #[command(flatten)]
+    target: ClusterArg,
     /// A file as `hactl config show` prints it, or - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
@@ -107,36 +150,16 @@ struct RollbackArgs {
 pub(super) async fn run(mut context: CommandContext, args: &ConfigArgs) -> Result<(), Failure> {
     match &args.verb {
         ConfigCommand::Show(args) => show(context, args).await,
-        ConfigCommand::History => history(context).await,
+        ConfigCommand::History(_) => history(context).await,
         ConfigCommand::Set(args) => {
-            if args.set.is_empty() && args.unset.is_empty() {
-                let message = "nothing to set: give KEY=VALUE, or --unset KEY";
-                return Err(Failure::Usage(message.to_owned()));
-            }
-            let base = current_spec(&mut context).await?;
-            let mut table = document::from_response(&base)?;
-            for key in &args.unset {
-                unset(&mut table, key)?;
-            }
-            for assignment in &args.set {
-                set(&mut table, assignment)?;
-            }
-            change(context, base, table, &args.change).await
+            set_options(context, &args.set, &args.unset, &args.change).await
         }
         ConfigCommand::Apply(args) => {
             let table = parse(&read(&args.file)?)?;
             let base = current_spec(&mut context).await?;
             change(context, base, table, &args.change).await
         }
-        ConfigCommand::Edit(args) => {
-            let base = current_spec(&mut context).await?;
-            let before = with_end_marker(&document::text(&base)?);
-            let after = edit(&before)?;
-            if after == before {
-                return output::note("nothing was changed");
-            }
-            change(context, base, parse(&after)?, args).await
-        }
+        ConfigCommand::Edit(args) => edit_in_editor(context, &args.change).await,
         ConfigCommand::Rollback(args) => {
             let base = current_spec(&mut context).await?;
             let older = get_spec(&mut context, args.revision).await?;
@@ -144,6 +167,62 @@ pub(super) async fn run(mut context: CommandContext, args: &ConfigArgs) -> Resul
             change(context, base, table, &args.change).await
         }
     }
+}
+
+pub(super) async fn edit_config(
+    context: CommandContext,
+    args: &EditConfigArgs,
+) -> Result<(), Failure> {
+    if args.set.is_empty() && args.pg.is_empty() {
+        return edit_in_editor(context, &args.change).await;
+    }
+    let parameters = args.pg.iter().map(|assignment| format!("parameters.{assignment}"));
+    let (assignments, resets) = split_resets(args.set.iter().cloned().chain(parameters));
+    set_options(context, &assignments, &resets, &args.change).await
+}
+
+/// Separates assignments from the keys that `patronictl` would remove: those set to nothing or to
+/// `null`.
+fn split_resets(all: impl Iterator<Item = String>) -> (Vec<String>, Vec<String>) {
+    let (mut assignments, mut resets) = (Vec::new(), Vec::new());
+    for assignment in all {
+        match assignment.split_once('=') {
+            Some((key, "" | "null")) => resets.push(key.to_owned()),
+            _ => assignments.push(assignment),
+        }
+    }
+    (assignments, resets)
+}
+
+async fn set_options(
+    mut context: CommandContext,
+    assignments: &[String],
+    resets: &[String],
+    args: &ChangeArgs,
+) -> Result<(), Failure> {
+    if assignments.is_empty() && resets.is_empty() {
+        let message = "nothing to set: give KEY=VALUE, or --unset KEY";
+        return Err(Failure::Usage(message.to_owned()));
+    }
+    let base = current_spec(&mut context).await?;
+    let mut table = document::from_response(&base)?;
+    for key in resets {
+        unset(&mut table, key)?;
+    }
+    for assignment in assignments {
+        set(&mut table, assignment)?;
+    }
+    change(context, base, table, args).await
+}
+
+async fn edit_in_editor(mut context: CommandContext, args: &ChangeArgs) -> Result<(), Failure> {
+    let base = current_spec(&mut context).await?;
+    let before = with_end_marker(&document::text(&base, context.format)?);
+    let after = edit(&before)?;
+    if after == before {
+        return output::note("no changes");
+    }
+    change(context, base, parse(&after)?, args).await
 }
 
 async fn current_spec(context: &mut CommandContext) -> Result<v1::GetSpecResponse, Failure> {
@@ -162,7 +241,7 @@ async fn get_spec(
     Ok(response.await?)
 }
 
-async fn show(mut context: CommandContext, args: &ShowArgs) -> Result<(), Failure> {
+pub(super) async fn show(mut context: CommandContext, args: &ShowArgs) -> Result<(), Failure> {
     let response = get_spec(&mut context, args.revision.unwrap_or(0)).await?;
     if matches!(context.format, Format::Json | Format::Yaml) {
         return output::value(context.format, &response, String::new);
@@ -173,9 +252,9 @@ async fn show(mut context: CommandContext, args: &ShowArgs) -> Result<(), Failur
             text.push_str(&format!("# {line}\n"));
         }
     } else {
-        text.push_str(&format!("# in force is revision {}\n", response.current_revision));
+        text.push_str(&format!("# the current revision is {}\n", response.current_revision));
     }
-    output::line(text + with_end_marker(&document::text(&response)?).trim_end())
+    output::line(text + with_end_marker(&document::text(&response, context.format)?).trim_end())
 }
 
 /// Returns one line for each reason why a member has not fully applied the configuration.
@@ -184,22 +263,22 @@ fn member_lines(response: &v1::GetSpecResponse) -> Vec<String> {
     for m in &response.members {
         if let Some(refused) = &m.refused {
             lines.push(format!(
-                "{}: PostgreSQL refuses revision {}: {}",
+                "{}: PostgreSQL rejected revision {}: {}",
                 m.member, refused.revision, refused.why
             ));
         } else if m.revision == 0 {
-            lines.push(format!("{}: not known", m.member));
+            lines.push(format!("{}: revision unknown", m.member));
         } else if m.revision != response.current_revision {
-            lines.push(format!("{}: has revision {} so far", m.member, m.revision));
+            lines.push(format!("{}: still on revision {}", m.member, m.revision));
         }
         for p in &m.pending_restart {
             // If another step must come first, the parameter is not yet waiting for a restart.
             let (waits, first) = match p.first.is_empty() {
-                true => ("waits for a restart: ", String::new()),
+                true => ("pending restart: ", String::new()),
                 false => ("", format!("; {}", p.first)),
             };
             lines.push(format!(
-                "{}: {waits}{} runs with {}, wanted is {}{first}",
+                "{}: {waits}{} is {}, configured value is {}{first}",
                 m.member, p.name, p.running, p.wanted
             ));
         }
@@ -243,11 +322,12 @@ async fn history(mut context: CommandContext) -> Result<(), Failure> {
 }
 
 fn change_text(c: &v1::SpecChange) -> String {
+    let key = display_name(&c.key);
     match (&c.old, &c.new) {
-        (Some(old), Some(new)) => format!("{}: {old} -> {new}", c.key),
-        (None, Some(new)) => format!("{}: {new} added", c.key),
-        (Some(old), None) => format!("{}: {old} removed", c.key),
-        (None, None) => c.key.clone(),
+        (Some(old), Some(new)) => format!("{key}: {old} -> {new}"),
+        (None, Some(new)) => format!("{key}: {new} added"),
+        (Some(old), None) => format!("{key}: {old} removed"),
+        (None, None) => key.to_owned(),
     }
 }
 
@@ -282,7 +362,7 @@ async fn change(
     };
     let checked = context.client.update_spec(request.clone()).await?;
     if checked.changes.is_empty() {
-        return output::value(context.format, &checked, || "nothing differs".to_owned());
+        return output::value(context.format, &checked, || "no changes".to_owned());
     }
     if args.dry_run {
         return output::value(context.format, &checked, || diff(&checked.changes));
@@ -291,14 +371,15 @@ async fn change(
         output::note(&diff(&checked.changes))?;
     }
     let number = base.current_revision + 1;
-    args.consent.ask(&format!("Make this revision {number} of cluster {}?", base.cluster))?;
+    args.consent
+        .ask(&format!("Apply these changes to cluster {} as revision {number}?", base.cluster))?;
     let request = v1::UpdateSpecRequest { dry_run: false, ..request };
     let updated = context.client.update_spec(request).await?;
     if !args.no_wait {
         wait_until_applied(&mut context, &base.cluster, updated.revision).await?;
     }
     output::value(context.format, &updated, || {
-        format!("cluster {} has revision {}", base.cluster, updated.revision)
+        format!("cluster {} is now at revision {}", base.cluster, updated.revision)
     })
 }
 
@@ -306,12 +387,12 @@ async fn change(
 fn diff(changes: &[v1::SpecChange]) -> String {
     let mut out = String::new();
     for c in changes {
-        let restart = if c.restart { "    # at a restart of PostgreSQL" } else { "" };
+        let restart = if c.restart { "    # requires a PostgreSQL restart" } else { "" };
         if let Some(old) = &c.old {
-            out.push_str(&format!("- {} = {old}\n", c.key));
+            out.push_str(&format!("- {} = {old}\n", display_name(&c.key)));
         }
         if let Some(new) = &c.new {
-            out.push_str(&format!("+ {} = {new}{restart}\n", c.key));
+            out.push_str(&format!("+ {} = {new}{restart}\n", display_name(&c.key)));
         }
     }
     out.trim_end().to_owned()
@@ -338,8 +419,13 @@ fn edit(text: &str) -> Result<String, Failure> {
     std::fs::remove_file(&path)?;
     match result {
         Ok(status) if status.success() => Ok(after?),
-        Ok(status) => Err(Failure::refused(format!("the editor ended with {status}"), "")),
-        Err(e) => Err(Failure::refused(format!("the editor cannot be run: {e}"), "set EDITOR")),
+        Ok(status) => {
+            Err(Failure::refused(format!("the editor failed ({status}); nothing was changed"), ""))
+        }
+        Err(e) => Err(Failure::refused(
+            format!("could not run the editor: {e}"),
+            "set the EDITOR environment variable",
+        )),
     }
 }
 
@@ -353,6 +439,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn empty_and_null_values_reset_an_option_as_in_patronictl() {
+        let all = ["a=1", "b=", "c=null", "d=x="].map(str::to_owned);
+        let (assignments, resets) = split_resets(all.into_iter());
+        assert_eq!(assignments, ["a=1", "d=x="]);
+        assert_eq!(resets, ["b", "c"]);
+    }
+
+    #[test]
     fn diff_marks_changes_that_need_restart() {
         let change = v1::SpecChange {
             key: "parameters.max_connections".into(),
@@ -362,6 +456,6 @@ mod tests {
         };
         let text = diff(&[change]);
         assert!(text.starts_with("- parameters.max_connections = 100\n+ parameters."), "{text}");
-        assert!(text.ends_with("# at a restart of PostgreSQL"), "{text}");
+        assert!(text.ends_with("# requires a PostgreSQL restart"), "{text}");
     }
 }

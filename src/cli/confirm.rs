@@ -15,11 +15,11 @@ use clap::Args;
 
 use crate::failure::Failure;
 
-/// The `--yes` option, which skips confirmation prompts.
+/// The `--yes` option, which skips confirmation prompts. `patronictl` calls it `--force`.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(super) struct Consent {
     /// Do not ask for confirmation
-    #[arg(short, long)]
+    #[arg(short, long, visible_alias = "force")]
     pub(super) yes: bool,
 }
 
@@ -50,13 +50,18 @@ impl Consent {
             return Ok(());
         }
         self.require_promptable()?;
-        let prompt = format!("{question}\nType {name} to go on: ");
+        let prompt = format!("{question}\nType {name} to confirm: ");
         require_yes(prompt_line(&prompt, io::stdin().lock(), io::stderr())? == name)
     }
 }
 
+/// Removes the alias `--force` from `--yes`, for a command in which `--force` has its own meaning.
+pub(super) fn without_force_alias(yes: clap::Arg) -> clap::Arg {
+    yes.alias(None::<&'static str>)
+}
+
 fn require_yes(yes: bool) -> Result<(), Failure> {
-    if yes { Ok(()) } else { Err(Failure::refused("not done", "")) }
+    if yes { Ok(()) } else { Err(Failure::refused("canceled", "")) }
 }
 
 /// Prompts for a line on the terminal. Returns an empty string if nothing was typed.

@@ -30,7 +30,7 @@ pub(super) fn parse_duration_ms(text: &str, units: &[&str]) -> Result<u64, Strin
         _ => {
             let listed: Vec<_> = units.iter().copied().filter(|u| !u.is_empty()).collect();
             let (last, others) = listed.split_last().unwrap_or((&"s", &[]));
-            Err(format!("a whole number with {} or {last} is wanted", others.join(", ")))
+            Err(format!("expected a whole number with the unit {} or {last}", others.join(", ")))
         }
     }
 }
@@ -39,7 +39,7 @@ pub(super) fn parse_duration_ms(text: &str, units: &[&str]) -> Result<u64, Strin
 pub(super) fn parse_long_duration(text: &str) -> Result<Duration, String> {
     match parse_duration_ms(text, &["s", "m", "min", "h", "d"])? {
         ms if ms > 0 && ms <= 366 * DAY_MS => Ok(Duration::from_millis(ms)),
-        _ => Err("1s to 366d is allowed".to_owned()),
+        _ => Err("must be between 1s and 366d".to_owned()),
     }
 }
 
@@ -72,6 +72,11 @@ pub(super) fn parse_recovery_time(text: &str) -> Result<UnixMicros, String> {
 /// Parses the time of a scheduled action, to milliseconds since 1970.
 pub(super) fn parse_schedule_time(text: &str) -> Result<u64, String> {
     parse_now(text, TimePurpose::Schedule).map(|time| time.0 / 1000)
+}
+
+/// Parses the start time of an operation. `now`, as in `patronictl`, gives 0: not scheduled.
+pub(super) fn parse_start_time(text: &str) -> Result<u64, String> {
+    if text.eq_ignore_ascii_case("now") { Ok(0) } else { parse_schedule_time(text) }
 }
 
 /// Parses the time from which events or log lines are shown.
@@ -133,7 +138,7 @@ fn parse_relative(
     };
     Some(match (purpose, ahead) {
         (TimePurpose::Schedule, true) if micros == 0 || micros > 366 * DAY_MS * 1000 => {
-            Err("1s to 366d is allowed".to_owned())
+            Err("must be between 1s and 366d".to_owned())
         }
         (TimePurpose::Schedule, true) => Ok(UnixMicros(now.0.saturating_add(micros))),
         (TimePurpose::Schedule, false) => {
@@ -298,12 +303,12 @@ mod tests {
         assert_eq!(parse_long_duration("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(
             parse_long_duration("99999999999999999999d"),
-            Err("1s to 366d is allowed".to_owned())
+            Err("must be between 1s and 366d".to_owned())
         );
         assert_eq!(parse_duration_ms("7ms", &["ms", ""]), Ok(7));
         assert_eq!(parse_duration_ms("7", &["ms", ""]), Ok(7000));
         let error = parse_duration_ms("7h", &["ms", "", "s"]).unwrap_err();
-        assert_eq!(error, "a whole number with ms or s is wanted");
+        assert_eq!(error, "expected a whole number with the unit ms or s");
         assert_eq!(parse_long_duration("2h"), Ok(Duration::from_secs(7200)));
         for text in ["", "1", "0s", "400d", "1.5h", "-1h", "+1h", "h", "1ä"] {
             assert!(parse_long_duration(text).is_err(), "{text}");

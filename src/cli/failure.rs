@@ -59,11 +59,11 @@ pub(super) const UNKNOWN: u8 = 4;
 
 /// All exit codes with their meanings. Scripts can rely on them.
 pub(super) const EXIT_CODES: [(u8, &str); 5] = [
-    (SUCCESS, "it worked"),
-    (REFUSED, "it was refused, or it failed; nothing is unclear. doctor: warnings"),
-    (USAGE, "the command line or the configuration is wrong. doctor: problems"),
-    (UNREACHABLE, "nobody answered, or there is no leader"),
-    (UNKNOWN, "the outcome is unknown, or it still goes on: look at `hactl history`"),
+    (SUCCESS, "Success"),
+    (REFUSED, "The command was refused or failed. doctor: warnings were found"),
+    (USAGE, "Invalid command line or configuration. doctor: problems were found"),
+    (UNREACHABLE, "No node is reachable, or there is no Raft leader"),
+    (UNKNOWN, "The outcome is unknown, or the operation is still running: check `hactl history`"),
 ];
 
 /// The exit codes as text, for `hactl --help`.
@@ -81,7 +81,8 @@ impl Failure {
     /// names the rule of the first failed check.
     pub(super) fn from_checks(problems: &[v1::Check]) -> Self {
         let all: Vec<&str> = problems.iter().map(|p| p.message.as_str()).collect();
-        let hint = problems.first().map(|first| format!("rule {}; see `hactl status`", first.rule));
+        let hint =
+            problems.first().map(|first| format!("check `hactl status` (rule {})", first.rule));
         Failure::refused(all.join("; "), hint.unwrap_or_default())
     }
 
@@ -142,27 +143,28 @@ impl Failure {
             Failure::Io(e) => with_hint(&e.to_string(), ""),
             Failure::Usage(message) => with_hint(message, "see `hactl --help`"),
             Failure::Refused { message, hint } => with_hint(message, hint),
-            Failure::Leaderless(missing) => {
-                with_hint(&format!("there is no leader to ask: {missing}"), "see `hactl explain`")
-            }
+            Failure::Leaderless(missing) => with_hint(
+                &format!("the control plane has no Raft leader: {missing}"),
+                "run `hactl explain`",
+            ),
             Failure::NoTerminal => with_hint(
-                "standard input is not a terminal, so nobody can be asked",
-                "give --yes to do it without a question",
+                "cannot ask for confirmation: standard input is not a terminal",
+                "add --yes to skip the confirmation",
             ),
             Failure::Interrupted(id) => with_hint(
-                &format!("operation {id} goes on: only the wait for it has ended"),
+                &format!("stopped waiting; operation {id} is still running"),
                 &operation_hint(*id),
             ),
             Failure::RevisionPending { revision, members } => with_hint(
                 &format!(
-                    "revision {revision} is agreed on, and these members have not taken it yet: {}",
+                    "revision {revision} is committed, but not yet applied on: {}",
                     members.join(", ")
                 ),
-                "`hactl config show` says what keeps them from it",
+                "run `hactl config show` to see the state of each member",
             ),
             Failure::StillRunning(id) => with_hint(
-                &format!("operation {id} has not ended in time"),
-                &format!("it goes on; {}, or give a longer --timeout", operation_hint(*id)),
+                &format!("timed out waiting for operation {id}, which is still running"),
+                &format!("{}; --timeout sets how long to wait", operation_hint(*id)),
             ),
             Failure::Client(quorate_client::Error::Refused(refusal)) => refusal_lines(refusal),
             Failure::Client(error) => with_hint(&error.to_string(), client_hint(error)),
@@ -173,21 +175,22 @@ impl Failure {
 /// Returns a hint on how to check the state of an operation after `hactl` has stopped waiting for
 /// it.
 fn operation_hint(id: u64) -> String {
-    format!("see `hactl operation show {id}`, wait again by `hactl operation wait {id}`")
+    format!("run `hactl operation show {id}` or `hactl operation wait {id}`")
 }
 
 fn client_hint(error: &quorate_client::Error) -> &'static str {
     match error {
         quorate_client::Error::Unreachable(_) => {
-            "is hanode running? Name its nodes with --endpoint, with HACTL_ENDPOINTS, or as \
-             `endpoints` in ~/.config/quorate/hactl.toml"
+            "check that hanode is running (`systemctl status quorate`). To connect to other \
+             nodes, use --endpoint, HACTL_ENDPOINTS, or `endpoints` in \
+             ~/.config/quorate/hactl.toml"
         }
         quorate_client::Error::NoLeader(_) => {
-            "more than half of the controllers must run and reach each other; \
-             `hactl status` shows what is known"
+            "a majority of the controllers must be running and able to reach each other; run \
+             `hactl explain` to see which are unreachable"
         }
         quorate_client::Error::UnknownOutcome { .. } => {
-            "it may happen yet: see `hactl history` before trying again"
+            "the request may still take effect: check `hactl history` before you retry"
         }
         quorate_client::Error::BadEndpoint { .. } | quorate_client::Error::Refused(_) => "",
     }
@@ -197,18 +200,20 @@ fn refusal_lines(refusal: &quorate_client::Refusal) -> Vec<String> {
     if refusal.code == tonic::Code::Unimplemented {
         return vec![
             format!(
-                "error: {} runs an older version of hanode, which does not know this call",
+                "error: {} runs an older version of hanode that does not support this request",
                 refusal.endpoint
             ),
-            "  hint: install the version of this hactl on that node, or name a newer node with \
-             --endpoint; if it is no node, correct the endpoint"
+            "  hint: upgrade that node, or select a newer one with --endpoint; if the address is \
+             not a Quorate node, correct the endpoint"
                 .to_owned(),
         ];
     }
     if refusal.infos.is_empty() {
         return vec![
-            format!("error: {} answered: {}", refusal.endpoint, refusal.message),
-            "  hint: is this the port of hanode's API?".to_owned(),
+            format!("error: {} responded: {}", refusal.endpoint, refusal.message),
+            "  hint: check that the endpoint is hanode's API port (`listen` under [node] in \
+             hanode.toml)"
+                .to_owned(),
         ];
     }
     let mut lines = Vec::new();
@@ -237,12 +242,12 @@ impl From<operations::Error> for Failure {
             Error::ChecksFailed(problems) => Failure::from_checks(&problems),
             Error::InsufficientSpace { needed, free, dir } => Failure::refused(
                 format!(
-                    "the restored data takes {}, and {} are free in {}",
+                    "not enough disk space: the restore needs {}, but only {} is free in {}",
                     output::bytes(needed),
                     output::bytes(free),
                     dir.display()
                 ),
-                "make room there; `hactl aside` lists old data directories",
+                "free some disk space there; `hactl old-data` lists old data directories",
             ),
             Error::ControlPlane(error) => Failure::Client(error),
             Error::Io(error) => Failure::Io(error),

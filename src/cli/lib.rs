@@ -9,11 +9,13 @@ mod config;
 mod confirm;
 mod datetime;
 mod failure;
+mod help;
 mod inspect;
 pub mod manual;
 mod operate;
 mod recovery;
 mod render;
+mod target;
 
 #[cfg(test)]
 mod tests;
@@ -26,9 +28,11 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use quorate_client::Client;
 use quorate_pb::v1;
 
+pub use config::settings::parse_duration;
 use failure::Failure;
 use inspect::leaderless::{ControllerStates, LeaderResult};
 use render::output::{ColorMode, Format};
+use target::ClusterArg;
 
 /// Default timeout of `hactl` for a response from the control plane.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,9 +47,10 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Default timeout for reinitializing a member.
 const COPY_TIMEOUT: Duration = Duration::from_secs(86_400);
 
-/// Shows and changes the PostgreSQL clusters that Quorate runs.
+/// Manage the PostgreSQL clusters that Quorate runs.
 #[derive(Debug, Parser)]
 #[command(name = "hactl", version, after_help = failure::exit_codes(), max_term_width = 100)]
+#[command(help_template = help::template())]
 pub struct Cli {
     #[command(flatten)]
     common: GlobalOptions,
@@ -55,11 +60,10 @@ pub struct Cli {
 
 /// Global options. They are listed apart from each command's own options in its help.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 struct GlobalOptions {
-    /// Nodes to connect to. Any of them will do: hactl finds the leader. Default: the socket of the
-    /// node on this machine, then `endpoints` in ~/.config/quorate/hactl.toml or
-    /// /etc/quorate/hactl.toml, else 127.0.0.1:7401
+    /// Nodes to connect to; one reachable node is enough. Default: the local node's socket, then
+    /// `endpoints` in ~/.config/quorate/hactl.toml or /etc/quorate/hactl.toml, then 127.0.0.1:7401
     #[arg(
         short,
         long = "endpoint",
@@ -70,7 +74,7 @@ struct GlobalOptions {
         value_name = "HOST:PORT"
     )]
     endpoints: Vec<String>,
-    /// The cluster. Default: `cluster` in the configuration file, else the only cluster
+    /// Cluster name. Default: `cluster` in hactl.toml, or the only cluster
     #[arg(short, long, global = true, env = "HACTL_CLUSTER", value_name = "NAME")]
     cluster: Option<String>,
     /// Output format
@@ -79,98 +83,146 @@ struct GlobalOptions {
     /// Whether to use colors
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
     color: ColorMode,
-    /// How long to wait, such as 500ms, 10s or 2m. Default: 10s for a response, 60s for an
-    /// operation
+    /// How long to wait, such as 500ms, 10s, 2m or 1h. Default: 10s for a response, 60s for an
+    /// operation, 1h for a restart or an in-place restore, 1d for reinit and `hactl operation wait`
     #[arg(long, global = true, value_parser = config::settings::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the initial configuration of all nodes, after a few questions
+    /// Generate the configuration files for a new set of nodes
     Init(operate::init::InitArgs),
-    /// Show clusters and members
+    /// Show each cluster's primary, standbys and replication lag
     Status(inspect::status::StatusArgs),
-    /// Show a live view of clusters and members, with keys for common actions
-    Top,
-    /// Make a standby the primary, without losing a commit
+    /// Show a live full-screen view, with keys for common actions
+    Top(ClusterArg),
+    /// Same as `hactl status`
+    List(inspect::status::StatusArgs),
+    /// Same as `hactl status --topology`
+    Topology(inspect::status::StatusArgs),
+    /// Same as `hactl config show`
+    ShowConfig(config::ShowArgs),
+    /// Same as `hactl config edit`, or `hactl config set` with -s or -p
+    EditConfig(config::EditConfigArgs),
+    /// Move the primary role to a standby without losing commits (planned)
     Switchover(operate::switchover::SwitchoverArgs),
-    /// Replace a failed primary, if automatic failover does not
+    /// Replace a failed primary manually, if automatic failover has not
     Failover(operate::switchover::FailoverArgs),
-    /// Restart a member, or all members one at a time
+    /// Restart PostgreSQL on one member, or on all in a rolling restart
     Restart(operate::jobs::RestartArgs),
-    /// Reload PostgreSQL's configuration
+    /// Reload the PostgreSQL configuration files
     Reload(operate::jobs::ReloadArgs),
-    /// Re-clone a standby from the primary; its old data is kept aside
+    /// Re-clone a standby from the primary, keeping its old data directory
     #[command(alias = "reinitialise", alias = "reinitialize")]
     Reinit(operate::jobs::ReinitArgs),
-    /// Disable automatic actions, including failover
+    /// Pause automatic failover and other automatic actions (maintenance mode)
     Pause(operate::jobs::PauseArgs),
-    /// Enable automatic actions again after a pause
-    Resume,
-    /// Show operations, wait for one, or cancel one
+    /// Resume automatic failover after a pause
+    Resume(ClusterArg),
+    /// List, wait for or cancel switchovers, restarts and other operations
     #[command(alias = "op")]
     Operation(operate::operation::OperationArgs),
-    /// Show the history of a cluster
+    /// Show a cluster's recent events, such as failovers and switchovers
     History(inspect::history::HistoryArgs),
-    /// Show the events of one cluster or of all, and follow them
+    /// Filter and follow the events of one cluster or of all
     Events(inspect::events::EventsArgs),
-    /// Show the logs of PostgreSQL and of hanode, of all nodes or of one
+    /// Show the PostgreSQL and hanode logs of all nodes or of one
     #[command(alias = "log")]
     Logs(inspect::logs::LogsArgs),
-    /// Write an incident report archive without secrets: recent failovers and switchovers step by
-    /// step, status, cluster configuration and logs
+    /// Write an incident report archive, with secrets redacted
+    ///
+    /// The archive contains recent failovers and switchovers step by step, the status, the cluster
+    /// configuration and the logs.
     Report(inspect::report::ReportArgs),
-    /// Show, add and remove the nodes of the control plane
+    /// List, add and remove the nodes of the control plane
     Node(operate::node::NodeArgs),
-    /// Manage access to this control plane, and show the audit log
+    /// Manage API tokens and encryption between nodes, and show the audit log
     Access(operate::access::AccessArgs),
-    /// Show and change the cluster configuration: synchronous replication, parameters, access rules
+    /// Show and change the cluster configuration: replication, parameters, pg_hba rules
     Config(config::ConfigArgs),
-    /// Show, add and remove members
+    /// List, add and remove the members (PostgreSQL instances) of a cluster
     #[command(subcommand)]
     Member(operate::member::MemberCommand),
-    /// Show, create and remove clusters
+    /// List, create, adopt and remove clusters; promote or demote a standby cluster
     #[command(subcommand)]
     Cluster(operate::clusters::ClusterCommand),
-    /// Explain what the cluster is waiting for, why, and what to do
-    Explain,
-    /// Run all checks and suggest fixes. Exits with 1 for warnings, 2 for problems
+    /// Explain what a cluster is waiting for, and what to do about it
+    Explain(ClusterArg),
+    /// Run all health checks and suggest fixes
+    ///
+    /// Exits with 1 if there are warnings, and with 2 if there are problems.
     Doctor(inspect::doctor::DoctorArgs),
-    /// List base backups, take one, print the encryption key, or resume backups after a restore.
-    /// Runs on a node, or with a file that configures the repositories
+    /// List, take, verify, expire and export backups
+    ///
+    /// Run it on a node, or give --config a file that configures the repositories.
     Backup(backup::BackupArgs),
-    /// Restore a cluster's data to this machine at any point in time (PITR), or restore the whole
-    /// cluster in place
+    /// Restore PostgreSQL data from a backup, to any point in time (PITR)
+    ///
+    /// Restores into a directory on this host with --into, or the whole cluster with --in-place.
     Restore(recovery::restore::RestoreArgs),
-    /// List data directories that were replaced and kept
-    Aside,
-    /// Show clients connected through proxies: which are waiting, and which sessions a switchover
-    /// would terminate
-    Clients,
-    /// List the pools, clients and servers of proxies; reconnect, kill a client, pause a database
+    /// List old data directories that were kept after a re-clone or restore
+    OldData(ClusterArg),
+    /// Former name of `hactl old-data`
+    // A hidden alias would disappear from the shell completions.
+    #[command(hide = true)]
+    Aside(ClusterArg),
+    /// Show proxy clients, and the sessions that a switchover would terminate
+    Clients(ClusterArg),
+    /// Inspect and control the proxies: pools, clients, servers, pause, kill
     Proxy(operate::proxy::ProxyArgs),
-    /// Print a connection string for libpq that finds the primary
-    Dsn(operate::connect::DsnArgs),
+    /// Print a libpq connection string that always finds the primary
+    Dsn(operate::connect::DsnCommandArgs),
     /// Run psql against the primary
     Psql(operate::connect::PsqlArgs),
-    /// List PostgreSQL's processes on this host, with the PIDs that PostgreSQL reports
+    /// List the PostgreSQL processes on this host, with host and namespace PIDs
     Ps(inspect::ps::PsArgs),
-    /// Save, show or restore the replicated state of the control plane
+    /// Save, show or restore the control plane's state (not PostgreSQL data)
     #[command(subcommand)]
     Snapshot(recovery::snapshot::SnapshotCommand),
-    /// Recover from the loss of a majority of controllers, using the one on this node. Stop hanode
-    /// first
+    /// Rebuild the control plane from this node after a permanent loss of quorum
+    ///
+    /// Use it only if a majority of the controllers is permanently lost. Stop hanode on this node
+    /// first. See docs/quorum-loss.md.
     Recover(recovery::rescue::RecoverArgs),
-    /// Retire the controller on this node for a recovery on another one. Stop hanode first
+    /// Retire this node's controller so that another node can run `hactl recover`
+    ///
+    /// Prints a receipt, which proves that this controller will never vote again. Stop hanode on
+    /// this node first. See docs/quorum-loss.md.
     Retire(recovery::rescue::RetireArgs),
-    /// Print the completions for a shell
+    /// Print a shell completion script
     Completion(manual::CompletionArgs),
-    /// Write manual pages and completions for all shells into a directory
+    /// Write manual pages, a Markdown reference and shell completions into a directory
     #[command(hide = true)]
     Manual(manual::ManualArgs),
     /// Print the version
     Version,
+}
+
+impl Command {
+    /// Returns the cluster that was given as a positional argument.
+    fn cluster_name(&self) -> Option<&str> {
+        let target = match self {
+            Self::Top(target)
+            | Self::Resume(target)
+            | Self::Explain(target)
+            | Self::Clients(target)
+            | Self::OldData(target)
+            | Self::Aside(target) => target,
+            Self::Status(args) | Self::List(args) | Self::Topology(args) => &args.target,
+            Self::Switchover(args) => &args.target,
+            Self::Failover(args) => &args.target,
+            Self::Pause(args) => &args.target,
+            Self::History(args) => &args.target,
+            Self::Dsn(args) => &args.target,
+            Self::Psql(args) => &args.target,
+            Self::ShowConfig(args) => &args.target,
+            Self::EditConfig(args) => &args.target,
+            Self::Config(args) => args.target()?,
+            _ => return None,
+        };
+        target.cluster_name.as_deref()
+    }
 }
 
 /// The API client and global options that a command runs with.
@@ -212,9 +264,9 @@ impl CommandContext {
         let names: Vec<&str> = status.clusters.iter().map(|c| c.name.as_str()).collect();
         match names.as_slice() {
             [only] => Ok((*only).to_owned()),
-            [] => Err(Failure::refused("this control plane has no cluster yet", "")),
+            [] => Err(Failure::refused("this control plane has no clusters yet", "")),
             many => Err(Failure::Usage(format!(
-                "there are {} clusters, name one with --cluster: {}",
+                "there are {} clusters; select one with --cluster: {}",
                 many.len(),
                 many.join(", ")
             ))),
@@ -273,14 +325,22 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> Result<(), Failure> {
-    let Cli { common, command } = cli;
+    let Cli { mut common, command } = cli;
+    if let Some(name) = command.cluster_name() {
+        common.cluster = Some(name.to_owned());
+    }
     let reading = || CommandContext::new(&common, READ_TIMEOUT);
     let operating = || CommandContext::new(&common, OPERATION_TIMEOUT);
     let with_timeout = |timeout| CommandContext::new(&common, timeout);
     match command {
         Command::Init(args) => operate::init::run(&args),
-        Command::Status(args) => inspect::status::run(reading()?, &args).await,
-        Command::Top => inspect::top::run(reading()?).await,
+        Command::Status(args) | Command::List(args) => {
+            inspect::status::run(reading()?, &args).await
+        }
+        Command::Topology(args) => inspect::status::run(reading()?, &args.with_topology()).await,
+        Command::ShowConfig(args) => config::show(operating()?, &args).await,
+        Command::EditConfig(args) => config::edit_config(operating()?, &args).await,
+        Command::Top(_) => inspect::top::run(reading()?).await,
         Command::Switchover(args) => operate::switchover::switchover(operating()?, &args).await,
         Command::Failover(args) => operate::switchover::failover(operating()?, &args).await,
         Command::Restart(args) => {
@@ -289,7 +349,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Reload(args) => operate::jobs::reload(operating()?, &args).await,
         Command::Reinit(args) => operate::jobs::reinit(with_timeout(COPY_TIMEOUT)?, &args).await,
         Command::Pause(args) => operate::jobs::pause(operating()?, &args).await,
-        Command::Resume => operate::jobs::resume(operating()?).await,
+        Command::Resume(_) => operate::jobs::resume(operating()?).await,
         Command::Operation(args) => {
             operate::operation::run(with_timeout(COPY_TIMEOUT)?, &args).await
         }
@@ -302,7 +362,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Config(args) => config::run(operating()?, &args).await,
         Command::Member(command) => operate::member::run(operating()?, &command).await,
         Command::Cluster(command) => operate::clusters::run(reading()?, &command).await,
-        Command::Explain => inspect::explain::run(reading()?).await,
+        Command::Explain(_) => inspect::explain::run(reading()?).await,
         Command::Doctor(args) => inspect::doctor::run(reading()?, &args).await,
         Command::Backup(args) => backup::run(&args, common.cluster.as_deref(), common.output).await,
         Command::Restore(args) => {
@@ -311,13 +371,13 @@ async fn run(cli: Cli) -> Result<(), Failure> {
             }
             recovery::restore::run(&args, common.cluster.as_deref(), common.output).await
         }
-        Command::Aside => recovery::aside::run(reading()?).await,
-        Command::Clients => inspect::clients::run(reading()?).await,
+        Command::OldData(_) | Command::Aside(_) => recovery::old_data::run(reading()?).await,
+        Command::Clients(_) => inspect::clients::run(reading()?).await,
         Command::Proxy(args) if args.is_operation() => {
             operate::proxy::run(operating()?, &args).await
         }
         Command::Proxy(args) => operate::proxy::run(reading()?, &args).await,
-        Command::Dsn(args) => operate::connect::dsn(reading()?, &args).await,
+        Command::Dsn(args) => operate::connect::dsn(reading()?, &args.dsn).await,
         Command::Psql(args) => operate::connect::psql(reading()?, &args).await,
         Command::Ps(args) => inspect::ps::run(&args, common.output),
         Command::Snapshot(subcommand) => match subcommand {

@@ -1,5 +1,7 @@
 //! Generates manual pages and shell completions from the programs' command-line definitions.
 
+mod markdown;
+
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -20,7 +22,8 @@ pub(super) struct CompletionArgs {
 /// Arguments of the hidden command that packages use.
 #[derive(Debug, Args)]
 pub struct ManualArgs {
-    /// The directory to create, with subdirectories `man1` or `man8`, and `bash`, `zsh`, `fish`
+    /// The directory to create, with subdirectories `man1` or `man8`, `markdown`, `bash`, `zsh` and
+    /// `fish`
     directory: PathBuf,
 }
 
@@ -34,9 +37,9 @@ pub(super) fn completion(mut command: Command, args: &CompletionArgs) -> Result<
     Ok(out.flush()?)
 }
 
-/// Writes the manual pages of a program and of each of its commands, and the completions of bash,
-/// zsh and fish. Pages of `hactl` belong to section 1 of the manual, those of the daemon to
-/// section 8.
+/// Writes the manual pages of a program and of each of its commands, its reference in Markdown, and
+/// the completions of bash, zsh and fish. Pages of `hactl` belong to section 1 of the manual, those
+/// of the daemon to section 8.
 pub fn write(mut command: Command, args: &ManualArgs) -> io::Result<()> {
     let section = if command.get_name() == "hactl" { "1" } else { "8" };
     let pages = args.directory.join(format!("man{section}"));
@@ -48,6 +51,9 @@ pub fn write(mut command: Command, args: &ManualArgs) -> io::Result<()> {
         clap_complete::generate_to(shell, &mut command, name, dir)?;
     }
     command.build();
+    let reference = args.directory.join("markdown");
+    fs::create_dir_all(&reference)?;
+    fs::write(reference.join(format!("{}.md", command.get_name())), markdown::render(&command))?;
     write_pages(&command, section, &pages)
 }
 
@@ -62,8 +68,11 @@ fn write_pages(command: &Command, section: &str, dir: &Path) -> io::Result<()> {
         exit_status(&mut text)?;
     }
     fs::write(dir.join(format!("{name}.{section}")), text)?;
-    let visible = command.get_subcommands().filter(|c| !c.is_hide_set() && c.get_name() != "help");
-    visible.into_iter().try_for_each(|c| write_pages(c, section, dir))
+    visible_subcommands(command).try_for_each(|c| write_pages(c, section, dir))
+}
+
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|c| !c.is_hide_set() && c.get_name() != "help")
 }
 
 fn exit_status(page: &mut Vec<u8>) -> io::Result<()> {
@@ -72,8 +81,11 @@ fn exit_status(page: &mut Vec<u8>) -> io::Result<()> {
         // roff renders a backquote as an opening quotation mark.
         writeln!(page, ".TP\n.B {code}\n{}", meaning.replace('`', "\\(aq"))?;
     }
-    writeln!(page, ".SH FILES\n.TP\n.I /etc/quorate/hactl.toml\nnodes to ask, and the cluster")?;
-    writeln!(page, ".TP\n.I ~/.config/quorate/hactl.toml\nthe same for one user, instead of it")
+    writeln!(page, ".SH FILES\n.TP\n.I /etc/quorate/hactl.toml\nDefault endpoints and cluster")?;
+    writeln!(
+        page,
+        ".TP\n.I ~/.config/quorate/hactl.toml\nPer-user settings, which replace the system file"
+    )
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! Tests of `hactl` output at several terminal widths.
 
+mod arguments;
 mod docs;
 
 use clap::CommandFactory;
 
+use super::inspect::status::{MemberLayout, render_status};
 use super::render::table::Screen;
 use super::*;
 
@@ -36,11 +38,11 @@ fn status() -> v1::Status {
     unreachable.last_role = v1::MemberRole::Standby.into();
     unreachable.report_age_ms = Some(12_000);
     unreachable.synchronous = true;
-    unreachable.problems = vec!["the disk is almost full".to_owned()];
+    unreachable.problems = vec!["c: the disk is almost full".to_owned()];
     unreachable.alarms = vec![v1::Alarm {
         code: "space-low".to_owned(),
         subject: "/srv".to_owned(),
-        text: "little room".to_owned(),
+        text: "low disk space".to_owned(),
     }];
     let space = |free_bytes, level: v1::SpaceLevel| v1::Space {
         free_bytes,
@@ -111,20 +113,42 @@ fn clap_definition_is_valid() {
 
 #[test]
 fn status_output_matches_expected_text() {
-    let text = crate::inspect::status::render_status(&status(), false, UNLIMITED_WIDTH);
+    let text = render_status(&status(), MemberLayout::default(), UNLIMITED_WIDTH);
     let want = "\
-control plane demo: leader n1, term 7, controllers n1 n2 (silent 65 s)
+cluster main: primary a, timeline 4, lease renewed 0.2 s ago
+  replication: synchronous ANY 1 (b, c), 1 streaming, write_quorum is 2
 
-cluster main: epoch 4, primary a, lease renewed 0.2 s ago, sync ANY 1 (b, c), 1 streaming, 2 wanted
-MEMBER  ROLE     STATE                         LAG  REPLAY LAG  SYNC  EPOCH        LSN  NODE    ADDRESS         FENCING             FREE  TAGS
-a       primary  open                            -           -  -         4  0/3000148  node-a  10.0.0.1a:5432  pid-namespace  300.0 GiB  -
-b       standby  streaming                 1.0 MiB     1.0 MiB  yes       4  0/3000148  node-b  10.0.0.1b:5432  pid-namespace          -  clonefrom, priority 5
-c       unknown  silent 12 s, was standby        -           -  yes       4  0/3000148  node-c  10.0.0.1c:5432  pid-namespace   30.0 MiB  -
-d       cloning  49 % from a                     -           -  no        4  0/3000148  node-d  10.0.0.1d:5432  pid-namespace          -  -
-! c: space-low: little room
-! c said 12 s ago: the disk is almost full
+MEMBER  ROLE     STATE                              LAG  REPLAY LAG  SYNC  TL        LSN  NODE    ADDRESS         DISK FREE  TAGS
+a       primary  running                              -           -  -      4  0/3000148  node-a  10.0.0.1a:5432  300.0 GiB  -
+b       standby  streaming                      1.0 MiB     1.0 MiB  yes    4  0/3000148  node-b  10.0.0.1b:5432          -  clonefrom, priority 5
+c       unknown  unreachable 12 s, was standby        -           -  yes    4  0/3000148  node-c  10.0.0.1c:5432   30.0 MiB  -
+d       cloning  49% from a                           -           -  no     4  0/3000148  node-d  10.0.0.1d:5432          -  -
+! c: space-low: low disk space
+! c (reported 12 s ago): the disk is almost full
+
+control plane demo: Raft leader n1, term 7, controllers n1, n2 (unreachable for 65 s)
 ";
     assert_eq!(text, want, "\n{text}");
+}
+
+#[test]
+fn healthy_status_fits_100_columns_and_wide_shows_every_column() {
+    let mut status = status();
+    let members = &mut status.clusters[0].members;
+    members.truncate(2);
+    members[1].tags = None;
+    members.iter_mut().for_each(|member| member.node.clone_from(&member.name));
+    let usual = render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH);
+    assert!(usual.lines().all(|line| line.chars().count() <= 100), "{usual}");
+    let wide =
+        render_status(&status, MemberLayout { topology: false, wide: true }, UNLIMITED_WIDTH);
+    for column in ["NODE", "FENCING", "TAGS"] {
+        assert!(wide.contains(column) && !usual.contains(column), "{column}:\n{usual}{wide}");
+    }
+    status.clusters[0].members[1].set_fencing(v1::Fencing::BestEffort);
+    assert!(
+        render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH).contains("best-effort")
+    );
 }
 
 #[test]
@@ -132,34 +156,32 @@ fn failsafe_is_shown_unless_off() {
     let line = |failsafe: v1::Failsafe| {
         let mut status = status();
         status.clusters[0].failsafe = failsafe.into();
-        let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
-        text.lines().nth(2).unwrap_or_default().to_owned()
+        let text = render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH);
+        text.lines().next().unwrap_or_default().to_owned()
     };
     assert!(!line(v1::Failsafe::Off).contains("failsafe"));
     assert!(line(v1::Failsafe::Armed).ends_with(", failsafe armed"));
     assert!(line(v1::Failsafe::Active).contains("failsafe ACTIVE"));
-    assert!(line(v1::Failsafe::Pending).contains("failsafe from the next epoch on"));
+    assert!(line(v1::Failsafe::Pending).contains("failsafe enabled from the next promotion"));
 }
 
 #[test]
 fn early_failover_is_shown_if_enabled() {
     let mut status = status();
-    assert!(
-        !crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH).contains("early")
-    );
+    assert!(!render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH).contains("early"));
     status.clusters[0].sync_policy.as_mut().unwrap().early_takeover = true;
-    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
-    assert!(text.lines().nth(2).unwrap().ends_with(", early takeover"), "{text}");
+    let text = render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH);
+    assert!(text.lines().next().unwrap().ends_with(", early failover on"), "{text}");
 }
 
 #[test]
 fn narrow_terminal_keeps_required_columns() {
     for width in [60, 80, 100] {
         let screen = Screen { width: Some(width), colors: false };
-        let text = crate::inspect::status::render_status(&status(), false, screen);
+        let text = render_status(&status(), MemberLayout::default(), screen);
         let table: Vec<&str> = text.lines().skip(3).take(5).collect();
         assert!(table.iter().all(|l| l.chars().count() <= width), "{width}:\n{text}");
-        for word in ["MEMBER", "primary", "streaming", "1.0 MiB", "silent 12 s, was standby"] {
+        for word in ["MEMBER", "primary", "streaming", "1.0 MiB", "unreachable 12 s, was standby"] {
             assert!(table.iter().any(|l| l.contains(word)), "{word} at {width}:\n{text}");
         }
     }
@@ -168,10 +190,10 @@ fn narrow_terminal_keeps_required_columns() {
 #[test]
 fn very_narrow_terminal_wraps_cells() {
     let screen = Screen { width: Some(40), colors: false };
-    let text = crate::inspect::status::render_status(&status(), false, screen);
-    let table: Vec<&str> = text.lines().skip(3).take(6).collect();
+    let text = render_status(&status(), MemberLayout::default(), screen);
+    let table: Vec<&str> = text.lines().skip(3).take_while(|l| !l.starts_with('!')).collect();
     assert!(table.iter().all(|l| l.chars().count() <= 40), "{text}");
-    for word in ["MEMBER", "STATE", "LAG", "streaming", "silent", "was standby"] {
+    for word in ["MEMBER", "STATE", "LAG", "streaming", "unreachable", "was"] {
         assert!(table.iter().any(|l| l.contains(word)), "{word}:\n{text}");
     }
 }
@@ -180,7 +202,8 @@ fn very_narrow_terminal_wraps_cells() {
 fn topology_shows_replication_tree() {
     let mut status = status();
     status.clusters[0].members[3].upstream = "b".to_owned();
-    let text = crate::inspect::status::render_status(&status, true, UNLIMITED_WIDTH);
+    let text =
+        render_status(&status, MemberLayout { topology: true, wide: false }, UNLIMITED_WIDTH);
     let names: Vec<&str> = text.lines().skip(3).take(5).map(|l| l[..8].trim_end()).collect();
     assert_eq!(names, ["MEMBER", "a", "+ b", "  + d", "c"], "{text}");
 }
@@ -201,12 +224,12 @@ fn status_explains_missing_primary() {
         progress: "waiting for a member".to_owned(),
         ..Default::default()
     });
-    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
+    let text = render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH);
     for part in [
         "NO PRIMARY",
-        "COMMITS WAIT",
-        "epoch 4 of a is closed: lease-lost, its stop is not proven; see `hactl explain`",
-        "operation 9: failover, running: waiting for a member, asked for by me@here",
+        "COMMITS ARE BLOCKED",
+        "timeline 4 ended: a was unreachable; old primary a is not confirmed stopped; run `hactl explain`",
+        "operation 9: failover, running: waiting for a member, requested by me@here",
     ] {
         assert!(text.contains(part), "{part}:\n{text}");
     }
@@ -219,7 +242,7 @@ fn lost_primary_is_not_shown_as_open() {
     cluster.primary.clear();
     cluster.summary =
         "no primary: a held epoch 4, and has not renewed its lease for 20 s".to_owned();
-    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
+    let text = render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH);
     assert!(text.contains("NO PRIMARY") && text.contains("  no primary: a held epoch 4"), "{text}");
 }
 
@@ -231,23 +254,23 @@ fn only_promotable_sealed_member_is_shown_as_ready() {
         cluster.primary.clear();
         cluster.members[1].role = v1::MemberRole::Sealed.into();
         change(&mut cluster.members[1]);
-        crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH)
+        render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH)
     };
-    assert!(render_with(|_| {}).contains("ready for a takeover"));
+    assert!(render_with(|_| {}).contains("ready for failover"));
     let full = render_with(|m| {
         m.wal_space =
             Some(v1::Space { level: v1::SpaceLevel::Critical.into(), ..Default::default() });
     });
-    assert!(full.contains("disk full, cannot take over") && !full.contains("ready for"), "{full}");
+    assert!(full.contains("disk full, not promotable") && !full.contains("ready for"), "{full}");
     assert!(render_with(|m| m.counts = false).contains("data incomplete"));
 }
 
 #[test]
 fn empty_status_and_history_have_placeholders() {
     let status = v1::Status { control_plane: "demo".to_owned(), ..Default::default() };
-    let text = crate::inspect::status::render_status(&status, false, UNLIMITED_WIDTH);
-    assert!(text.contains("no leader known") && text.contains("no cluster yet"), "{text}");
-    assert_eq!(crate::inspect::history::table(&[], UNLIMITED_WIDTH), "nothing has happened yet");
+    let text = render_status(&status, MemberLayout::default(), UNLIMITED_WIDTH);
+    assert!(text.contains("no Raft leader") && text.contains("no clusters yet"), "{text}");
+    assert_eq!(crate::inspect::history::table(&[], UNLIMITED_WIDTH), "no events yet");
 }
 
 #[test]
@@ -264,7 +287,7 @@ fn explanations_and_history_are_readable() {
         leader: "n1".to_owned(),
         ..Default::default()
     };
-    let want = "cluster main: no primary (says n1, the leader)\n\
+    let want = "cluster main: no primary (reported by Raft leader n1)\n\
                 - the lease of a may still run: waiting 800 ms more (rule takeover.expiry)\n";
     assert_eq!(crate::inspect::explain::text(&response), want);
 
@@ -276,7 +299,7 @@ fn explanations_and_history_are_readable() {
         kind: None,
         ..Default::default()
     };
-    let want = "ID  TIME                      EPOCH  EVENT\n\
-                12  1970-01-01 00:00:00.000Z      4  b is open for writes\n";
+    let want = "ID  TIME                      TL  EVENT\n\
+                12  1970-01-01 00:00:00.000Z   4  b is open for writes\n";
     assert_eq!(crate::inspect::history::table(&[event], UNLIMITED_WIDTH), want);
 }

@@ -38,7 +38,7 @@ fn version_and_help() {
     }
     let (code, out, _) = run(&mut hactl(&["--help"]));
     assert_eq!(code, Some(0));
-    for part in ["Exit codes:", "switchover", "failover", "HACTL_ENDPOINTS", "NAME"] {
+    for part in ["Exit codes:", "Operate:", "switchover", "failover", "HACTL_ENDPOINTS", "NAME"] {
         assert!(out.contains(part), "{part} is not in:\n{out}");
     }
 }
@@ -47,12 +47,12 @@ fn version_and_help() {
 fn wrong_usage_is_exit_code_2() {
     let cases: [(&[&str], &str); 7] = [
         (&["nonsense"], "unrecognized subcommand"),
-        (&["status", "--timeout", "1h"], "ms, s or m"),
+        (&["status", "--timeout", "1y"], "ms, s, m, min, h or d"),
         (&["history", "-n", "0"], "1..=400"),
         (&["ps", "--config", "/nonexistent/hanode.toml"], "--run-dir"),
         (&["status", "-e", "http://a:1"], "is not an endpoint"),
-        (&["switchover", "--to", "b"], "give --yes"),
-        (&["failover"], "give --yes"),
+        (&["switchover", "--to", "b"], "add --yes"),
+        (&["failover"], "add --yes"),
     ];
     for (args, part) in cases {
         let (code, _, err) = run(&mut hactl(args));
@@ -79,7 +79,7 @@ fn unreachable_endpoints_are_exit_code_3() {
         assert_eq!((code, out.as_str()), (Some(3), ""), "{args:?}: {err}");
         assert!(err.contains("none of these endpoints answered"), "{args:?}: {err}");
         assert!(err.contains(&a) && err.contains(&b) && err.contains("refused"), "{err}");
-        assert!(err.contains("is hanode running?"), "{err}");
+        assert!(err.contains("check that hanode is running"), "{err}");
     }
 }
 
@@ -144,7 +144,7 @@ async fn exit_codes_reflect_the_outcome() {
     let leader = FakeServer::new(FakeNode::leader()).await;
     let follower = FakeServer::new(FakeNode::follower_of(Some(leader.address))).await;
     let cases = [
-        ("status", 0, "primary a, lease renewed 0.2 s ago"),
+        ("status", 0, "cluster main: primary a, timeline 3, lease renewed 0.2 s ago"),
         ("status -c nope", 1, "rule: cluster.exists"),
         ("status -c NOPE", 2, "a letter first"),
         ("explain", 0, "a is primary in epoch 3"),
@@ -156,7 +156,7 @@ async fn exit_codes_reflect_the_outcome() {
         ("switchover --yes --to A", 2, "rule: request.valid"),
         ("failover --yes", 1, "rule: failover.primary-gone"),
         // The switchover starts, but nothing completes it.
-        ("switchover --yes --to b --timeout 2s", 4, "operation 1 has not ended in time"),
+        ("switchover --yes --to b --timeout 2s", 4, "timed out waiting for operation 1"),
         ("switchover --yes --to b", 1, "rule: operation.one-at-a-time"),
     ];
     for (args, code, part) in cases {
@@ -168,11 +168,56 @@ async fn exit_codes_reflect_the_outcome() {
 }
 
 #[tokio::test]
+async fn patronictl_spellings_work() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let cases = [
+        ("list", 0, "cluster main: primary a"),
+        ("list main --extended", 0, "FENCING"),
+        ("status main -c nope", 0, "cluster main: primary a"),
+        ("status nope", 1, "rule: cluster.exists"),
+        ("topology main", 0, "+ b"),
+        ("history main", 0, "EVENT"),
+        ("events main --since 15m", 0, ""),
+        ("show-config main", 0, "# cluster main, revision"),
+        ("edit-config main -p work_mem=64MB --dry-run", 0, "+ parameters.work_mem = "),
+        ("edit-config main -s postgresql.use_pg_rewind=true --force", 2, "is a Patroni option"),
+        ("restart main b --dry-run", 0, "b would be restarted"),
+        ("restart main --force", 1, "hactl restart main --rolling"),
+        ("restart b --rolling --force", 2, "--rolling restarts all members"),
+        ("reinit main b --dry-run", 0, "b would be re-cloned"),
+        ("switchover main --leader a --candidate b --dry-run", 0, "b would be promoted"),
+        ("switchover main --leader c --candidate b --force", 1, "is a, not c"),
+        ("failover main --leader c --force", 1, "is a, not c"),
+        ("pause main --force", 0, "cluster main is paused"),
+        ("resume main", 0, "cluster main is resumed"),
+        (
+            "switchover main --primary a --candidate b --scheduled now --force --no-wait",
+            0,
+            "started",
+        ),
+    ];
+    for (args, code, part) in cases {
+        let (got, out, err) = run_against(leader.address, args).await;
+        assert_eq!(got, Some(code), "{args}: {out}{err}");
+        assert!(out.contains(part) || err.contains(part), "{args}: {out}{err}");
+    }
+}
+
+#[tokio::test]
+async fn status_starts_with_the_primary_and_ends_with_the_raft_leader() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let (_, out, err) = run_against(leader.address, "status").await;
+    assert!(out.starts_with("cluster main: primary a"), "{out}{err}");
+    assert!(out.lines().last().unwrap().contains(": Raft leader n1,"), "{out}");
+    assert_eq!(out.matches("leader").count(), 1, "{out}");
+}
+
+#[tokio::test]
 async fn committed_state_is_shown_without_a_leader() {
     let lone = FakeServer::new(FakeNode::follower_of(None)).await;
     let (code, out, err) = run_against(lone.address, "status --timeout 5s").await;
     assert_eq!(code, Some(3), "{err}");
-    assert!(out.contains("epoch 3, primary a") && err.contains("there is no leader"), "{out}{err}");
+    assert!(out.contains("primary a, timeline 3") && err.contains("no Raft leader"), "{out}{err}");
     let (code, _, err) = run_against(lone.address, "switchover -c main --yes --timeout 2s").await;
     assert!(code == Some(3) && err.contains("no leader answered in time"), "{err}");
 }
@@ -188,7 +233,7 @@ async fn commands_fail_fast_without_a_majority() {
         // A command that waited for the whole timeout would hang the test.
         let (got, out, err) = run_against(address, &format!("{command} --timeout 60m")).await;
         assert_eq!(got, Some(code), "{command}: {out}{err}");
-        for dead in ["leader n1", "takes n1"] {
+        for dead in ["leader n1", "reports n1"] {
             assert!(!out.contains(dead), "{command}: {out}");
         }
     }))
@@ -230,6 +275,35 @@ async fn json_and_yaml_output_parse() {
     assert_eq!(same["clusters"], status["clusters"]);
     let (code, out, _) = run_against(leader.address, "switchover --yes --to a -o json").await;
     assert_eq!((code, out.as_str()), (Some(1), ""));
+}
+
+const COMMAND_REFERENCE_HEADER: &str = "\
+# Command reference
+
+<!-- Generated from the programs. To update: QUORATE_UPDATE_DOCS=1 cargo test --test it command_reference -->
+
+[hactl](#hactl) manages clusters from any host. [hanode](#hanode) is the daemon that runs on each node.
+";
+
+#[test]
+fn command_reference_is_up_to_date() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut expected = COMMAND_REFERENCE_HEADER.to_owned();
+    for (name, program) in
+        [("hactl", env!("CARGO_BIN_EXE_hactl")), ("hanode", env!("CARGO_BIN_EXE_hanode"))]
+    {
+        let (code, _, err) = run(Command::new(program).env_clear().arg("manual").arg(dir.path()));
+        assert_eq!(code, Some(0), "{err}");
+        expected.push('\n');
+        expected +=
+            &std::fs::read_to_string(dir.path().join(format!("markdown/{name}.md"))).unwrap();
+    }
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/commands.md");
+    if std::env::var_os("QUORATE_UPDATE_DOCS").is_some_and(|value| value == "1") {
+        std::fs::write(page, &expected).unwrap();
+    }
+    let is_current = std::fs::read_to_string(page).unwrap() == expected;
+    assert!(is_current, "{page} is out of date: run this test with QUORATE_UPDATE_DOCS=1");
 }
 
 /// Checks that every `hanode` command line in the manual parses. The equivalent test for `hactl` is

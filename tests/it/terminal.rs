@@ -157,9 +157,14 @@ async fn no_line_is_wider_than_the_terminal() {
     let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     for columns in [40, 60, 80, 120] {
-        for args in
-            ["status", "history", "explain", "aside", "status --topology", "operation list --all"]
-        {
+        for args in [
+            "status",
+            "history",
+            "explain",
+            "old-data",
+            "status --topology",
+            "operation list --all",
+        ] {
             let text = strip_ansi(&run_in_terminal(&endpoint, args, columns, None).await);
             let too_wide = text.lines().find(|l| l.chars().count() > usize::from(columns));
             assert_eq!(too_wide, None, "{args} at {columns}:\n{text}");
@@ -235,7 +240,7 @@ async fn dangerous_commands_ask_for_confirmation() {
         terminal.type_text(typed);
         let (status, text) = terminal.finish().await;
         assert_eq!(status.code(), Some(1), "{what}: {text}");
-        assert!(text.contains("error: not done"), "{what}: {text}");
+        assert!(text.contains("error: canceled"), "{what}: {text}");
     }
     let mut terminal = Terminal::run(hactl(&endpoint, "switchover --to b"), 100);
     terminal.wait_for_text("[y/N]").await;
@@ -247,7 +252,10 @@ async fn dangerous_commands_ask_for_confirmation() {
     // Without a terminal the command is refused at once, with a hint.
     let (code, out, err) = piped(&endpoint, "switchover --to b").await;
     assert_eq!((code, out.as_str()), (Some(2), ""), "{err}");
-    assert!(err.contains("nobody can be asked") && err.contains("hint: give --yes"), "{err}");
+    assert!(
+        err.contains("cannot ask for confirmation") && err.contains("hint: add --yes"),
+        "{err}"
+    );
 
     let mut terminal = Terminal::run(hactl(&endpoint, "switchover --to b --no-wait"), 100);
     terminal.wait_for_text("[y/N]").await;
@@ -273,8 +281,8 @@ async fn ctrl_c_ends_the_wait_and_not_the_operation() {
     terminal.type_text("\x03");
     let (status, text) = terminal.finish().await;
     assert_eq!(status.code(), Some(4), "{text}");
-    assert!(text.contains("operation 1 goes on"), "{text}");
-    assert!(text.contains("hint: see `hactl operation show 1`"), "{text}");
+    assert!(text.contains("operation 1 is still running"), "{text}");
+    assert!(text.contains("hint: run `hactl operation show 1`"), "{text}");
     assert!(leader.fake.cluster().operation.is_some(), "it goes on");
     let long = text.split(['\r', '\n']).map(strip_ansi).find(|l| l.chars().count() > 76);
     assert_eq!(long, None, "{text}");
@@ -314,16 +322,18 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
     let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     let mut terminal = Terminal::run(hactl(&endpoint, "top"), 100);
-    for part in [ENTER_ALT_SCREEN, "leader n1", "MEMBER", "c: the disk is almost full", "q quit"] {
+    for part in
+        [ENTER_ALT_SCREEN, "Raft leader n1", "MEMBER", "c: the disk is almost full", "q quit"]
+    {
         terminal.wait_for_text(part).await;
     }
     // Changes appear on the screen.
     leader.fake.update_cluster(|cluster| cluster.epoch.0 = 77);
-    terminal.wait_for_text("epoch 77").await;
+    terminal.wait_for_text("timeline 77").await;
     // A key press shows and runs its command, with the terminal in normal mode.
     terminal.type_text("e");
     terminal.wait_for_text("$ hactl explain --cluster main").await;
-    terminal.wait_for_text("Enter goes back").await;
+    terminal.wait_for_text("Press Enter to return").await;
     assert!(terminal.text().contains(LEAVE_ALT_SCREEN));
     terminal.type_text("\n");
     // A change does a dry run first and asks for confirmation.
@@ -333,12 +343,12 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
     })
     .await;
     terminal.type_text("s");
-    terminal.wait_for_text("Who is to be primary? a, b, c").await;
+    terminal.wait_for_text("New primary (a, b, c").await;
     terminal.type_text("b\n");
     terminal.wait_for_text("$ hactl switchover --to b --dry-run --cluster main").await;
     terminal.wait_for_text("Make b the primary of cluster main?").await;
     terminal.type_text("n\n");
-    terminal.wait_for_text("not done").await;
+    terminal.wait_for_text("error: canceled").await;
     terminal.type_text("\n");
     poll_until("the picture again", STEP_TIMEOUT, || {
         (alt_screen_count(&terminal) == 3).then_some(())
@@ -358,7 +368,7 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
             // The first frame has no cluster yet, and the command needs one.
             terminal.wait_for_text("MEMBER").await;
             terminal.type_text("e");
-            terminal.wait_for_text("Enter goes back").await;
+            terminal.wait_for_text("Press Enter to return").await;
         }
         let pid = i32::try_from(terminal.child.id()).expect("a process");
         // SAFETY: `kill` takes only integers, and the PID is our child's.

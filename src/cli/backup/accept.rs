@@ -38,7 +38,8 @@ pub(super) async fn accept(
     let member = select_member(backup_context, cluster)?;
     let repository = backup_context.repositories.names().swap_remove(index);
     args.consent.ask(&format!(
-        "Use {repository} as it is now for the backups of cluster {}? If its file system is only not mounted, answer no.",
+        "Accept the current contents of repository {repository} for the backups of cluster {}? \
+         If its file system is merely not mounted, answer no.",
         member.cluster
     ))?;
     repositories::accept_repository(&member, &backup_context.repositories, index)

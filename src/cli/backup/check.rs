@@ -81,17 +81,22 @@ fn render(CheckOutput { cluster, system, report, .. }: &CheckOutput) -> String {
         report.not_stored.iter().map(|reason| format!("the report was not stored: {reason}"));
     let problems = report.loss().into_iter().chain(not_stored);
     let problems: String = problems.map(|line| line + "\n").collect();
-    format!("{cluster} (system {system})\n{repositories}{problems}")
+    format!("{cluster} (system identifier {system})\n{repositories}{problems}")
 }
 
 fn repository_text(report: &RepositoryReport) -> String {
     let mut lines = vec![report.summary().unwrap_or_else(|| {
         let state = match report.damaged + report.missing {
             0 => "is intact".to_owned(),
-            count => format!("has {count} bad objects that no other repository can replace"),
+            count => format!(
+                "has damaged or missing objects that no other repository can replace ({count})"
+            ),
         };
         let (name, read) = (&report.repository, bytes(report.bytes));
-        format!("repository {name} {state}: {} objects, {read} read", report.objects)
+        format!(
+            "repository {name} {state}: {}, {read} read",
+            output::counted(report.objects, "object")
+        )
     })];
     for finding in report.findings.iter().take(FINDINGS_SHOWN) {
         let problem = if finding.problem == CopyProblem::Damaged { "damaged" } else { "missing" };
@@ -103,7 +108,10 @@ fn repository_text(report: &RepositoryReport) -> String {
         lines.push(format!("  {}: {problem}{outcome}", finding.object));
     }
     if report.error.is_none() {
-        lines.push(format!("  alone it restores {}", ranges_text(&report.restorable)));
+        lines.push(format!(
+            "  recovery window from this repository alone: {}",
+            ranges_text(&report.restorable)
+        ));
     }
     lines.into_iter().map(|line| line + "\n").collect()
 }

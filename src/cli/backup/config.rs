@@ -15,7 +15,7 @@ pub(super) struct ConfigArgs {
     #[arg(long)]
     all: bool,
     /// The system identifier, if the repository has several clusters of one name
-    #[arg(long, value_name = "ID")]
+    #[arg(long = "system-id", alias = "system", value_name = "ID")]
     system: Option<String>,
 }
 
@@ -46,12 +46,13 @@ pub(super) async fn run(
         [one] => one.clone(),
         [] => {
             return Err(Failure::refused(
-                "the repository has no such cluster",
+                "cluster not found in the repository",
                 "see `hactl backup list`",
             ));
         }
         _ => {
-            let text = "the repository has several clusters: name one with --cluster or --system";
+            let text = "the repository contains several clusters: select one with --cluster or \
+                 --system-id";
             return Err(Failure::Usage(text.to_owned()));
         }
     };
@@ -63,7 +64,10 @@ pub(super) async fn run(
                 saved_unix_ms: stored.saved_at.0,
                 control_plane: stored.control_plane,
                 revision: stored.revision,
-                configuration: quorate_config::spec_to_document(&stored.spec),
+                configuration: crate::config::document::for_output(
+                    quorate_config::spec_to_document(&stored.spec),
+                    format,
+                ),
             }),
             Err(error @ quorate_backup::Error::Damaged { .. }) => output::note(&error.to_string())?,
             Err(error) => return Err(failed(error)),
@@ -74,7 +78,10 @@ pub(super) async fn run(
     }
     if versions.is_empty() {
         let text = format!("the repository has no configuration of cluster {cluster}");
-        return Err(Failure::refused(text, "the primary's node stores it: upgrade hanode there"));
+        return Err(Failure::refused(
+            text,
+            "upgrade hanode on the primary's node, which stores the configuration",
+        ));
     }
     versions.reverse();
     let mut texts = Vec::new();

@@ -89,11 +89,13 @@ pub(super) async fn backup(
 ) -> Result<(), Failure> {
     let to_stdout = args.tar == Path::new("-");
     if to_stdout && io::stdout().is_terminal() {
-        return Err(Failure::Usage("standard output is a terminal: name a file".to_owned()));
+        return Err(Failure::Usage(
+            "refusing to write a tar file to a terminal: give a file name".to_owned(),
+        ));
     }
     if !to_stdout && args.tar.symlink_metadata().is_ok() {
-        let text = format!("{} exists", args.tar.display());
-        return Err(Failure::refused(text, "name a new file, or - for standard output"));
+        let text = format!("{} already exists", args.tar.display());
+        return Err(Failure::refused(text, "give a new file name, or - for standard output"));
     }
     let (cluster, repository) = args.system.open(backup_context, cluster).await?;
     let backup = choose_backup(
@@ -134,7 +136,7 @@ pub(super) async fn wal(
     let backup = choose_backup(&catalog, args.backup.as_deref())?;
     let from = args.from.unwrap_or(backup.start);
     if let Some(to) = args.to.filter(|to| *to <= from) {
-        return Err(Failure::Usage(format!("--to {to}: give a position after the start, {from}")));
+        return Err(Failure::Usage(format!("--to {to}: must be after the start LSN {from}")));
     }
     let timeline = catalog.target_timeline().ok_or_else(|| failed(UnreachableTarget::NoWal))?;
     if let Some((_, end)) =
@@ -143,8 +145,8 @@ pub(super) async fn wal(
         && args.timeline.is_none()
     {
         return Err(Failure::refused(
-            format!("WAL was archived up to {end}, and its end is missing or damaged"),
-            "name the end with --to; `hactl backup check` says what is lost",
+            format!("WAL was archived up to {end}, but its last part is missing or damaged"),
+            "set the end LSN with --to; `hactl backup check` shows what is lost",
         ));
     }
     let ancestry = usable_ancestry(&repository.repositories, &repository.cipher, timeline)
@@ -155,8 +157,11 @@ pub(super) async fn wal(
         && backup.stop_timeline != timeline
     {
         return Err(Failure::refused(
-            format!("backup {} does not lead to timeline {timeline}", backup.id),
-            format!("add --timeline {}, or name an older backup", backup.stop_timeline),
+            format!("backup {} is not in the history of timeline {timeline}", backup.id),
+            format!(
+                "add --timeline {}, or select an older backup with --backup",
+                backup.stop_timeline
+            ),
         ));
     }
     let segment_bytes =
@@ -185,15 +190,13 @@ pub(super) async fn wal(
     }
     let to = wal.end();
     output::value(format, &ExportedWal { directory, files: count, timeline, from, to }, || {
-        let directory = directory.display();
-        format!(
-            "exported {count} files to {directory}: WAL from {from} to {to}, timeline {timeline}\n"
-        )
+        let (directory, count) = (directory.display(), output::counted(count, "file"));
+        format!("exported {count} to {directory}: WAL from {from} to {to}, timeline {timeline}\n")
     })
 }
 
 fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Failure {
-    move |error| failed(format!("cannot write {}: {error}", path.display()))
+    move |error| failed(format!("could not write {}: {error}", path.display()))
 }
 
 /// A temporary file that is renamed to its final name only when it is complete.

@@ -64,13 +64,18 @@ pub(super) async fn key(
 ) -> Result<(), Failure> {
     let clusters = backup_context.list_clusters(cluster).await?;
     if clusters.is_empty() {
-        return Err(failed("there are no backups yet, and so no key"));
+        return Err(failed("there is no encryption key yet, because there are no backups"));
     }
     for (cluster, system) in clusters {
         let repository = backup_context.open(&cluster, &system).await?;
         let text = repository.keys.export(&repository.repositories).await.map_err(failed)?;
-        output::note(&format!("The key of {cluster} (system {system}):"))?;
+        output::note(&format!(
+            "Encryption key of cluster {cluster} (system identifier {system}):"
+        ))?;
         output::line(text)?;
     }
-    output::note("Print it, and keep it where no node is: whoever has it can read the backups.")
+    output::note(
+        "Store this key in a safe place away from the nodes. Anyone who has it can read the \
+         backups.",
+    )
 }

@@ -89,10 +89,10 @@ pub(super) async fn list(
 
 const COLUMNS: [Column; 6] = [
     Column::new("BACKUP"),
-    Column::new("ENDED"),
+    Column::new("FINISHED"),
     Column::new("SIZE").right(),
     Column::new("NEW").right().optional(1),
-    Column::new("OF").optional(2),
+    Column::new("SOURCE").optional(2),
     Column::new("VERIFIED"),
 ];
 
@@ -174,5 +174,5 @@ fn render_cluster(listing: &ClusterBackups) -> String {
         .chain(listing.check.as_ref().and_then(CheckReport::loss))
         .chain(listing.unreadable.iter().chain(&listing.warnings).cloned());
     let lines: String = lines.map(|line| line + "\n").collect();
-    format!("{} {window} (system {})\n{table}{lines}", listing.cluster, listing.system)
+    format!("{} {window} (system identifier {})\n{table}{lines}", listing.cluster, listing.system)
 }

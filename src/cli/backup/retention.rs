@@ -17,7 +17,7 @@ use crate::render::table::{CellText, Column, Screen, render};
 #[derive(Debug, Args)]
 pub(super) struct SystemIdArg {
     /// The system identifier, if several clusters have had this name
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long = "system-id", alias = "system", value_name = "ID")]
     system: Option<String>,
 }
 
@@ -44,8 +44,8 @@ impl SystemIdArg {
         let (_, repository) = self.open(backup_context, cluster).await?;
         if repository.repositories.health().len() < backup_context.backup.repositories.len() {
             return Err(Failure::refused(
-                "retention needs every repository, and one is left out or does not answer",
-                "run the command again when all of them answer",
+                "retention needs all repositories, but one is excluded or unreachable",
+                "run the command again when all repositories are reachable",
             ));
         }
         Ok(repository)
@@ -69,7 +69,7 @@ pub(super) struct KeepArgs {
 pub(super) struct ExpireArgs {
     /// The backup, as `hactl backup list` names it. Without one, retention is applied once
     backup: Option<String>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -120,7 +120,10 @@ pub(super) async fn expire(
         if args.dry_run {
             return show(&args.system, backup_context, cluster, format).await;
         }
-        args.consent.ask("Remove what the retention settings in this file do not keep?")?;
+        args.consent.ask(
+            "Remove all backups and WAL that the retention options in this configuration file do \
+             not keep?",
+        )?;
         return apply(&repository, backup_context, format).await;
     };
     manual::may_expire(&repository, backup).await.map_err(failed)?;
@@ -128,11 +131,12 @@ pub(super) async fn expire(
         return report(format, backup, "unchanged", "would be removed");
     }
     args.consent.ask(&format!(
-        "Remove backup {backup}? Times that no older backup leads to can no longer be restored."
+        "Remove backup {backup}? Points in time that no older backup covers can no longer be \
+         restored."
     ))?;
     manual::expire(&repository, backup).await.map_err(failed)?;
     check_deleted(&repository)?;
-    report(format, backup, "expired", "is removed; its space is freed within two days")
+    report(format, backup, "expired", "was expired; its disk space is freed within two days")
 }
 
 /// Fails if a repository still holds backup objects that the command tried to delete, so that the
@@ -173,7 +177,7 @@ async fn apply(
         &ExpireOutput { removed_objects: removed, marked_objects: marked },
         || {
             format!(
-                "removed {removed} objects; {marked} more are removed a day after they expired\n"
+                "objects removed: {removed}; to be removed a day after they expired: {marked}\n"
             )
         },
     )
@@ -201,7 +205,8 @@ struct RetentionRow {
     kept_by: Vec<KeepReason>,
 }
 
-const COLUMNS: [Column; 3] = [Column::new("BACKUP"), Column::new("ENDED"), Column::new("KEPT BY")];
+const COLUMNS: [Column; 3] =
+    [Column::new("BACKUP"), Column::new("FINISHED"), Column::new("KEPT BY")];
 
 /// Shows which backups the retention settings in the configuration file keep.
 pub(super) async fn show(

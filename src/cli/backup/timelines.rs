@@ -79,7 +79,7 @@ const COLUMNS: [Column; 6] = [
     Column::new("TIMELINE"),
     Column::new("STATE"),
     Column::new("PARENT"),
-    Column::new("FORK"),
+    Column::new("FORK LSN"),
     Column::new("RESTORABLE FROM"),
     Column::new("TO"),
 ];
@@ -106,7 +106,7 @@ fn table(listing: &ClusterTimelines) -> String {
         }
     }
     format!(
-        "{} (system {})\n{}",
+        "{} (system identifier {})\n{}",
         listing.cluster,
         listing.system,
         render(&COLUMNS, &rows, Screen::stdout())

@@ -30,7 +30,9 @@ pub(super) async fn verify(
         backup_context.node.iter().flat_map(|node| node.members.iter().map(move |of| (node, of)));
     let mut of = of
         .filter(|(_, of)| of.name.as_str() == member.name && of.cluster.as_str() == member.cluster);
-    let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
+    let Some((node, settings)) = of.next() else {
+        return Err(failed("the member is no longer in this node's configuration"));
+    };
     let env = TestRestoreEnv::new(settings, node, &backup_context.backup);
     // The result is recorded in all repositories, whichever are read.
     let repositories = node_config::open_repositories(&backup_context.backup).map_err(failed)?;
@@ -57,7 +59,7 @@ pub(super) async fn verify(
 /// Describes what a test restore verified, if it succeeded.
 fn result_text(record: &TestRestoreRecord, is_pass: bool) -> Option<String> {
     let checked: String = record.checked.iter().map(|what| format!(", {what}")).collect();
-    let mut verified = format!("all its files, the WAL to {}{checked}", record.until.1);
+    let mut verified = format!("all files, WAL up to {}{checked}", record.until.1);
     if !record.verified_repositories.is_empty() {
         verified += &format!("; read from {}", record.verified_repositories.join(" and "));
     }
@@ -67,7 +69,7 @@ fn result_text(record: &TestRestoreRecord, is_pass: bool) -> Option<String> {
             "backup {backup} was restored ({verified}), but its TABLES WERE NOT CHECKED: {}",
             skipped.why
         ),
-        None if is_pass => format!("backup {backup} is good: {verified}"),
+        None if is_pass => format!("backup {backup} passed the test restore: {verified}"),
         None => format!("backup {backup} was restored: {verified}"),
     })
 }
@@ -76,8 +78,9 @@ fn failure(record: &TestRestoreRecord, report: &CheckReport) -> Option<Failure> 
     let backup = &record.backup;
     if let Some(damage) = &record.damage {
         return Some(Failure::refused(
-            format!("backup {backup} cannot be trusted: {damage}"),
-            "a full base backup is taken automatically; `hactl backup now` takes it at once",
+            format!("backup {backup} failed the test restore: {damage}"),
+            "a full base backup will be taken automatically; to take it immediately, run `hactl \
+             backup now`",
         ));
     }
     if let Some(loss) = report.loss().filter(|_| report.has_new_loss()) {
@@ -93,6 +96,6 @@ fn failure(record: &TestRestoreRecord, report: &CheckReport) -> Option<Failure> 
     let skipped = record.skipped.as_ref().filter(|skipped| skipped.failed)?;
     Some(Failure::refused(
         format!("the tables of backup {backup} were not checked: {}", skipped.why),
-        "fix that, and run `hactl backup verify` again",
+        "fix the cause, then run `hactl backup verify` again",
     ))
 }

@@ -1,7 +1,7 @@
 //! Converts the cluster configuration to and from the TOML document that operators read and edit.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::io::{self, IsTerminal as _};
 
 use quorate_api::convert;
 use quorate_domain::spec::settings_catalog::edit_distance;
@@ -10,22 +10,47 @@ use quorate_pb::v1;
 use toml::{Table, Value};
 
 use crate::failure::Failure;
+use crate::render::output::Format;
 
 /// Maximum edit distance at which a misspelled key gets a suggestion.
 const EDIT_DISTANCE_MAX: usize = 2;
 
 /// Converts the cluster configuration in an API response to a TOML table.
 pub(crate) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Failure> {
-    let unusable = || Failure::refused("the answer holds no specification", "upgrade hactl");
+    let unusable = || {
+        Failure::refused("the response contains no valid cluster configuration", "upgrade hactl")
+    };
     let spec = response.spec.clone().ok_or_else(unusable)?;
     // Immutable settings are not part of the document.
     let spec = convert::spec_from(spec, &ClusterSpec::new(Vec::new())).map_err(|_| unusable())?;
     Ok(quorate_config::spec_to_document(&spec))
 }
 
+/// Chooses the option names of a printed document: the standard ones for a person at a terminal,
+/// and the former ones for everything else, because scripts search for them.
+pub(crate) fn for_output(table: Table, format: Format) -> Table {
+    match format == Format::Table && io::stdout().is_terminal() {
+        true => table,
+        false => quorate_config::with_former_spec_keys(table),
+    }
+}
+
 /// Converts the cluster configuration in an API response to TOML text.
-pub(crate) fn text(response: &v1::GetSpecResponse) -> Result<String, Failure> {
-    toml::to_string_pretty(&from_response(response)?).map_err(|e| io::Error::other(e).into())
+pub(crate) fn text(response: &v1::GetSpecResponse, format: Format) -> Result<String, Failure> {
+    let table = for_output(from_response(response)?, format);
+    Ok(label_former_keys(&toml::to_string_pretty(&table).map_err(io::Error::other)?))
+}
+
+/// Adds a comment with the standard name above each option that has its former name.
+fn label_former_keys(text: &str) -> String {
+    let label = |line: &str| {
+        let key = line.split_once(" = ").map_or("", |(key, _)| key);
+        match quorate_config::standard_spec_key(key) {
+            standard if standard == key => format!("{line}\n"),
+            standard => format!("# {standard}, under its former name:\n{line}\n"),
+        }
+    };
+    text.lines().map(label).collect()
 }
 
 /// Parses a cluster configuration from its TOML document. Every problem is reported with its key,
@@ -35,10 +60,10 @@ pub(crate) fn read(
     cluster: &str,
     members: &BTreeSet<String>,
 ) -> Result<v1::ClusterSpec, Failure> {
-    let unusable = |what: &str| Failure::refused(format!("the answer names {what}"), "");
-    let name = cluster.parse().map_err(|_| unusable("no cluster"))?;
+    let unusable = |what: &str| Failure::refused(format!("the response contains {what}"), "");
+    let name = cluster.parse().map_err(|_| unusable("an invalid cluster name"))?;
     let members = members.iter().map(|m| m.parse()).collect::<Result<BTreeSet<_>, _>>();
-    let members = members.map_err(|_| unusable("a member without a valid name"))?;
+    let members = members.map_err(|_| unusable("an invalid member name"))?;
     let spec = quorate_config::parse_spec_document(table, &name, &members).map_err(|problems| {
         let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
         Failure::Usage(messages.join("\n       "))
@@ -49,10 +74,20 @@ pub(crate) fn read(
 /// Qualifies a key with its table. A bare `work_mem`, which users type first, can only mean
 /// `parameters.work_mem`.
 fn qualify_key(key: &str) -> Result<String, Failure> {
-    let key = key.trim();
+    let key = quorate_config::standard_spec_key(key.trim());
+    // Patroni's path to a parameter. Its other options would pass for an extension's parameters.
+    if let Some(option) = key.strip_prefix("postgresql.") {
+        return match option.strip_prefix("parameters.") {
+            Some(name) => Ok(format!("parameters.{name}")),
+            None => Err(Failure::Usage(format!(
+                "{key} is a Patroni option: see docs/migrate.md for its equivalent"
+            ))),
+        };
+    }
     let is_known = |key: &str| quorate_config::spec_keys().any(|known| known == key);
     if let Some(name) = key.strip_prefix("parameters.").filter(|name| is_known(name)) {
-        let message = format!("{name} is no parameter of PostgreSQL: leave out \"parameters.\"");
+        let message =
+            format!("{name} is a Quorate option, not a PostgreSQL parameter: omit \"parameters.\"");
         return Err(Failure::Usage(message));
     }
     if key.is_empty() || is_known(key.split_once('.').map_or(key, |(table, _)| table)) {
@@ -61,7 +96,7 @@ fn qualify_key(key: &str) -> Result<String, Failure> {
     match similar_names(key, quorate_config::spec_keys()) {
         // Treat it as a parameter. PostgreSQL validates those and reports unknown ones.
         near if near.is_empty() => Ok(format!("parameters.{key}")),
-        near => Err(Failure::Usage(format!("{key} is not a known key; did you mean {near}?"))),
+        near => Err(Failure::Usage(format!("unknown option {key}; did you mean {near}?"))),
     }
 }
 
@@ -86,22 +121,24 @@ fn parent_table<'a, 'k>(
                 .entry("parameters")
                 .or_insert_with(|| Value::Table(Table::new()))
                 .as_table_mut();
-            let inner = inner.ok_or_else(|| Failure::Usage("parameters is no table".to_owned()))?;
+            let inner = inner
+                .ok_or_else(|| Failure::Usage("parameters must be a TOML table".to_owned()))?;
             Ok((inner, name))
         }
         Some(("timing", _)) => {
-            Err(Failure::Usage(format!("{key} never changes after the cluster is created")))
+            Err(Failure::Usage(format!("{key} cannot be changed after the cluster is created")))
         }
         Some(_) => Err(Failure::Usage(format!(
-            "{key}: only parameters have parts; write parameters.NAME, or edit the rest with \
-             `hactl config edit`"
+            "{key}: nested options cannot be set this way; use `hactl config edit`, or \
+             parameters.NAME for a PostgreSQL parameter"
         ))),
     }
 }
 
 pub(crate) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
     let Some((key, value)) = assignment.split_once('=') else {
-        let message = format!("{assignment}: write KEY=VALUE, or --unset KEY to remove it");
+        let message =
+            format!("{assignment}: expected KEY=VALUE; to reset an option, use --unset KEY");
         return Err(Failure::Usage(message));
     };
     let key = qualify_key(key)?;
@@ -164,7 +201,7 @@ mod tests {
         let Err(Failure::Usage(message)) = set(&mut t, "parameters.failsafe=true") else {
             panic!()
         };
-        assert!(message.contains("leave out"), "{message}");
+        assert!(message.contains("omit"), "{message}");
         assert!(set(&mut t, "write_quorum").is_err());
         assert!(set(&mut t, "role.app=1").is_err());
     }
@@ -178,6 +215,8 @@ mod tests {
             ("parameters.work_mem", "parameters.work_mem"),
             ("write_quorum", "write_quorum"),
             ("hba", "hba"),
+            ("early_takeover", "early_failover"),
+            ("postgresql.parameters.work_mem", "parameters.work_mem"),
             ("role.app", "role.app"),
         ] {
             assert_eq!(qualify_key(typed).unwrap(), expected);
@@ -185,8 +224,26 @@ mod tests {
     }
 
     #[test]
+    fn patroni_options_are_not_taken_for_parameters() {
+        let Err(Failure::Usage(message)) = qualify_key("postgresql.use_pg_rewind") else {
+            panic!()
+        };
+        assert!(message.contains("is a Patroni option"), "{message}");
+    }
+
+    #[test]
+    fn machine_readable_output_keeps_former_names_and_labels_them() {
+        let table = for_output("early_failover = true".parse().unwrap(), Format::Toml);
+        let want = "# early_failover, under its former name:\nearly_takeover = true\n";
+        assert_eq!(label_former_keys(&toml::to_string_pretty(&table).unwrap()), want);
+    }
+
+    #[test]
     fn misspelled_key_gets_suggestion() {
         let Err(Failure::Usage(message)) = qualify_key("writequorum") else { panic!() };
-        assert!(message.contains("not a known key; did you mean write_quorum?"), "{message}");
+        assert!(
+            message.contains("unknown option writequorum; did you mean write_quorum?"),
+            "{message}"
+        );
     }
 }

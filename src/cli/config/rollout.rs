@@ -57,7 +57,8 @@ pub(crate) async fn wait_until_applied(
                 return match absent.as_slice() {
                     [] => Ok(()),
                     _ => output::note(&format!(
-                        "not running or not reporting, so they take it when they are back: {}",
+                        "these members are stopped or unreachable, and will apply the change \
+                         when they return: {}",
                         absent.join(", ")
                     )),
                 };
@@ -71,13 +72,13 @@ pub(crate) async fn wait_until_applied(
             {
                 progress.clear();
                 return Err(Failure::refused(
-                    format!("PostgreSQL of {member} refuses revision {revision}: {reason}"),
-                    "it goes on with its last good settings; `hactl config show` says which members \
-                     have the revision, `hactl config rollback` takes it back",
+                    format!("PostgreSQL on {member} rejected revision {revision}: {reason}"),
+                    "the member keeps its previous settings. `hactl config show` lists the \
+                     members that lack the revision; `hactl config rollback REVISION` reverts it",
                 ));
             }
             Some(RolloutState::Pending(members)) => {
-                progress.show(&format!("waiting until {} have it", members.join(", ")));
+                progress.show(&format!("waiting for {} to apply the change", members.join(", ")));
                 pending = members;
             }
             Some(RolloutState::Rejected(..)) | None => {}
@@ -126,10 +127,13 @@ async fn report_replacement(
     let next = history.revisions.into_iter().find(|r| r.revision == revision + 1);
     match next {
         Some(next) if !next.why.is_empty() => Err(Failure::refused(
-            format!("revision {revision} was refused and taken back: {}", next.why),
-            format!("revision {} has what was in force before", next.revision),
+            format!("revision {revision} was rejected and rolled back: {}", next.why),
+            format!(
+                "revision {} restores the previous configuration; see `hactl config history`",
+                next.revision
+            ),
         )),
-        _ => output::note("another revision was made meanwhile: see `hactl config history`"),
+        _ => output::note("a newer revision has replaced this one: see `hactl config history`"),
     }
 }
 

@@ -46,8 +46,9 @@ impl HactlSettings {
                 credentials.map(Some).map_err(|e| Failure::Usage(format!("hactl.toml: {e}")))
             }
             (Some(_), None) => Err(Failure::Usage(
-                "hactl.toml: `authority` is missing beside `key`: copy it from what `hactl access \
-                 add` has printed; without it the key could be shown to anybody"
+                "hactl.toml has an API token (`key`) but no CA certificate (`authority`), so the \
+                 token could be sent to an unverified server: copy `authority` from the output \
+                 of `hactl access add`"
                     .to_owned(),
             )),
         }
@@ -62,7 +63,8 @@ impl HactlSettings {
                     if file.key.is_some() && mode & 0o077 != 0 {
                         let path = path.display();
                         let message = format!(
-                            "{path} holds a key, and others may read it: chmod 0600 {path}"
+                            "{path} contains an API token, but other users can access it: run \
+                             chmod 0600 {path}"
                         );
                         return Err(Failure::Usage(message));
                     }
@@ -78,8 +80,8 @@ impl HactlSettings {
     fn parse(path: &Path, text: &str) -> Result<HactlSettings, Failure> {
         toml::from_str(text).map_err(|e| {
             let problem = e.message();
-            let hint =
-                "it may set `endpoints` (a list of host:port), `cluster`, `key` and `authority`";
+            let hint = "valid options are `endpoints` (a list of host:port), `cluster`, `key` and \
+                 `authority`";
             Failure::Usage(format!("{}: {problem}; {hint}", path.display()))
         })
     }
@@ -112,11 +114,11 @@ pub(crate) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]
 }
 
 /// Parses a duration such as `500ms`, `10s`, `2m` or `10` (seconds). It must be nonzero and at most
-/// one hour.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    match datetime::parse_duration_ms(text, &["ms", "", "s", "m"])? {
-        ms @ 1..=3_600_000 => Ok(Duration::from_millis(ms)),
-        _ => Err("1ms to 60m is allowed".to_owned()),
+/// one day.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    match datetime::parse_duration_ms(text, &["ms", "", "s", "m", "min", "h", "d"])? {
+        ms @ 1..=86_400_000 => Ok(Duration::from_millis(ms)),
+        _ => Err("must be between 1ms and 1d".to_owned()),
     }
 }
 
@@ -130,7 +132,8 @@ mod tests {
         assert_eq!(ms("500ms"), Ok(500));
         assert_eq!(ms("10"), Ok(10_000));
         assert_eq!(ms("2m"), Ok(120_000));
-        for bad in ["", "s", "0", "-1", "1.5s", "1h", "99999999999999999999", "61m"] {
+        assert_eq!(ms("2h"), Ok(7_200_000));
+        for bad in ["", "s", "0", "-1", "1.5s", "2d", "99999999999999999999", "25h"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
     }

@@ -26,13 +26,13 @@ const TIME_FORMATS: [&str; 4] = ["%H:%M:%S%.f", "%H:%M", "%I:%M:%S%.f %p", "%I:%
 /// Reasons why a text does not denote exactly one time.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("not a known format")]
+    #[error("unrecognized date or time format")]
     Format,
     #[error("the time has no time zone: add one, such as UTC, +01 or Europe/Berlin")]
     NoZone,
     #[error("the time has two time zones, {0} and {1}: remove one")]
     TwoZones(String, String),
-    #[error("the order of day and month is unclear: write {0} or {1}")]
+    #[error("the order of day and month is ambiguous: write {0} or {1}")]
     DayOrMonth(Date, Date),
     #[error(transparent)]
     Zone(#[from] zone::Error),

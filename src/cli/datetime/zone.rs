@@ -14,7 +14,10 @@ pub(crate) enum Error {
     Unknown(String),
     #[error("the time zone {0} can mean {1}: write the offset instead")]
     Ambiguous(String, String),
-    #[error("the clocks change then in {0}, so the time occurs twice or never: write the offset")]
+    #[error(
+        "this time occurs twice or never in {0} because of a daylight saving change: write the \
+         UTC offset instead"
+    )]
     ClockChange(String),
 }
 

@@ -21,8 +21,8 @@ const PROXY_COLUMNS: [Column; 8] = [
     Column::new("POOL").right(),
     Column::new("AUTO").right(),
     Column::new("WAITING").right(),
-    Column::new("SHARED SERVERS").right().optional(1),
-    Column::new("BOUND").right(),
+    Column::new("POOLED SERVERS").right().optional(1),
+    Column::new("UNMOVABLE").right(),
 ];
 
 const SESSION_COLUMNS: [Column; 7] = [
@@ -32,7 +32,7 @@ const SESSION_COLUMNS: [Column; 7] = [
     Column::new("PROXY"),
     Column::new("PORT").optional(2),
     Column::new("OPEN").right(),
-    Column::new("ENDS WITH A SWITCHOVER, SINCE").prose(),
+    Column::new("TERMINATED BY A SWITCHOVER BECAUSE").prose(),
 ];
 
 pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
@@ -49,7 +49,7 @@ fn render_clients(clients: &v1::Clients, screen: Screen) -> String {
     let mut out = String::new();
     let clusters = || clients.proxies.iter().flat_map(|p| p.clusters.iter().map(move |c| (p, c)));
     if clients.proxies.is_empty() {
-        out.push_str("no proxy tells of clients\n");
+        out.push_str("no proxy is reporting clients\n");
     } else {
         let rows: Vec<_> = clusters().map(|(proxy, cluster)| proxy_row(proxy, cluster)).collect();
         out.push_str(&render(&PROXY_COLUMNS, &rows, screen));
@@ -107,7 +107,7 @@ fn session_row(proxy: &v1::Proxy, session: &v1::ProxySession) -> Vec<CellText> {
 
 fn oldest_transaction_text(oldest: &v1::OpenTransaction) -> String {
     let who = describe_client(&oldest.user, &oldest.application, &oldest.address);
-    format!("the oldest transaction is that of {who}, open for {}", output::age(oldest.open_ms))
+    format!("oldest transaction: {who}, open for {}", output::age(oldest.open_ms))
 }
 
 fn describe_client(user: &str, application: &str, address: &str) -> String {
@@ -125,8 +125,9 @@ pub(crate) fn switchover_impact(clients: &v1::Clients) -> Vec<String> {
     let count: u32 = clusters().map(|cluster| cluster.bound).sum();
     let mut lines = Vec::new();
     if count > 0 {
-        let sessions = if count == 1 { "1 session ends" } else { &format!("{count} sessions end") };
-        lines.push(format!("{sessions} with it, and cannot go on at the next primary:"));
+        let sessions = if count == 1 { "1 session" } else { &format!("{count} sessions") };
+        lines
+            .push(format!("{sessions} cannot be moved to the new primary and will be terminated:"));
         let bound =
             clusters().flat_map(|cluster| &cluster.sessions).filter(|s| !s.bound.is_empty());
         let mut listed = 0;
@@ -182,9 +183,9 @@ mod tests {
         assert!(switchover_impact(&v1::Clients::default()).is_empty());
         let lines = switchover_impact(&clients(1));
         let [ends, who, oldest] = lines.as_slice() else { panic!("{lines:?}") };
-        assert!(ends.starts_with("1 session ends"), "{ends}");
+        assert!(ends.starts_with("1 session cannot be moved"), "{ends}");
         assert_eq!(who, "  user app (shop) at 10.0.0.7: it holds an advisory lock");
-        assert!(oldest.contains("that of user batch, open for 5"), "{oldest}");
+        assert!(oldest.contains("transaction: user batch, open for 5"), "{oldest}");
         let many = switchover_impact(&clients(100));
         assert_eq!(many.len(), LISTED_SESSIONS_MAX + 3);
         assert!(many[LISTED_SESSIONS_MAX + 1].contains("and 95 more"), "{many:?}");

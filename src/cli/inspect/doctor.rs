@@ -13,7 +13,7 @@ use crate::render::output;
 /// Arguments of `hactl doctor`.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// The cluster. Default: all
+    /// Cluster name. Default: all clusters
     #[arg(value_name = "CLUSTER")]
     of: Option<String>,
 }
@@ -69,23 +69,30 @@ pub(crate) fn report(response: &v1::DiagnoseResponse) -> String {
         // Writing to a `String` cannot fail.
         let _ = writeln!(out, "{severity:<8} {}{node}", location.join("  "));
         let _ = writeln!(out, "         {}", finding.what);
-        let _ = writeln!(out, "         to do: {}", finding.todo);
+        let _ = writeln!(out, "         hint: {}", finding.todo);
     }
     let (problems, warnings) =
         (count(response, v1::Severity::Problem), count(response, v1::Severity::Warning));
     let scope = match response.clusters.as_slice() {
         [] => "the control plane".to_owned(),
-        clusters => format!("the control plane and {}", clusters.join(", ")),
+        [cluster] => format!("the control plane and cluster {cluster}"),
+        clusters => format!("the control plane and clusters {}", clusters.join(", ")),
     };
     if !response.unheard.is_empty() {
         let _ = writeln!(out, "{}", response.unheard);
     }
     let _ = match (problems, warnings) {
         (0, 0) if !response.unheard.is_empty() => {
-            writeln!(out, "nothing else is wrong with {scope}")
+            writeln!(out, "no other problems found in {scope}")
         }
-        (0, 0) => writeln!(out, "all is well: {} checks of {scope}", response.checks.len()),
-        _ => writeln!(out, "{problems} problems, {warnings} warnings; {scope} were looked at"),
+        (0, 0) => {
+            writeln!(out, "no problems found: {} checks passed for {scope}", response.checks.len())
+        }
+        _ => {
+            let (problems, warnings) =
+                (output::counted(problems, "problem"), output::counted(warnings, "warning"));
+            writeln!(out, "{problems}, {warnings} in {scope}")
+        }
     };
     out
 }
@@ -102,7 +109,7 @@ mod tests {
             member: "b".to_owned(),
             node: "n2".to_owned(),
             what: "its clock is wrong".to_owned(),
-            todo: "mend it".to_owned(),
+            todo: "fix it".to_owned(),
         }
     }
 
@@ -116,11 +123,13 @@ mod tests {
     fn findings_show_location_problem_and_fix() {
         let text = report(&response_with(vec![finding(v1::Severity::Warning)]));
         let want = "WARNING  member.clock  main  b (node n2)\n         its clock is wrong\n         \
-                    to do: mend it\n0 problems, 1 warnings; the control plane and main were looked \
-                    at\n";
+                    hint: fix it\n0 problems, 1 warning in the control plane and cluster main\n";
         assert_eq!(text, want);
         let well = report(&response_with(vec![]));
-        assert_eq!(well, "all is well: 2 checks of the control plane and main\n");
+        assert_eq!(
+            well,
+            "no problems found: 2 checks passed for the control plane and cluster main\n"
+        );
     }
 
     #[test]

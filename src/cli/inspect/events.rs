@@ -21,29 +21,55 @@ const RETAINED_EVENTS_MAX: u32 = 400;
 /// Arguments of `hactl events`.
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// The cluster. Default: all
+    /// Cluster name. Default: all clusters
     #[arg(value_name = "CLUSTER")]
     of: Option<String>,
-    /// Keep running, and show new events: none is repeated or skipped, even if the leader changes
+    /// Keep running and print new events. None is repeated or skipped, even if the Raft leader
+    /// changes
     #[arg(short, long)]
     follow: bool,
-    /// Only events after this number. Each cluster has its own numbers
-    #[arg(long, value_name = "ID", conflicts_with = "after")]
-    since: Option<u64>,
     /// Only events after this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a
-    /// zone)
-    #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
+    /// zone). A plain number is an event ID; each cluster has its own
+    #[arg(long, value_name = "TIME|ID", value_parser = parse_start, allow_hyphen_values = true, conflicts_with = "after")]
+    since: Option<EventsStart>,
+    /// Former option for --since with a time
+    #[arg(long, hide = true, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     after: Option<UnixMillis>,
     /// Only events of this kind, such as activated or alarm-raised. May be given more than once
     #[arg(long = "kind", value_name = "KIND", value_parser = event_kinds::parse_kind)]
     kinds: Vec<String>,
 }
 
+/// Where a listing of events starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EventsStart {
+    Id(u64),
+    Time(UnixMillis),
+}
+
+fn parse_start(text: &str) -> Result<EventsStart, String> {
+    text.parse().map(EventsStart::Id).or_else(|_| parse_since(text).map(EventsStart::Time))
+}
+
 impl EventsArgs {
+    fn after_id(&self) -> Option<u64> {
+        match self.since {
+            Some(EventsStart::Id(id)) => Some(id),
+            _ => None,
+        }
+    }
+
+    fn after_time(&self) -> Option<UnixMillis> {
+        match self.since {
+            Some(EventsStart::Time(time)) => Some(time),
+            _ => self.after,
+        }
+    }
+
     /// Checks whether an event passes the command-line filters of `hactl events`.
     fn matches_filters(&self, event: &v1::Event) -> bool {
         let kind = event_kinds::kind_of(event);
-        self.after.is_none_or(|after| event.at_unix_ms > after.0)
+        self.after_time().is_none_or(|after| event.at_unix_ms > after.0)
             && (self.kinds.is_empty() || self.kinds.contains(&kind))
     }
 }
@@ -68,16 +94,16 @@ pub(crate) async fn run(mut context: CommandContext, args: &EventsArgs) -> Resul
         Some(name) => vec![name.clone()],
         None => cluster_names(&mut context).await?,
     };
-    if args.since.is_some() && clusters.len() > 1 {
+    if args.after_id().is_some() && clusters.len() > 1 {
         return Err(Failure::Usage(format!(
-            "--since counts the events of one cluster: name one of {}",
+            "event IDs are per cluster: select one of {}",
             clusters.join(", ")
         )));
     }
     let mut lines = Vec::new();
     let mut cursors = Vec::new();
     for cluster in clusters {
-        let mut cursor = EventCursor::after(args.since.unwrap_or_default());
+        let mut cursor = EventCursor::after(args.after_id().unwrap_or_default());
         let history = past_events(&mut context, &cluster, cursor.last()).await?;
         let mut missing = 0;
         for event in history.events {
@@ -87,9 +113,9 @@ pub(crate) async fn run(mut context: CommandContext, args: &EventsArgs) -> Resul
                 lines.push(ClusterEvent { cluster: cluster.clone(), event });
             }
         }
-        if missing > 0 && args.kinds.is_empty() && args.after.is_none() {
+        if missing > 0 && args.kinds.is_empty() && args.after_time().is_none() {
             output::note(&format!(
-                "cluster {cluster}: {missing} older events are not kept any more"
+                "cluster {cluster}: older events no longer retained: {missing}"
             ))?;
         }
         cursors.push((cluster, cursor));
@@ -131,7 +157,10 @@ async fn past_events(
     };
     match request_history(&mut context.client, request(true)).await {
         Err(quorate_client::Error::NoLeader(_)) => {
-            output::note("no leader answers: this is what one node knows, and may be old")?;
+            output::note(
+                "warning: no Raft leader; this history comes from one node and may be out of \
+                 date",
+            )?;
             Ok(request_history(&mut context.client, request(false)).await?)
         }
         response => Ok(response?),
@@ -167,18 +196,21 @@ fn show(format: Format, line: &ClusterEvent) -> Result<(), Failure> {
             none if none.is_empty() => none,
             label => format!("  [{label}]"),
         };
-        format!("{cluster}  {:>6}  {at}  epoch {:>3}{label}  {}", event.id, event.epoch, event.text)
+        format!(
+            "{cluster}  {:>6}  {at}  timeline {:>3}{label}  {}",
+            event.id, event.epoch, event.text
+        )
     })
 }
 
 fn table(lines: &[ClusterEvent], several: bool, screen: Screen) -> String {
     if lines.is_empty() {
-        return "no such event".to_owned();
+        return "no matching events".to_owned();
     }
     let mut columns = vec![
         Column::new("ID").right(),
         Column::new("TIME"),
-        Column::new("EPOCH").right(),
+        Column::new("TL").right(),
         Column::new("OPERATION"),
         Column::new("EVENT").prose(),
     ];
@@ -236,7 +268,15 @@ mod tests {
         let one = table(&[line(4, 7), line(5, 0)], false, screen);
         assert!(one.contains("#7 by ada@ops") && !one.contains("CLUSTER"), "{one}");
         assert!(table(&[line(4, 7)], true, screen).contains("CLUSTER"));
-        assert_eq!(table(&[], true, screen), "no such event");
+        assert_eq!(table(&[], true, screen), "no matching events");
+    }
+
+    #[test]
+    fn since_takes_an_event_id_or_a_time() {
+        assert_eq!(parse_start("12"), Ok(EventsStart::Id(12)));
+        assert_eq!(parse_start("1970-01-02"), Ok(EventsStart::Time(UnixMillis(86_400_000))));
+        assert!(matches!(parse_start("15m"), Ok(EventsStart::Time(_))));
+        assert!(parse_start("soon").is_err());
     }
 
     #[test]

@@ -30,16 +30,16 @@ pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
 /// Formats the output of `hactl explain` as text.
 pub(crate) fn text(response: &v1::ExplainResponse) -> String {
     let mut out = format!(
-        "cluster {}: {} (says {}, the leader)\n",
+        "cluster {}: {} (reported by Raft leader {})\n",
         response.cluster, response.summary, response.leader
     );
     if response.findings.is_empty() {
-        out.push_str("the leader has not looked at it yet\n");
+        out.push_str("the Raft leader has not evaluated this cluster yet\n");
     }
     for finding in &response.findings {
         out.push_str(&format!("- {} (rule {})\n", finding.text, finding.rule));
         if !finding.todo.is_empty() {
-            out.push_str(&format!("  to do: {}\n", finding.todo));
+            out.push_str(&format!("  hint: {}\n", finding.todo));
         }
     }
     out

@@ -8,10 +8,13 @@ use crate::failure::Failure;
 use crate::inspect::leaderless::LeaderResult;
 use crate::render::output::{self, Format, time};
 use crate::render::table::{CellText, Column, Screen, render};
+use crate::target::ClusterArg;
 
 /// Arguments of `hactl history`.
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
     /// Keep running, and show new events
     #[arg(short, long)]
     follow: bool,
@@ -24,7 +27,7 @@ pub(crate) struct HistoryArgs {
 const COLUMNS: [Column; 4] = [
     Column::new("ID").right(),
     Column::new("TIME").shrinkable(),
-    Column::new("EPOCH").right().optional(1),
+    Column::new("TL").right().optional(1),
     Column::new("EVENT").prose(),
 ];
 
@@ -33,7 +36,10 @@ pub(crate) async fn run(mut context: CommandContext, args: &HistoryArgs) -> Resu
     let response = match leader_history(&mut context, &cluster, args.limit).await? {
         LeaderResult::Response(response) => response,
         LeaderResult::Leaderless(_) => {
-            output::note("no leader answers: this is what one node knows, and may be old")?;
+            output::note(
+                "warning: no Raft leader; this history comes from one node and may be out of \
+                 date",
+            )?;
             context.client.history_of_any(&cluster, args.limit).await?
         }
     };
@@ -65,7 +71,7 @@ async fn leader_history(
 /// Formats events as a table.
 pub(crate) fn table(events: &[v1::Event], screen: Screen) -> String {
     if events.is_empty() {
-        return "nothing has happened yet".to_owned();
+        return "no events yet".to_owned();
     }
     let rows: Vec<Vec<CellText>> = events
         .iter()
@@ -80,7 +86,7 @@ pub(crate) fn table(events: &[v1::Event], screen: Screen) -> String {
 fn show(format: Format, event: &v1::Event) -> Result<(), Failure> {
     output::item(format, event, || {
         let (at, epoch) = (time(event.at_unix_ms), event.epoch);
-        format!("{:>6}  {at}  epoch {epoch:>3}  {}", event.id, event.text)
+        format!("{:>6}  {at}  timeline {epoch:>3}  {}", event.id, event.text)
     })
 }
 

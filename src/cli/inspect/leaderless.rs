@@ -175,7 +175,10 @@ impl ControllerStates {
         let term = |status: &v1::Status| status.raft.as_ref().map_or(0, |raft| raft.term);
         let newest = self.statuses.iter().max_by_key(|(_, status)| term(status));
         let Some((address, status)) = newest else {
-            return Err(Failure::refused("no controller answers", "is hanode running?"));
+            return Err(Failure::refused(
+                "no controller is reachable",
+                "check that hanode is running: `systemctl status quorate`",
+            ));
         };
         let mut status = match cluster {
             "" => status.clone(),
@@ -195,9 +198,9 @@ impl ControllerStates {
         let unreachable = self.controllers.iter().filter(|a| a.silent.is_some());
         let names: Vec<&str> = unreachable.map(|a| a.controller.as_str()).collect();
         match names.as_slice() {
-            [] => "all controllers answer, and none of them leads".to_owned(),
-            [one] => format!("controller {one} does not answer"),
-            many => format!("controllers {} do not answer", many.join(", ")),
+            [] => "all controllers are reachable, but none has been elected".to_owned(),
+            [one] => format!("controller {one} is unreachable"),
+            many => format!("controllers {} are unreachable", many.join(", ")),
         }
     }
 
@@ -205,8 +208,9 @@ impl ControllerStates {
     /// leader.
     pub(crate) fn note(&self) -> String {
         format!(
-            "there is no leader: {}. This is what was agreed on, as far as one controller knows; what \
-             the members do now is not known. `hactl explain` says what to do.",
+            "warning: no Raft leader: {}. This is the last committed state that one controller \
+             knows; the current state of the members is unknown. Run `hactl explain` for what to \
+             do.",
             self.unreachable_text()
         )
     }
@@ -217,12 +221,13 @@ impl ControllerStates {
             check: "control-plane.leader".to_owned(),
             severity: v1::Severity::Problem.into(),
             what: format!(
-                "the control plane has no leader, so nothing is failed over: {}",
+                "the control plane has no Raft leader, so no failover is possible: {}",
                 self.unreachable_text()
             ),
-            todo: "start the controllers that do not answer: more than half of them must run and \
-                   reach each other; `hactl explain` says more"
-                .to_owned(),
+            todo:
+                "a majority of the controllers must be running and able to reach each other: run \
+                 `systemctl status quorate` on each; `hactl explain` shows their state"
+                    .to_owned(),
             ..Default::default()
         }
     }
@@ -238,27 +243,31 @@ pub(crate) fn explain(context: &CommandContext, states: &ControllerStates) -> Re
 fn text(control_plane: &str, probes: &[ControllerProbe]) -> String {
     let reachable = probes.iter().filter(|a| a.silent.is_none()).count();
     let majority = probes.len() / 2 + 1;
-    let mut out = format!("control plane {control_plane}: no leader (rule leader.available)\n");
+    let mut out =
+        format!("control plane {control_plane}: no Raft leader (rule leader.available)\n");
     for one in probes {
         let state = match &one.silent {
-            Some(reason) => format!("does not answer: {reason}"),
-            None if one.leader.is_empty() => "answers, and knows no leader".to_owned(),
-            None => format!("answers, and takes {} for the leader", one.leader),
+            Some(reason) => format!("is unreachable: {reason}"),
+            None if one.leader.is_empty() => "is reachable and knows no Raft leader".to_owned(),
+            None => format!("is reachable and reports {} as Raft leader", one.leader),
         };
         out.push_str(&format!("- controller {} ({}) {state}\n", one.controller, one.address));
     }
     if reachable >= majority {
         out.push_str(
-            "- enough of them answer here: an election may be going on, or they do not reach each \
-             other; try again, and look at their logs\n",
+            "- a majority is reachable from here: an election may be in progress, or the \
+             controllers cannot reach each other\n  hint: try again, and check `journalctl -u \
+             quorate` on each controller\n",
         );
         return out;
     }
     out.push_str(&format!(
-        "- {reachable} of {} answer here, and {majority} are needed: nothing is decided\n- a primary \
-         is killed when its lease runs out; standbys go on serving reads of what they have\n- start \
-         the controllers that are missing: the cluster then recovers without your help. Only where a \
-         majority of them is lost for good: `hactl recover --help` and docs/quorum-loss.md\n",
+        "- quorum lost: {reachable} of {} controllers reachable from here, {majority} required; \
+         no failover or change is possible\n- a primary is fenced when its lease expires, unless \
+         failsafe mode keeps it running; standbys continue to serve reads\n  hint: run \
+         `systemctl start quorate` on the unreachable controllers; the cluster then recovers \
+         automatically. If a majority is permanently lost, see `hactl recover --help` and \
+         docs/quorum-loss.md\n",
         probes.len()
     ));
     out
@@ -281,18 +290,21 @@ mod tests {
     fn lost_majority_is_distinguished_from_election() {
         let lost = vec![one("n1", None), one("n2", Some("refused")), one("n3", Some("refused"))];
         let explanation = text("cp", &lost);
-        assert!(explanation.contains("1 of 3 answer here, and 2 are needed"), "{explanation}");
         assert!(
-            explanation.contains("controller n2 (n2:1) does not answer: refused"),
+            explanation.contains("1 of 3 controllers reachable from here, 2 required"),
+            "{explanation}"
+        );
+        assert!(
+            explanation.contains("controller n2 (n2:1) is unreachable: refused"),
             "{explanation}"
         );
         let states = ControllerStates { controllers: lost, ..ControllerStates::default() };
         assert!(!states.may_elect());
-        assert!(states.note().contains("controllers n2, n3 do not answer"), "{}", states.note());
+        assert!(states.note().contains("controllers n2, n3 are unreachable"), "{}", states.note());
 
         let electing = vec![one("n1", None), one("n2", None), one("n3", Some("refused"))];
         let explanation = text("cp", &electing);
-        assert!(explanation.contains("an election may be going on"), "{explanation}");
+        assert!(explanation.contains("an election may be in progress"), "{explanation}");
         assert!(
             ControllerStates { controllers: electing, ..ControllerStates::default() }.may_elect()
         );

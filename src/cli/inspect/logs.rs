@@ -37,7 +37,7 @@ pub(crate) struct LogsArgs {
     /// zone)
     #[arg(long, value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     since: Option<UnixMillis>,
-    /// Show at most this many of the last lines. Default: 100, with --since 20000 of each node
+    /// Maximum number of lines. Default: 100, or 20000 per node with --since
     #[arg(
         short = 'n',
         long,
@@ -101,7 +101,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &LogsArgs) -> Result<
     while !awaited.is_empty() {
         let Ok(message) = timeout_at(deadline, receiver.recv()).await else {
             for node in &awaited {
-                output::note(&format!("{node}: its logs did not come in time"))?;
+                output::note(&format!("{node}: timed out waiting for logs"))?;
             }
             break;
         };
@@ -214,14 +214,14 @@ fn targets(
             let members: Vec<String> = members.collect();
             let nodes: Vec<String> = nodes.into_iter().collect();
             Err(Failure::refused(
-                format!("there is no member and no node {name}"),
-                format!("members are {}; nodes are {}", members.join(", "), nodes.join(", ")),
+                format!("no member or node is named {name}"),
+                format!("members: {}; nodes: {}", members.join(", "), nodes.join(", ")),
             ))
         }
         several => {
             let names = several.iter().map(|(cluster, m)| format!("{cluster}/{}", m.name));
             Err(Failure::Usage(format!(
-                "several clusters have a member {member}: name one of {}",
+                "several clusters have a member named {member}: use one of {}",
                 names.collect::<Vec<_>>().join(", ")
             )))
         }

@@ -24,7 +24,7 @@ const GUARD_DIR_EXTENSION: &str = "guard";
 /// Arguments of `hactl ps`.
 #[derive(Debug, Args)]
 pub(crate) struct PsArgs {
-    /// hanode's configuration file on this node
+    /// This node's hanode.toml
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH, conflicts_with = "run_dirs")]
     config: PathBuf,
     /// Use a run directory instead, of the node (`node.run_dir`) or of one member. May be repeated
@@ -66,7 +66,7 @@ struct ProcStat {
 
 const COLUMNS: [Column; 5] = [
     Column::new("PID").right(),
-    Column::new("INNER PID").right(),
+    Column::new("NAMESPACE PID").right(),
     Column::new("PARENT").right().optional(1),
     Column::new("STATE"),
     Column::new("COMMAND").prose(),
@@ -85,7 +85,7 @@ pub(crate) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
         let processes = process_tree(dir)?;
         table.push_str(&format!("{}\n", dir.display()));
         if processes.is_empty() {
-            table.push_str("no process: neither guard nor PostgreSQL runs\n");
+            table.push_str("no processes: neither the guard nor PostgreSQL is running\n");
         } else {
             let rows: Vec<Vec<CellText>> = processes.iter().map(row).collect();
             table.push_str(&render(&COLUMNS, &rows, Screen::stdout()));
@@ -99,12 +99,13 @@ pub(crate) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
 fn configured_guard_dirs(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     let config = Config::load(file).map_err(|error| {
         Failure::Usage(format!(
-            "{error}; name hanode's configuration with --config, or its run directory with --run-dir"
+            "{error}; give hanode's configuration file with --config, or its run directory with \
+             --run-dir"
         ))
     })?;
     if config.members.is_empty() {
-        let message = format!("{}: this node has no member", file.display());
-        return Err(Failure::refused(message, "run this on the node of a member"));
+        let message = format!("{}: this node has no members", file.display());
+        return Err(Failure::refused(message, "run this command on the node of a member"));
     }
     Ok(config.members.iter().map(|member| config.guard_dir(member)).collect())
 }
@@ -124,9 +125,10 @@ fn find_guard_dirs(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let listed = fs::read_dir(dir).and_then(|entries| {
         entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()
     });
-    let hint = "give `node.run_dir` of hanode's configuration, or that configuration with --config";
+    let hint =
+        "give the directory that `node.run_dir` names in hanode.toml, or that file with --config";
     let mut found = listed
-        .map_err(|e| Failure::refused(format!("{} cannot be read: {e}", dir.display()), hint))?;
+        .map_err(|e| Failure::refused(format!("could not read {}: {e}", dir.display()), hint))?;
     found.retain(|path| is_guard(path));
     found.sort();
     match found.is_empty() {
@@ -154,15 +156,17 @@ fn row(p: &ProcessInfo) -> Vec<CellText> {
 fn process_tree(run_dir: &Path) -> Result<Vec<ProcessInfo>, Failure> {
     let path = run_dir.join("guard.json");
     let failed = |e: &dyn std::fmt::Display, hint| {
-        Failure::refused(format!("{} cannot be read: {e}", path.display()), hint)
+        Failure::refused(format!("could not read {}: {e}", path.display()), hint)
     };
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(failed(&e, "run this as the user of hanode, on its node")),
+        Err(e) => {
+            return Err(failed(&e, "run this command on the node, as the user that runs hanode"));
+        }
     };
     let record: GuardRecord = serde_json::from_slice(&bytes)
-        .map_err(|e| failed(&e, "it is not written by this version of hanode"))?;
+        .map_err(|e| failed(&e, "check that hactl and hanode are the same version"))?;
 
     let stats = read_all_stats()?;
     // A PID may have been reused, so compare the start time too.

@@ -51,14 +51,20 @@ pub(crate) async fn run(context: CommandContext, args: &ReportArgs) -> Result<()
     let name = format!("quorate-report-{}", file_timestamp(now_ms));
     let file = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     if file.exists() {
-        return Err(Failure::Usage(format!("{} exists: name another file", file.display())));
+        return Err(Failure::Usage(format!(
+            "{} already exists: give another file name",
+            file.display()
+        )));
     }
     let since_ms = args.since.map_or(now_ms.saturating_sub(DEFAULT_LOG_PERIOD_MS), |since| since.0);
     let format = context.format;
     let mut archive = Tarball::new(name, now_ms / 1000);
     let missing = collect::collect_report(context, since_ms, args.statements, &mut archive).await?;
     archive.write(&file).map_err(|error| {
-        Failure::refused(format!("{}: {error}", file.display()), "name a file that can be written")
+        Failure::refused(
+            format!("{}: {error}", file.display()),
+            "give a file name in a writable directory",
+        )
     })?;
     let size = std::fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let file = file.display().to_string();
@@ -68,7 +74,7 @@ pub(crate) async fn run(context: CommandContext, args: &ReportArgs) -> Result<()
         for missing in &missing {
             out.push_str(&format!("- missing: {missing}\n"));
         }
-        out.push_str("Look through it before you give it away: begin with README.txt.");
+        out.push_str("Review the archive before you share it, starting with README.txt.");
         out
     })
 }

@@ -8,28 +8,49 @@ use crate::CommandContext;
 use crate::failure::{Failure, UNREACHABLE};
 use crate::inspect::topology::{replication_tree, tree_label};
 use crate::operate::operation::format_operation;
+use crate::render::failover_text::close_reason_text;
 use crate::render::output::{self, Format, age, bytes, time};
 use crate::render::table::{CellText, Column, Screen, Tone, render};
+use crate::target::ClusterArg;
 
 /// Arguments of `hactl status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
     /// Keep running and show every change
     #[arg(short, long)]
     watch: bool,
+    #[command(flatten)]
+    layout: MemberLayout,
+}
+
+impl StatusArgs {
+    pub(crate) fn with_topology(mut self) -> Self {
+        self.layout.topology = true;
+        self
+    }
+}
+
+/// How the member table is laid out.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct MemberLayout {
     /// Show the members as a replication tree
     #[arg(long)]
-    topology: bool,
+    pub(crate) topology: bool,
+    /// Always show the columns NODE, FENCING and TAGS, even if their values are all defaults
+    #[arg(long, visible_alias = "extended")]
+    pub(crate) wide: bool,
 }
 
 pub(crate) async fn run(mut context: CommandContext, args: &StatusArgs) -> Result<(), Failure> {
     let cluster = context.cluster.clone().unwrap_or_default();
     if args.watch {
-        return watch(context, &cluster, args.topology).await;
+        return watch(context, &cluster, args.layout).await;
     }
     let (status, stale) = context.status(&cluster).await?;
     output::value(context.format, &status, || {
-        render_status(&status, args.topology, Screen::stdout())
+        render_status(&status, args.layout, Screen::stdout())
     })?;
     if stale {
         output::note(&context.controller_states.map(|o| o.note()).unwrap_or_default())?;
@@ -39,7 +60,11 @@ pub(crate) async fn run(mut context: CommandContext, args: &StatusArgs) -> Resul
 }
 
 /// Prints each status that the leader sends. Without a leader, prints a notice and retries.
-async fn watch(mut context: CommandContext, cluster: &str, topology: bool) -> Result<(), Failure> {
+async fn watch(
+    mut context: CommandContext,
+    cluster: &str,
+    layout: MemberLayout,
+) -> Result<(), Failure> {
     let request = v1::WatchStatusRequest {
         cluster: cluster.to_owned(),
         from_leader: true,
@@ -60,7 +85,7 @@ async fn watch(mut context: CommandContext, cluster: &str, topology: bool) -> Re
             Ok(stream) => stream,
             Err(quorate_client::Error::NoLeader(_)) => {
                 if !notified {
-                    output::note("no leader answers, trying again")?;
+                    output::note("no Raft leader is reachable; retrying")?;
                     notified = true;
                 }
                 continue;
@@ -79,7 +104,7 @@ async fn watch(mut context: CommandContext, cluster: &str, topology: bool) -> Re
                 output::line("\x1b[H\x1b[2J\x1b[3J")?;
             }
             output::item(context.format, &status, || {
-                render_status(&status, topology, Screen::stdout())
+                render_status(&status, layout, Screen::stdout())
             })?;
         }
         // The node that is tried first may have just stepped down.
@@ -87,46 +112,57 @@ async fn watch(mut context: CommandContext, cluster: &str, topology: bool) -> Re
     }
 }
 
-/// Renders a status as text. With `topology`, members are shown as a replication tree.
-pub(crate) fn render_status(status: &v1::Status, topology: bool, screen: Screen) -> String {
-    let mut out = headline(status);
+/// Renders a status as text. The control plane comes last, so that its Raft leader is not mistaken
+/// for a primary.
+pub(crate) fn render_status(status: &v1::Status, layout: MemberLayout, screen: Screen) -> String {
+    let mut out = String::new();
     for cluster in &status.clusters {
-        out.push('\n');
         out.push_str(&cluster_lines(cluster, status.from_leader));
         if !cluster.members.is_empty() {
-            out.push_str(&members_table(cluster, topology, screen));
+            out.push('\n');
+            out.push_str(&members_table(cluster, layout, screen));
         }
         for member in &cluster.members {
             for alarm in &member.alarms {
-                out.push_str(&format!("! {}: {}: {}\n", member.name, alarm.code, alarm.text));
+                let text = without_member_prefix(&alarm.text, &member.name);
+                out.push_str(&format!("! {}: {}: {text}\n", member.name, alarm.code));
             }
             // The last report of an unreachable member may be long outdated.
             let ago = match (member.reachability(), member.report_age_ms) {
-                (Reachability::Silent, Some(ms)) => format!(" said {} ago", age(ms)),
+                (Reachability::Silent, Some(ms)) => format!(" (reported {} ago)", age(ms)),
                 _ => String::new(),
             };
             for problem in &member.problems {
+                let problem = without_member_prefix(problem, &member.name);
                 out.push_str(&format!("! {}{ago}: {problem}\n", member.name));
             }
         }
+        out.push('\n');
     }
     if status.clusters.is_empty() {
-        out.push_str("\nno cluster yet: it appears once a node with an agent has registered\n");
+        out.push_str(
+            "no clusters yet: one appears when a node with a [[member]] section registers\n\n",
+        );
     }
-    out
+    out + &control_plane_line(status)
 }
 
-pub(crate) fn headline(status: &v1::Status) -> String {
+/// Removes a leading `MEMBER: ` from a text that is shown after the member's name.
+pub(crate) fn without_member_prefix<'a>(text: &'a str, member: &str) -> &'a str {
+    text.strip_prefix(member).and_then(|rest| rest.strip_prefix(": ")).unwrap_or(text)
+}
+
+pub(crate) fn control_plane_line(status: &v1::Status) -> String {
     let raft = status.raft.clone().unwrap_or_default();
     let leader = match raft.leader.as_str() {
-        "" => "no leader known".to_owned(),
-        name => format!("leader {name}"),
+        "" => "no Raft leader".to_owned(),
+        name => format!("Raft leader {name}"),
     };
     let controllers: Vec<String> = raft
         .controllers
         .iter()
         .map(|c| match c.last_contact_ms {
-            Some(ms) if ms >= 2000 => format!("{} (silent {})", c.name, age(ms)),
+            Some(ms) if ms >= 2000 => format!("{} (unreachable for {})", c.name, age(ms)),
             _ => c.name.clone(),
         })
         .collect();
@@ -138,7 +174,7 @@ pub(crate) fn headline(status: &v1::Status) -> String {
         "control plane {}: {leader}, term {}{generation}, controllers {}\n",
         status.control_plane,
         raft.term,
-        controllers.join(" ")
+        controllers.join(", ")
     )
 }
 
@@ -156,7 +192,7 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         "" => "NO PRIMARY".to_owned(),
         name => format!("primary {name}"),
     };
-    let mut facts = vec![format!("epoch {}", cluster.epoch), primary];
+    let mut facts = vec![primary, format!("timeline {}", cluster.epoch)];
     if cluster.phase != i32::from(v1::ClusterPhase::Running) {
         facts.push(text::of::<v1::ClusterPhase>(cluster.phase));
     }
@@ -167,28 +203,30 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         }
         _ => {}
     }
-    facts.push(sync_text(cluster));
     facts.extend(failsafe_text(cluster));
     if cluster.sync_policy.as_ref().is_some_and(|p| p.early_takeover) {
-        facts.push("early takeover".to_owned());
+        facts.push("early failover on".to_owned());
     }
     let mut out = format!("cluster {}: {}\n", cluster.name, facts.join(", "));
     if let Some(t) = &cluster.tenure {
         out.push_str(&tenure_line(t, cluster));
     }
+    out.push_str(&format!("  replication: {}\n", sync_text(cluster)));
     if let Some(paused) = &cluster.paused {
         let until = match paused.until_unix_ms {
             0 => String::new(),
             at => format!(", until {}", time(at)),
         };
         let (by, at) = (&paused.by, time(paused.at_unix_ms));
-        out.push_str(&format!("  PAUSED by {by} since {at}{until}: no failover happens\n"));
+        out.push_str(&format!(
+            "  PAUSED by {by} since {at}{until}: automatic failover is disabled\n"
+        ));
     }
     if let Some(backups) = &cluster.backups {
         out.push_str(&format!("  {}\n", backups.summary));
     }
     for o in cluster.operation.iter().chain(&cluster.jobs).chain(&cluster.scheduled) {
-        out.push_str(&format!("  {}, asked for by {}\n", format_operation(o), o.requested_by));
+        out.push_str(&format!("  {}, requested by {}\n", format_operation(o), o.requested_by));
     }
     out
 }
@@ -199,9 +237,9 @@ fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
     match v1::Failsafe::try_from(cluster.failsafe).ok()? {
         v1::Failsafe::Armed => Some("failsafe armed".to_owned()),
         v1::Failsafe::Active => {
-            Some("failsafe ACTIVE: no controller acknowledges its lease".to_owned())
+            Some("failsafe ACTIVE: no controller is renewing the primary's lease".to_owned())
         }
-        v1::Failsafe::Pending => Some("failsafe from the next epoch on".to_owned()),
+        v1::Failsafe::Pending => Some("failsafe enabled from the next promotion".to_owned()),
         v1::Failsafe::Off | v1::Failsafe::Unspecified => None,
     }
 }
@@ -209,21 +247,27 @@ fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
 fn tenure_line(t: &v1::Tenure, cluster: &v1::Cluster) -> String {
     match &t.closed {
         Some(closed) => {
-            let reason = text::of::<v1::CloseReason>(closed.reason);
-            let proof = if t.stopped { "its stop is proven" } else { "its stop is not proven" };
+            let reason = close_reason_text(closed.reason(), &t.member);
+            let proof = if t.stopped { "confirmed stopped" } else { "not confirmed stopped" };
             format!(
-                "  epoch {} of {} is closed: {reason}, {proof}; see `hactl explain`\n",
+                "  timeline {} ended: {reason}; old primary {} is {proof}; run `hactl explain`\n",
                 t.epoch, t.member
             )
         }
         // The replicated state says that this member accepts writes, but it no longer does.
         None if cluster.primary.is_empty() && t.stage() == v1::TenureStage::Active => {
-            format!("  {}; see `hactl explain`\n", cluster.summary)
+            format!("  {}; run `hactl explain`\n", cluster.summary)
         }
         None if t.stage() == v1::TenureStage::Active => String::new(),
         None => {
-            let stage = text::of::<v1::TenureStage>(t.stage);
-            format!("  epoch {} of {}: {stage}, not open for writes yet\n", t.epoch, t.member)
+            let stage = match t.stage() {
+                v1::TenureStage::Promoted => "waiting for a synchronous standby",
+                _ => "being promoted",
+            };
+            format!(
+                "  timeline {}: {} is {stage} and does not accept writes yet\n",
+                t.epoch, t.member
+            )
         }
     }
 }
@@ -233,26 +277,26 @@ fn sync_text(cluster: &v1::Cluster) -> String {
         0 => "asynchronous".to_owned(),
         w => {
             let method = if c.first { "FIRST" } else { "ANY" };
-            format!("{method} {w} ({})", c.members.join(", "))
+            format!("synchronous {method} {w} ({})", c.members.join(", "))
         }
     };
     match cluster.syncs.as_slice() {
-        [] => "no synchronous configuration yet".to_owned(),
+        [] => "not configured yet".to_owned(),
         [.., last] => {
             let all: Vec<String> = cluster.syncs.iter().map(describe).collect();
-            let mut out = format!("sync {}", all.join(" -> "));
+            let mut out = all.join(" -> ");
             // During a change, the primary may still use an older synchronous configuration.
             let reported = cluster.syncs.iter().rev().find_map(|c| Some((c.w, c.streaming?)));
             if let Some((w, streaming)) = reported.filter(|(w, _)| *w > 0) {
                 out.push_str(&format!(", {streaming} streaming"));
                 if streaming < w {
-                    out.push_str(": COMMITS WAIT");
+                    out.push_str(" (COMMITS ARE BLOCKED)");
                 }
             }
             let policy = cluster.sync_policy.as_ref();
             let wanted = policy.filter(|p| p.mode() != v1::SyncMode::Async);
             if let Some(wanted) = wanted.map(|p| p.write_quorum).filter(|w| *w > last.w) {
-                out.push_str(&format!(", {wanted} wanted"));
+                out.push_str(&format!(", write_quorum is {wanted}"));
             }
             out
         }
@@ -266,25 +310,44 @@ const COLUMNS: [Column; 13] = [
     Column::new("LAG").right(),
     Column::new("REPLAY LAG").right().optional(3),
     Column::new("SYNC").optional(1),
-    Column::new("EPOCH").right().optional(5),
+    Column::new("TL").right().optional(5),
     Column::new("LSN").right().optional(6),
     Column::new("NODE").optional(2),
     Column::new("ADDRESS").optional(4),
     Column::new("FENCING").optional(7),
-    Column::new("FREE").right().optional(3),
+    Column::new("DISK FREE").right().optional(3),
     Column::new("TAGS").optional(2),
 ];
 
-pub(crate) fn members_table(cluster: &v1::Cluster, topology: bool, screen: Screen) -> String {
-    let order = match topology {
+pub(crate) fn members_table(cluster: &v1::Cluster, layout: MemberLayout, screen: Screen) -> String {
+    let order = match layout.topology {
         true => replication_tree(cluster),
         false => cluster.members.iter().map(|m| (0, m)).collect(),
     };
-    let rows: Vec<Vec<CellText>> = order
-        .into_iter()
-        .map(|(depth, m)| member_row(cluster, m, tree_label(depth, &m.name)))
-        .collect();
-    render(&COLUMNS, &rows, screen)
+    let is_shown = |column: &Column| layout.wide || is_informative(column, &cluster.members);
+    let row = |(depth, m): (usize, &v1::Member)| -> Vec<CellText> {
+        let cells = member_row(cluster, m, tree_label(depth, &m.name));
+        cells
+            .into_iter()
+            .zip(&COLUMNS)
+            .filter(|(_, column)| is_shown(column))
+            .map(|(cell, _)| cell)
+            .collect()
+    };
+    let rows: Vec<Vec<CellText>> = order.into_iter().map(row).collect();
+    let columns: Vec<Column> = COLUMNS.into_iter().filter(|column| is_shown(column)).collect();
+    render(&columns, &rows, screen)
+}
+
+/// Checks whether a column has anything but default values. Leaving out the others lets the usual
+/// table fit into 100 columns.
+fn is_informative(column: &Column, members: &[v1::Member]) -> bool {
+    members.iter().any(|member| match column.title() {
+        "NODE" => member.node != member.name,
+        "FENCING" => member.fencing() == v1::Fencing::BestEffort,
+        "TAGS" => tags_text(member) != "-",
+        _ => true,
+    })
 }
 
 fn member_row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<CellText> {
@@ -293,7 +356,7 @@ fn member_row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<C
     let sync = match (member.synchronous, member.counts) {
         _ if member.nofailover => "no (nofailover)",
         _ if cluster.primary == member.name => "-",
-        (true, false) if member.reachability() == Reachability::Reporting => "yes, unproven",
+        (true, false) if member.reachability() == Reachability::Reporting => "yes, catching up",
         (true, _) => "yes",
         (false, _) => "no",
     };
@@ -337,7 +400,7 @@ fn tags_text(member: &v1::Member) -> String {
     ];
     out.extend(flags.iter().filter(|(set, _)| *set).map(|(_, name)| (*name).to_owned()));
     if !tags.replicatefrom.is_empty() {
-        let now = if member.upstream == tags.replicatefrom { "" } else { " (not now)" };
+        let now = if member.upstream == tags.replicatefrom { "" } else { " (inactive)" };
         out.push(format!("replicatefrom {}{now}", tags.replicatefrom));
     }
     if tags.delay_ms > 0 {
@@ -372,11 +435,14 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     match member.reachability() {
         Reachability::Silent => {
             let last_role = text::of::<MemberRole>(member.last_role);
-            return CellText::toned(format!("silent {}, was {last_role}", report_age()), Tone::Bad);
+            return CellText::toned(
+                format!("unreachable {}, was {last_role}", report_age()),
+                Tone::Bad,
+            );
         }
-        Reachability::NeverHeard => return CellText::toned("never heard", Tone::Bad),
+        Reachability::NeverHeard => return CellText::toned("never reported", Tone::Bad),
         Reachability::Awaited => {
-            return CellText::toned("not heard yet, new leader", Tone::Changing);
+            return CellText::toned("waiting for first report", Tone::Changing);
         }
         Reachability::Reporting => {}
         _ => return "-".into(),
@@ -384,19 +450,19 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     if let Some(copy) = &member.clone {
         let progress = match copy.total_bytes {
             0 => bytes(copy.done_bytes),
-            total => format!("{} %", u128::from(copy.done_bytes) * 100 / u128::from(total)),
+            total => format!("{}%", u128::from(copy.done_bytes) * 100 / u128::from(total)),
         };
         return CellText::toned(format!("{progress} from {}", copy.source), Tone::Changing);
     }
     if let Some(following) = member.following {
         return match (following.serves_reads, following.streaming) {
-            (false, _) => CellText::toned("following, no reads", Tone::Changing),
+            (false, _) => CellText::toned("recovering, no reads", Tone::Changing),
             (true, true) => CellText::toned("streaming", Tone::Good),
-            (true, false) => CellText::toned("following", Tone::Good),
+            (true, false) => CellText::toned("in recovery", Tone::Good),
         };
     }
     match member.role() {
-        MemberRole::Primary => CellText::toned("open", Tone::Good),
+        MemberRole::Primary => CellText::toned("running", Tone::Good),
         MemberRole::Standby if member.streaming => CellText::toned("streaming", Tone::Good),
         MemberRole::Standby if cluster.primary.is_empty() => "waiting for a primary".into(),
         MemberRole::Standby => CellText::toned("not streaming", Tone::Bad),
@@ -412,14 +478,14 @@ fn sealed_state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     let full = spaces.into_iter().flatten().any(|s| s.level() == v1::SpaceLevel::Critical);
     let delayed = member.tags.as_ref().is_some_and(|tags| tags.delay_ms > 0);
     if full {
-        CellText::toned("disk full, cannot take over", Tone::Bad)
+        CellText::toned("disk full, not promotable", Tone::Bad)
     } else if !member.counts {
-        CellText::toned("data incomplete, cannot take over", Tone::Bad)
+        CellText::toned("data incomplete, not promotable", Tone::Bad)
     } else if !cluster.primary.is_empty() {
-        "waiting to follow".into()
+        "waiting to stream".into()
     } else if member.nofailover || delayed {
         "waiting for a primary".into()
     } else {
-        "ready for a takeover".into()
+        "ready for failover".into()
     }
 }

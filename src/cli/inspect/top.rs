@@ -30,11 +30,11 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(context: CommandContext) -> Result<(), Failure> {
     if !context.format.is_human_readable() {
         return Err(Failure::Usage(
-            "top is for people: `hactl status --watch` has JSON".to_owned(),
+            "`hactl top` has no JSON or YAML output: use `hactl status --watch -o json`".to_owned(),
         ));
     }
     if !output::stdout_is_interactive() || !std::io::stdin().is_terminal() {
-        let message = "top needs a terminal: `hactl status --watch` does not";
+        let message = "`hactl top` needs a terminal: use `hactl status --watch`";
         return Err(Failure::Usage(message.to_owned()));
     }
     // If no node responds at all, fail like any other command.
@@ -61,7 +61,7 @@ pub(crate) async fn run(context: CommandContext) -> Result<(), Failure> {
         let key = tokio::select! {
             changed = updates.changed() => {
                 // The watch task is expected to run forever.
-                changed.map_err(|_| Failure::refused("the watch has ended", "start it again"))?;
+                changed.map_err(|_| Failure::refused("the status stream stopped unexpectedly", "run `hactl top` again"))?;
                 continue;
             }
             _ = resized.recv() => {

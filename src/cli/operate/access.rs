@@ -27,14 +27,15 @@ enum AccessCommand {
         /// Name of the token
         name: String,
     },
-    /// Accept only callers with an API token, and local callers on a node
+    /// Require an API token from every caller, except hactl run on a node
     Close,
-    /// Accept every caller that can reach a node
+    /// Allow anyone who can reach a node to use the API without a token
     Open,
     /// Set whether connections between nodes must be encrypted
     Encryption {
-        /// `automatic` requires encryption once all nodes use it, `optional` allows plain
-        /// connections
+        /// `automatic` requires encryption once all nodes use it, `required` requires it now,
+        /// `optional` allows unencrypted connections
+        #[arg(value_name = "MODE")]
         how: EncryptionArg,
     },
     /// Show the audit log: who changed what, how and from where
@@ -49,8 +50,8 @@ struct AddArgs {
     /// do everything
     #[arg(long, value_enum)]
     role: RoleArg,
-    /// How long the token is valid, such as 90d or 12h. Default: forever
-    #[arg(long = "for", value_name = "TIME", value_parser = datetime::parse_long_duration)]
+    /// How long the token is valid, such as 90d or 12h. Default: no expiry
+    #[arg(long = "expires", visible_alias = "for", value_name = "TIME", value_parser = datetime::parse_long_duration)]
     holds: Option<std::time::Duration>,
 }
 
@@ -71,8 +72,8 @@ enum EncryptionArg {
 const TOKEN_COLUMNS: [Column; 4] = [
     Column::new("NAME"),
     Column::new("ROLE"),
-    Column::new("ENDS"),
-    Column::new("MADE").optional(1),
+    Column::new("EXPIRES"),
+    Column::new("CREATED").optional(1),
 ];
 
 const AUDIT_COLUMNS: [Column; 4] = [
@@ -100,31 +101,32 @@ pub(crate) async fn run(mut context: CommandContext, args: &AccessArgs) -> Resul
             let request = v1::RemoveKeyRequest { name: name.clone() };
             let call = |mut c: Connection, request| async move { c.remove_key(request).await };
             context.client.ask(false, &request, call).await?;
-            output::note(&format!("the key {name} opens nothing any more"))
+            output::note(&format!("API token {name} revoked"))
         }
         AccessCommand::Close => {
             // A caller without a token cannot read anything once the API is closed.
             let before = describe_remaining_access(&mut context).await?;
             set_access(&mut context, Some(true), v1::Encryption::Unspecified).await?;
-            output::note("the API answers only callers with a key, and hactl on a node")?;
+            output::note("the API now requires an API token, except for hactl run on a node")?;
             output::note(&describe_remaining_access(&mut context).await.unwrap_or(before))
         }
         AccessCommand::Open => {
             set_access(&mut context, Some(false), v1::Encryption::Unspecified).await?;
-            output::note("the API answers everybody who reaches a node")
+            output::note("the API now accepts anyone who can reach a node, without authentication")
         }
         AccessCommand::Encryption { how } => {
             let (encryption, note) = match how {
                 EncryptionArg::Automatic => (
                     v1::Encryption::Automatic,
-                    "the leader requires encryption between nodes once all of them encrypt",
+                    "encryption between nodes will be required once all nodes use it",
                 ),
                 EncryptionArg::Required => {
-                    (v1::Encryption::Required, "nodes have to encrypt what they say to each other")
+                    (v1::Encryption::Required, "encryption between nodes is now required")
                 }
-                EncryptionArg::Optional => {
-                    (v1::Encryption::Optional, "plain connections between nodes are allowed")
-                }
+                EncryptionArg::Optional => (
+                    v1::Encryption::Optional,
+                    "unencrypted connections between nodes are now allowed",
+                ),
             };
             set_access(&mut context, None, encryption).await?;
             output::note(note)
@@ -190,11 +192,9 @@ async fn add_token(mut context: CommandContext, args: &AddArgs) -> Result<(), Fa
 fn render_settings_file(name: &str, added: &v1::AddKeyResponse) -> String {
     let endpoints: Vec<String> = added.endpoints.iter().map(|e| format!("\"{e}\"")).collect();
     format!(
-        "# The key of {name} for control plane {}. It is a secret: keep this file to its owner, as\n\
-         # ~/.config/quorate/hactl.toml with mode 0600.\n\
-         endpoints = [{}]\n\
-         key = \"{}\"\n\
-         authority = \"\"\"\n{}\"\"\"\n",
+        "# API token of {name} for control plane {}. Keep it secret: save this file as\n# \
+         ~/.config/quorate/hactl.toml with mode 0600.\nendpoints = [{}]\nkey = \"{}\"\nauthority \
+         = \"\"\"\n{}\"\"\"\n",
         added.control_plane,
         endpoints.join(", "),
         added.key,
@@ -204,33 +204,41 @@ fn render_settings_file(name: &str, added: &v1::AddKeyResponse) -> String {
 
 fn table(access: &v1::GetAccessResponse, screen: Screen) -> String {
     let api = match access.closed {
-        true => "callers with a key, and hactl on a node",
-        false => "everybody who reaches a node: `hactl access close` ends that",
+        true => "closed; an API token is required, except for hactl run on a node",
+        false => {
+            "open to anyone who can reach a node; run `hactl access close` to require an API \
+             token"
+        }
     };
-    let mut out = format!("The API answers {api}.\n");
+    let mut out = format!("API: {api}\n");
     out.push_str(match access.encryption() {
-        v1::Encryption::Required => "Nodes have to encrypt what they say to each other.\n",
-        v1::Encryption::Optional => "Plain connections between nodes are allowed.\n",
-        _ => "Nodes encrypt where both can; once all do, they have to.\n",
+        v1::Encryption::Required => "Encryption between nodes: required\n",
+        v1::Encryption::Optional => "Encryption between nodes: optional\n",
+        _ => {
+            "Encryption between nodes: automatic (used where possible, required once all nodes \
+             use it)\n"
+        }
     });
     if access.secret_changes {
         let waits = match access.secret_waits_for.is_empty() {
-            true => "all nodes have the new one".to_owned(),
-            false => format!("it is not yet on {}", access.secret_waits_for.join(", ")),
+            true => "all nodes have the new secret".to_owned(),
+            false => format!("waiting for {}", access.secret_waits_for.join(", ")),
         };
-        out.push_str(&format!("The secret of the nodes is being changed: {waits}.\n"));
+        out.push_str(&format!("Secret rotation in progress: {waits}\n"));
     }
     if !access.invited_nodes.is_empty() {
         out.push_str(&format!("Unused join files: {}\n", access.invited_nodes.join(", ")));
     }
     if !access.plain.is_empty() {
-        out.push_str(&format!("In clear text lately: {}\n", access.plain.join(", ")));
+        out.push_str(&format!("Recent unencrypted connections: {}\n", access.plain.join(", ")));
     }
     if !access.keys.is_empty() {
         let row = |key: &v1::AccessKey| -> Vec<CellText> {
             let ends = match key.until_unix_ms {
                 0 => CellText::from("never"),
-                at if at <= now_ms() => CellText::toned(format!("{}, over", time(at)), Tone::Bad),
+                at if at <= now_ms() => {
+                    CellText::toned(format!("{} (expired)", time(at)), Tone::Bad)
+                }
                 at => time(at).into(),
             };
             let role = text::of::<v1::AccessRole>(key.role);
@@ -250,7 +258,7 @@ fn now_ms() -> u64 {
 
 fn render_audit_log(entries: &[v1::AccessEntry], screen: Screen) -> String {
     if entries.is_empty() {
-        return "nobody has changed anything yet".to_owned();
+        return "the audit log is empty".to_owned();
     }
     let row = |entry: &v1::AccessEntry| -> Vec<CellText> {
         vec![

@@ -18,11 +18,11 @@ use crate::render::table::{CellText, Column, Screen, render};
 /// Commands of `hactl cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// List the clusters, and those that were removed
+    /// List the clusters, including removed ones
     List,
     /// Create a cluster before its members register
     Create(CreateArgs),
-    /// Adopt an existing PostgreSQL with its data and settings. Stop it first
+    /// Adopt an existing PostgreSQL cluster with its data and settings. Stop it first
     Adopt(AdoptArgs),
     /// Remove a cluster from the control plane. Its PostgreSQL is stopped, and all data is kept
     Remove(RemoveArgs),
@@ -39,20 +39,21 @@ pub(crate) enum ClusterCommand {
 pub(crate) struct CreateArgs {
     /// Name of the cluster
     name: String,
-    /// The options of one [[cluster]] as TOML, without `name`; and optionally [timing]
-    #[arg(short, long, value_name = "SPEC.toml")]
+    /// TOML file with the options of one [[cluster]] section, without `name`, and optionally
+    /// [timing]
+    #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
 }
 
 /// Arguments of `hactl cluster adopt`.
 #[derive(Debug, Args)]
 pub(crate) struct AdoptArgs {
-    /// The cluster. Default: --cluster, else the only one
+    /// Cluster name. Default: --cluster, or the only cluster
     name: Option<String>,
     /// The member that has the primary's data, if that cannot be determined
     #[arg(long, value_name = "MEMBER")]
     primary: Option<String>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -61,13 +62,14 @@ pub(crate) struct AdoptArgs {
 
 /// Arguments of `hactl cluster remove`.
 #[derive(Debug, Args)]
+#[command(mut_arg("yes", crate::confirm::without_force_alias))]
 pub(crate) struct RemoveArgs {
     /// Name of the cluster
     name: String,
     /// Remove it even if members are running or unreachable. They are stopped
     #[arg(long)]
     force: bool,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -76,7 +78,7 @@ pub(crate) struct RemoveArgs {
 
 const COLUMNS: [Column; 6] = [
     Column::new("CLUSTER"),
-    Column::new("EPOCH").right(),
+    Column::new("TIMELINE").right(),
     Column::new("PRIMARY"),
     Column::new("MEMBERS").right(),
     Column::new("SYSTEM ID").optional(1),
@@ -101,7 +103,7 @@ async fn list(mut context: CommandContext) -> Result<(), Failure> {
         .await?;
     output::value(context.format, &response, || {
         match (&response.clusters[..], &response.removed[..]) {
-            ([], []) => "this control plane has no cluster yet".to_owned(),
+            ([], []) => "this control plane has no clusters yet".to_owned(),
             _ => render(&COLUMNS, &rows(&response), Screen::stdout()),
         }
     })
@@ -132,7 +134,8 @@ async fn create(mut context: CommandContext, args: &CreateArgs) -> Result<(), Fa
     file::parse(&spec_text)?;
     let request = v1::CreateClusterRequest {
         cluster: args.name.clone(),
-        specification: spec_text,
+        // The controller may run an older version, which knows only the former option names.
+        specification: quorate_config::definition_with_former_keys(&spec_text),
         requested_by: requested_by(),
     };
     let call =
@@ -140,7 +143,8 @@ async fn create(mut context: CommandContext, args: &CreateArgs) -> Result<(), Fa
     let response = context.client.ask(false, &request, call).await?;
     output::value(context.format, &response, || {
         format!(
-            "cluster {} waits for its members: name them in [[member]] of their nodes",
+            "cluster {} created: add a [[member]] section for it to hanode.toml on each of its \
+             nodes",
             args.name
         )
     })
@@ -184,17 +188,18 @@ async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Fail
     };
     let response = send_adoption(&mut context.client, &request).await?;
     output::value(context.format, &response, || {
-        format!("{}\nthe adoption has begun: see `hactl status`", adoption_text(&response))
+        format!("{}\nadoption started: follow it with `hactl status`", adoption_text(&response))
     })
 }
 
 fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
     if !response.problems.is_empty() {
         let each = response.problems.iter().map(|p| format!("\n  {} (rule {})", p.message, p.rule));
-        return format!("it would be refused:{}", each.collect::<String>());
+        return format!("the command would be refused:{}", each.collect::<String>());
     }
     let mut text = format!(
-        "the data of {} is the primary's: system identifier {}, timeline {}; the first epoch is {}",
+        "{} has the primary's data: system identifier {}, timeline {}; the cluster starts on \
+         timeline {}",
         response.member,
         response.system_id,
         response.timeline,
@@ -209,19 +214,19 @@ fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
     let mut parameters: Vec<_> = response.parameters.iter().collect();
     parameters.sort();
     for (name, value) in parameters {
-        text.push_str(&format!("\n  setting {name} = {value}"));
+        text.push_str(&format!("\n  parameter {name} = {value}"));
     }
     for line in &response.hba {
-        text.push_str(&format!("\n  rule {line}"));
+        text.push_str(&format!("\n  hba rule {line}"));
     }
     for line in &response.ident {
-        text.push_str(&format!("\n  map {line}"));
+        text.push_str(&format!("\n  ident map {line}"));
     }
     for what in &response.left_out {
-        text.push_str(&format!("\n  not taken over: {what}"));
+        text.push_str(&format!("\n  not imported: {what}"));
     }
     for step in &response.steps {
-        text.push_str(&format!("\n  turned off on {step}"));
+        text.push_str(&format!("\n  disabled on {step}"));
     }
     text
 }
@@ -242,7 +247,8 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     }
     refuse_on_problems(&checked.problems)?;
     let question = format!(
-        "Forget cluster {}, its history and its epochs? Its PostgreSQL is stopped. No data is removed.",
+        "Remove cluster {} and its history from the control plane? PostgreSQL is stopped on all \
+         members. No data is deleted.",
         args.name
     );
     args.consent.ask_for_name(&question, &args.name)?;
@@ -251,8 +257,8 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
             .await?;
     output::value(context.format, &response, || {
         format!(
-            "cluster {} is removed. Its data directories are where they were; its members do not \
-             register again before `hactl cluster create {}`",
+            "cluster {} removed. Its data directories are kept; its members cannot register \
+             again until you run `hactl cluster create {} --file FILE`",
             args.name, args.name
         )
     })

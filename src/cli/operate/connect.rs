@@ -13,6 +13,7 @@ use crate::CommandContext;
 use crate::failure::Failure;
 use crate::inspect::ps::DEFAULT_CONFIG_PATH;
 use crate::render::output;
+use crate::target::ClusterArg;
 
 /// Seconds that libpq waits for one host before it tries the next. By default it waits forever.
 const CONNECT_TIMEOUT_S: u32 = 3;
@@ -31,28 +32,39 @@ pub(crate) struct DsnArgs {
     /// Prefer a standby; use the primary if none responds
     #[arg(long)]
     read_only: bool,
-    /// Database user. Default: libpq's; with `psql` on a node, without a password of your own,
-    /// postgres
+    /// Database user. Default: as in libpq; `hactl psql` on a node uses postgres if you have no
+    /// password configured
     #[arg(short = 'U', long)]
     user: Option<String>,
-    /// Database
+    /// Database name
     #[arg(short, long, default_value = "postgres")]
     dbname: String,
     /// Omit the keepalive parameters, for drivers that do not support them
     #[arg(long)]
     no_keepalives: bool,
-    /// Verify servers against the control plane's CA: writes its certificate to FILE, for clients
-    /// to read
+    /// Write the control plane's CA certificate to FILE, and verify the servers against it
+    /// (sslmode=verify-full)
     #[arg(long, value_name = "FILE")]
     root_cert: Option<PathBuf>,
+}
+
+/// Arguments of `hactl dsn`.
+#[derive(Debug, Args)]
+pub(crate) struct DsnCommandArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
+    #[command(flatten)]
+    pub(crate) dsn: DsnArgs,
 }
 
 /// Arguments of `hactl psql`.
 #[derive(Debug, Args)]
 pub(crate) struct PsqlArgs {
     #[command(flatten)]
+    pub(crate) target: ClusterArg,
+    #[command(flatten)]
     dsn: DsnArgs,
-    /// hanode's configuration, on a node with a member: root needs no password there
+    /// This node's hanode.toml. On a node with a member, root connects without a password
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     config: PathBuf,
     /// Arguments for psql
@@ -92,8 +104,9 @@ pub(crate) async fn psql(mut context: CommandContext, args: &PsqlArgs) -> Result
     // failure.
     let error = command.arg(&dsn).args(&args.args).exec();
     Err(Failure::refused(
-        format!("psql cannot be run: {error}"),
-        "install the client programs of PostgreSQL, or use `hactl dsn` with another client",
+        format!("could not run psql: {error}"),
+        "install the PostgreSQL client programs, or use the output of `hactl dsn` with another \
+         client",
     ))
 }
 

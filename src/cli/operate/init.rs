@@ -28,7 +28,7 @@ pub(crate) struct InitArgs {
     /// are prompted
     #[arg(long = "node", value_name = "NAME=HOST")]
     nodes: Vec<String>,
-    /// A node without PostgreSQL, which only votes. Use one if you have two database nodes
+    /// A witness node, which votes but runs no PostgreSQL. Add one if you have two database nodes
     #[arg(long = "witness", value_name = "NAME=HOST")]
     witnesses: Vec<String>,
     /// Name of the control plane
@@ -43,13 +43,13 @@ pub(crate) struct InitArgs {
     /// Port of PostgreSQL
     #[arg(long, default_value_t = 5432, value_name = "PORT")]
     postgres_port: u16,
-    /// Directory of PostgreSQL's data on the nodes. Default: /var/lib/quorate/CLUSTER
+    /// PostgreSQL data directory on the nodes. Default: /var/lib/quorate/CLUSTER
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The network of your clients, as in pg_hba.conf. May be given more than once
+    /// Client network to allow, as in pg_hba.conf. May be given more than once
     #[arg(long = "clients", default_value = "samenet", value_name = "NETWORK")]
     clients: Vec<String>,
-    /// Directory to write to: one directory for each node. It must not exist
+    /// Output directory, which must not exist. It gets one subdirectory per node
     #[arg(long, default_value = "quorate-nodes", value_name = "DIR")]
     out: PathBuf,
 }
@@ -70,8 +70,8 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         .collect::<Result<Vec<_>, Failure>>()?;
     if args.out.exists() {
         return Err(Failure::refused(
-            format!("--out: {} exists, and nothing is overwritten", args.out.display()),
-            "name another directory, or remove this one if its secret is not in use",
+            format!("--out: {} already exists", args.out.display()),
+            "choose another directory, or remove this one if its secret is not in use",
         ));
     }
     let secret = new_secret()?;
@@ -99,14 +99,14 @@ fn nodes(args: &InitArgs) -> Result<Vec<InitNode>, Failure> {
         nodes = prompt_for_nodes()?;
     }
     if !nodes.iter().any(|n| n.has_postgres) {
-        return Err(Failure::Usage("--node: name at least one node with a PostgreSQL".to_owned()));
+        return Err(Failure::Usage("--node: at least one node must run PostgreSQL".to_owned()));
     }
     let mut seen = BTreeSet::new();
     for node in &nodes {
         for what in [&node.name, &node.host] {
             if !seen.insert(what.as_str()) {
                 return Err(Failure::Usage(format!(
-                    "{what} is named twice: every node has its own"
+                    "{what} is given twice: each node needs its own name and host"
                 )));
             }
         }
@@ -117,10 +117,10 @@ fn nodes(args: &InitArgs) -> Result<Vec<InitNode>, Failure> {
 fn parse_node(text: &str, has_postgres: bool) -> Result<InitNode, Failure> {
     let usage = |reason: String| {
         Failure::Usage(format!(
-            "{text:?} is no node: {reason}; write NAME=HOST, such as n1=10.0.0.1"
+            "invalid node {text:?}: {reason}; expected NAME=HOST, such as n1=10.0.0.1"
         ))
     };
-    let (name, host) = text.split_once('=').ok_or_else(|| usage("it has no =".to_owned()))?;
+    let (name, host) = text.split_once('=').ok_or_else(|| usage("missing \"=\"".to_owned()))?;
     let (name, host) = (name.trim(), host.trim());
     NodeName::new(name).map_err(|e| usage(e.to_string()))?;
     host_port(host, 1).parse::<Address>().map_err(|e| usage(e.to_string()))?;
@@ -130,14 +130,15 @@ fn parse_node(text: &str, has_postgres: bool) -> Result<InitNode, Failure> {
 fn prompt_for_nodes() -> Result<Vec<InitNode>, Failure> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::Usage(
-            "--node: name each node, such as --node n1=10.0.0.1 --node n2=10.0.0.2 --node n3=10.0.0.3"
+            "no nodes given: list them, such as --node n1=10.0.0.1 --node n2=10.0.0.2 --node \
+             n3=10.0.0.3"
                 .to_owned(),
         ));
     }
     let mut nodes = Vec::new();
     loop {
         let number = nodes.len() + 1;
-        let question = format!("Address of node n{number} (empty when there is no other): ");
+        let question = format!("Address of node n{number} (empty to finish): ");
         let host = confirm::read_line(&question)?;
         if host.is_empty() {
             break;
@@ -149,8 +150,8 @@ fn prompt_for_nodes() -> Result<Vec<InitNode>, Failure> {
         }
     }
     if nodes.len() == 2 {
-        let question = "Two nodes cannot outvote a lost one. \
-                        Address of a third that only votes (empty for none): ";
+        let question = "Automatic failover needs three nodes. Address of a witness, which only votes (empty \
+             for none): ";
         let host = confirm::read_line(question)?;
         if !host.is_empty() {
             nodes.push(parse_node(&format!("n3={host}"), false)?);
@@ -174,10 +175,23 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let Some(local) = nodes.get(this) else { return String::new() };
     let roles = if local.has_postgres { r#"["controller", "agent"]"# } else { r#"["controller"]"# };
     let mut out = format!(
-        "# Node {}. Written by `hactl init`; every key is in the reference of the manual.\n\
-         control_plane = {}\nsecret_file = \"/etc/quorate/secret\"\n\n[node]\nname = {}\n\
-         roles = {roles}\nlisten = \"0.0.0.0:{}\"\nadvertise = {}\ndata_dir = \"/var/lib/quorate\"\n\
-         run_dir = \"/run/quorate\"\n\n[raft]\nnode_id = {}\n",
+        "# Configuration of node {}, written by `hactl init`.\n\
+         # All options are described in docs/reference/options.md.\n\n\
+         # The name and the shared secret must be the same on all nodes.\n\
+         control_plane = {}\n\
+         secret_file = \"/etc/quorate/secret\"\n\n\
+         [node]\n\
+         name = {}\n\
+         # A controller votes in Raft. An agent runs PostgreSQL.\n\
+         roles = {roles}\n\
+         listen = \"0.0.0.0:{}\"\n\
+         # The address at which the other nodes and hactl reach this node.\n\
+         advertise = {}\n\
+         data_dir = \"/var/lib/quorate\"\n\
+         run_dir = \"/run/quorate\"\n\n\
+         [raft]\n\
+         # The id of this node in the [[controller]] sections.\n\
+         node_id = {}\n",
         local.name,
         quoted(&args.control_plane),
         quoted(&local.name),
@@ -206,11 +220,22 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let cluster = quoted(&args.cluster_name);
     let _ = write!(
         out,
-        "\n[[cluster]]\nname = {cluster}\nbootstrap_members = {members}\n\
-         # A lost node costs one second instead of three. For that time its clients may read old data, and hold\n\
-         # locks that others get as well: turn it off if programs elect a leader by an advisory lock.\n\
-         early_takeover = true\nhba = {}\n\n\
-         [[member]]\ncluster = {cluster}\nname = {}\naddress = {}\nlisten_addresses = \"*\"\n\
+        "\n# The initial cluster configuration. Once the cluster exists, change it with `hactl config`.\n\
+         [[cluster]]\n\
+         name = {cluster}\n\
+         bootstrap_members = {members}\n\
+         # Fail over after about 1 s instead of 3 s when the primary's node is lost. Until its lease\n\
+         # expires, the old primary may serve stale reads and grant locks that the new one also grants.\n\
+         # Set this to false if applications use advisory locks for leader election.\n\
+         early_failover = true\n\
+         # Client authentication rules, as in pg_hba.conf.\n\
+         hba = {}\n\n\
+         # The PostgreSQL instance on this node.\n\
+         [[member]]\n\
+         cluster = {cluster}\n\
+         name = {}\n\
+         address = {}\n\
+         listen_addresses = \"*\"\n\
          data_dir = {}\n",
         list(rules.collect()),
         quoted(&local.name),
@@ -223,7 +248,10 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
 fn client_file(args: &InitArgs, nodes: &[InitNode]) -> String {
     let quoted = |n: &InitNode| toml::Value::String(host_port(&n.host, args.port)).to_string();
     let endpoints: Vec<String> = nodes.iter().map(quoted).collect();
-    format!("# Nodes that hactl asks, any of them.\nendpoints = [{}]\n", endpoints.join(", "))
+    format!(
+        "# Nodes that hactl connects to. One reachable node is enough.\nendpoints = [{}]\n",
+        endpoints.join(", ")
+    )
 }
 
 /// Formats `host:port`, with an IPv6 address in brackets.
@@ -237,7 +265,7 @@ fn host_port(host: &str, port: u16) -> String {
 fn new_secret() -> Result<String, Failure> {
     let mut bytes = [0; SECRET_BYTES];
     getrandom::fill(&mut bytes)
-        .map_err(|e| Failure::refused(format!("no random bytes: {e}"), ""))?;
+        .map_err(|e| Failure::refused(format!("could not generate a random secret: {e}"), ""))?;
     let mut text = quorate_types::hex::encode(bytes);
     text.push('\n');
     Ok(text)
@@ -251,8 +279,8 @@ fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
 fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
     let out = args.out.display();
     let mut text = format!(
-        "{out}/ has a directory for each node. It holds the secret: remove it when all nodes run.\n\n\
-         Copy each to its node:\n"
+        "Wrote one directory per node to {out}/. It contains the shared secret: delete it once \
+         all nodes are running.\n\nCopy the files to each node:\n"
     );
     for node in nodes {
         let host = match node.host.contains(':') {
@@ -268,7 +296,8 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
     );
     if nodes.len() == 2 {
         text.push_str(
-            "\nWith two nodes the loss of either stops all decisions. Add one with --witness.\n",
+            "\nWarning: with two nodes, losing either one loses the quorum, so no failover is \
+             possible. Add a third with --witness.\n",
         );
     }
     text
@@ -324,8 +353,8 @@ mod tests {
             (&["--node=10.0.0.1"][..], "NAME=HOST"),
             (&["--node=n1="], "NAME=HOST"),
             (&["--node=n 1=10.0.0.1"], "NAME=HOST"),
-            (&["--node=n1=10.0.0.1", "--node=n1=10.0.0.2"], "n1 is named twice"),
-            (&["--node=n1=10.0.0.1", "--witness=n2=10.0.0.1"], "10.0.0.1 is named twice"),
+            (&["--node=n1=10.0.0.1", "--node=n1=10.0.0.2"], "n1 is given twice"),
+            (&["--node=n1=10.0.0.1", "--witness=n2=10.0.0.1"], "10.0.0.1 is given twice"),
             (&["--witness=n1=10.0.0.1"], "at least one node"),
         ] {
             match nodes(&args(given)) {

@@ -13,16 +13,20 @@ use crate::operate::switchover::{
     print_dry_run, refuse_on_problems, requested_by, unlogged_warning,
 };
 use crate::render::output;
+use crate::target::{self, ClusterArg};
 use crate::{CommandContext, datetime};
 
 /// Arguments of `hactl restart`.
 #[derive(Debug, Args)]
+#[command(
+    override_usage = "hactl restart [OPTIONS] [CLUSTER] <MEMBER>\n       hactl restart [OPTIONS] [CLUSTER] --rolling"
+)]
 pub(crate) struct RestartArgs {
-    /// The member
-    #[arg(value_name = "MEMBER", required_unless_present = "rolling")]
-    member: Option<String>,
+    /// The member, optionally preceded by the cluster name. With --rolling, only the cluster name
+    #[arg(num_args = 1..=2, value_name = "MEMBER", required_unless_present = "rolling")]
+    names: Vec<String>,
     /// Restart all members one at a time: the standbys first, the primary last, after a switchover
-    #[arg(long, conflicts_with = "member")]
+    #[arg(long)]
     rolling: bool,
     /// With --rolling: only members with pending settings or replaced binaries
     #[arg(long, requires = "rolling")]
@@ -30,14 +34,14 @@ pub(crate) struct RestartArgs {
     /// Restart MEMBER even if it is the primary: writes stop until it is back
     #[arg(long, conflicts_with = "rolling")]
     in_place: bool,
-    /// When to start, such as 2026-11-23T02:00:00Z or +2h. The restart begins within five minutes
-    /// of that time, or not at all
-    #[arg(long, value_parser = datetime::parse_schedule_time, value_name = "TIME")]
+    /// Start time, such as 2026-11-23T02:00:00Z, +2h or now. The restart starts within five minutes
+    /// of that time or not at all
+    #[arg(long, visible_alias = "scheduled", value_parser = datetime::parse_start_time, value_name = "TIME")]
     at: Option<u64>,
     /// Abort after this long, such as 90s, 10m or 2h
     #[arg(long, value_parser = datetime::parse_long_duration, value_name = "TIME", conflicts_with = "at")]
     deadline: Option<Duration>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -48,24 +52,29 @@ pub(crate) struct RestartArgs {
 
 /// Arguments of `hactl reload`.
 #[derive(Debug, Args)]
+#[command(override_usage = "hactl reload [OPTIONS] [CLUSTER] [MEMBER]")]
 pub(crate) struct ReloadArgs {
-    /// The member. Default: all
-    #[arg(value_name = "MEMBER")]
-    member: Option<String>,
+    /// The member, the cluster name, or both. Default: all members
+    #[arg(num_args = 1..=2, value_name = "MEMBER")]
+    names: Vec<String>,
+    /// Accepted for scripts written for patronictl; a reload never asks for confirmation
+    #[arg(long = "force", hide = true)]
+    _force: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
 /// Arguments of `hactl reinit`.
 #[derive(Debug, Args)]
+#[command(override_usage = "hactl reinit [OPTIONS] [CLUSTER] <MEMBER>")]
 pub(crate) struct ReinitArgs {
-    /// The standby
-    #[arg(value_name = "MEMBER")]
-    member: String,
+    /// The standby, optionally preceded by the cluster name
+    #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
+    names: Vec<String>,
     /// Abort after this long, such as 90s, 10m or 2h
     #[arg(long, value_parser = datetime::parse_long_duration, value_name = "TIME")]
     deadline: Option<Duration>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -77,10 +86,12 @@ pub(crate) struct ReinitArgs {
 /// Arguments of `hactl pause`.
 #[derive(Debug, Args)]
 pub(crate) struct PauseArgs {
-    /// End the pause after this long, such as 90s, 10m or 2h
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
+    /// Resume automatically after this long, such as 90s, 10m or 2h
     #[arg(long = "for", value_parser = datetime::parse_long_duration, value_name = "TIME", conflicts_with = "until")]
     length: Option<Duration>,
-    /// End the pause at this time, such as 2026-11-23T02:00:00Z
+    /// Resume automatically at this time, such as 2026-11-23T02:00:00Z
     #[arg(long, value_parser = datetime::parse_schedule_time, value_name = "TIME")]
     until: Option<u64>,
     #[command(flatten)]
@@ -98,10 +109,25 @@ pub(crate) async fn restart(
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
-    let cluster = context.cluster().await?;
+    let (cluster, member) = target::cluster_or_member(&mut context, &args.names).await?;
+    match (&member, args.rolling) {
+        (Some(member), true) => {
+            let message = format!(
+                "--rolling restarts all members, but {member} names one member or an unknown cluster"
+            );
+            return Err(Failure::Usage(message));
+        }
+        (None, false) => {
+            let hint = format!(
+                "name a member, or restart all of them with `hactl restart {cluster} --rolling`"
+            );
+            return Err(Failure::refused(format!("{cluster} is a cluster, not a member"), hint));
+        }
+        _ => {}
+    }
     let request = v1::RestartRequest {
         cluster: cluster.clone(),
-        member: args.member.clone().unwrap_or_default(),
+        member: member.clone().unwrap_or_default(),
         pending_only: args.pending,
         in_place: args.in_place,
         at_unix_ms: args.at.unwrap_or_default(),
@@ -112,10 +138,10 @@ pub(crate) async fn restart(
     };
     if args.dry_run || !args.consent.yes {
         let checked = context.client.restart(request.clone()).await?;
-        let would = match (&args.member, checked.members.as_slice()) {
+        let would = match (&member, checked.members.as_slice()) {
             (Some(member), _) => format!("{member} would be restarted"),
             (None, []) => "the members would be restarted".to_owned(),
-            (None, members) => format!("these would be restarted: {}", members.join(", ")),
+            (None, members) => format!("these members would be restarted: {}", members.join(", ")),
         };
         let unlogged = unlogged_warning(&checked.unlogged_tables);
         if args.dry_run {
@@ -127,36 +153,45 @@ pub(crate) async fn restart(
             );
         }
         refuse_on_problems(&checked.problems)?;
-        args.consent
-            .ask(&format!("{}{unlogged}", restart_question(args, &cluster, &checked.members)))?;
+        let question = restart_question(args, &cluster, member.as_deref(), &checked.members);
+        args.consent.ask(&format!("{question}{unlogged}"))?;
     }
     let request = v1::RestartRequest { dry_run: false, ..request };
     let started = context.client.restart(request).await?.operation;
-    let what = if args.rolling { "all are restarted" } else { "it is restarted" };
+    let what = if args.rolling { "rolling restart completed" } else { "restart completed" };
     await_operation(context, started, &args.wait, |finished| completion_text(what, finished)).await
 }
 
-fn restart_question(args: &RestartArgs, cluster: &str, members: &[String]) -> String {
-    let when = match args.at {
+fn restart_question(
+    args: &RestartArgs,
+    cluster: &str,
+    member: Option<&str>,
+    members: &[String],
+) -> String {
+    let at = args.at.filter(|at| *at > 0);
+    let when = match at {
         Some(at) => format!(" at {}", output::time(at)),
         None => String::new(),
     };
-    match &args.member {
-        None if args.at.is_some() => format!(
-            "Restart the members of cluster {cluster} one after the other{when}? A switchover \
-             follows: open transactions on the primary are lost, and writes stop for a moment."
+    match member {
+        None if at.is_some() => format!(
+            "Start a rolling restart of cluster {cluster}{when}? It includes a switchover: open \
+             transactions on the primary are aborted, and writes pause briefly."
         ),
         None => format!(
-            "Restart {} of cluster {cluster} one after the other? Where the primary is among them \
-             a switchover follows: open transactions are lost, and writes stop for a moment.",
+            "Restart {} of cluster {cluster} one at a time? If the primary is among them, this \
+             includes a switchover: open transactions are aborted, and writes pause briefly.",
             members.join(", ")
         ),
         Some(member) if args.in_place => format!(
-            "Restart {member} of cluster {cluster}{when}? Its sessions end, and where it is the \
-             primary writes stop until it is back."
+            "Restart {member} of cluster {cluster}{when}? Its sessions are terminated. If it is \
+             the primary, writes stop until it is back."
         ),
         Some(member) => {
-            format!("Restart standby {member} of cluster {cluster}{when}? Its sessions end.")
+            format!(
+                "Restart standby {member} of cluster {cluster}{when}? Its sessions are \
+                 terminated."
+            )
         }
     }
 }
@@ -171,10 +206,10 @@ fn completion_text(what: &str, finished: &v1::Operation) -> String {
 }
 
 pub(crate) async fn reload(mut context: CommandContext, args: &ReloadArgs) -> Result<(), Failure> {
-    let cluster = context.cluster().await?;
+    let (cluster, member) = target::cluster_or_member(&mut context, &args.names).await?;
     let request = v1::ReloadRequest {
         cluster,
-        member: args.member.clone().unwrap_or_default(),
+        member: member.unwrap_or_default(),
         requested_by: requested_by(),
         ..Default::default()
     };
@@ -203,7 +238,8 @@ pub(crate) async fn reload(mut context: CommandContext, args: &ReloadArgs) -> Re
     match (failed.is_empty(), running) {
         (false, _) => Err(Failure::refused(
             failed.join("; "),
-            "PostgreSQL goes on with what it had: correct the files, and reload again",
+            "PostgreSQL keeps its previous settings: correct the configuration files, then run \
+             `hactl reload` again",
         )),
         (true, Some(id)) if !args.wait.no_wait => Err(Failure::StillRunning(id)),
         _ => Ok(()),
@@ -214,8 +250,7 @@ pub(crate) async fn reinit(mut context: CommandContext, args: &ReinitArgs) -> Re
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
-    let cluster = context.cluster().await?;
-    let member = &args.member;
+    let (cluster, member) = target::cluster_and_member(&mut context, &args.names).await?;
     let request = v1::ReinitialiseRequest {
         cluster: cluster.clone(),
         member: member.clone(),
@@ -227,19 +262,19 @@ pub(crate) async fn reinit(mut context: CommandContext, args: &ReinitArgs) -> Re
     if args.dry_run || !args.consent.yes {
         let checked = context.client.reinitialise(request.clone()).await?;
         if args.dry_run {
-            let would = format!("{member} would be copied again");
+            let would = format!("{member} would be re-cloned");
             return print_dry_run(context.format, &checked, &would, &checked.problems);
         }
         refuse_on_problems(&checked.problems)?;
         args.consent.ask(&format!(
-            "Copy {member} of cluster {cluster} again? Its old data is kept aside. Until the copy is \
-             complete it serves no reads, and commits do not count on it."
+            "Re-clone {member} of cluster {cluster}? Its old data directory is kept. Until the \
+             clone is complete, it serves no reads and does not acknowledge commits."
         ))?;
     }
     let request = v1::ReinitialiseRequest { dry_run: false, ..request };
     let started = context.client.reinitialise(request).await?.operation;
     await_operation(context, started, &args.wait, |finished| {
-        completion_text("it is copied", finished)
+        completion_text("re-clone completed", finished)
     })
     .await
 }
@@ -260,10 +295,11 @@ pub(crate) async fn pause(mut context: CommandContext, args: &PauseArgs) -> Resu
     };
     let (status, _) = context.status(&cluster).await?;
     let has_no_primary = status.clusters.iter().any(|c| c.primary.is_empty());
-    let now = if has_no_primary { "THERE IS NO PRIMARY NOW, and it stays so. " } else { "" };
+    let now =
+        if has_no_primary { "THE CLUSTER HAS NO PRIMARY, and none will be promoted. " } else { "" };
     args.consent.ask(&format!(
-        "Pause cluster {cluster} {end}? {now}No failover happens meanwhile: a primary that ends, or \
-         that loses the control plane, stays down."
+        "Pause cluster {cluster} {end}? {now}Automatic failover is disabled during the pause: a \
+         primary that crashes or loses contact with the control plane stays down."
     ))?;
     let request = v1::PauseRequest {
         cluster: cluster.clone(),
@@ -286,7 +322,9 @@ pub(crate) async fn resume(mut context: CommandContext) -> Result<(), Failure> {
     let human_readable = context.format.is_human_readable();
     output::value(context.format, &response, || format!("cluster {cluster} is resumed"))?;
     if human_readable {
-        output::note("see `hactl explain` for what it does now")?;
+        output::note(
+            "automatic failover is enabled again; `hactl explain` shows any pending actions",
+        )?;
     }
     Ok(())
 }

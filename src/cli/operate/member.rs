@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::operate::switchover::{print_checks, refuse_on_problems, requested_by};
 use crate::render::output::{self, Format};
 use crate::render::table::{CellText, Column, Screen, render};
+use crate::target::cluster_and_member;
 
 /// Interval between status requests while a member is being removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,7 +31,7 @@ pub(crate) enum MemberCommand {
 /// Arguments of `hactl member add`.
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
-    /// The member, preceded by the cluster unless --cluster names it or there is only one
+    /// The member, optionally preceded by the cluster name
     #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
     names: Vec<String>,
 }
@@ -38,10 +39,10 @@ pub(crate) struct AddArgs {
 /// Arguments of `hactl member remove`.
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
-    /// The member, preceded by the cluster unless --cluster names it or there is only one
+    /// The member, optionally preceded by the cluster name
     #[arg(num_args = 1..=2, value_name = "MEMBER", required = true)]
     names: Vec<String>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -65,24 +66,11 @@ pub(crate) async fn run(context: CommandContext, command: &MemberCommand) -> Res
     }
 }
 
-/// Resolves the arguments `CLUSTER MEMBER`, or `MEMBER` alone in the default cluster, to a cluster
-/// name and a member name.
-async fn names(
-    context: &mut CommandContext,
-    names: &[String],
-) -> Result<(String, String), Failure> {
-    match names {
-        [cluster, member] => Ok((cluster.clone(), member.clone())),
-        [member] => Ok((context.cluster().await?, member.clone())),
-        _ => Err(Failure::Usage("a member is wanted, or a cluster and a member".to_owned())),
-    }
-}
-
 async fn list(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let status = context.client.status(&cluster).await?;
     let Some(found) = status.clusters.into_iter().next() else {
-        return Err(Failure::refused("the answer names no cluster", ""));
+        return Err(Failure::refused("the response contains no cluster", ""));
     };
     let json = serde_json::json!({
         "cluster": found.name, "members": found.members, "removed": found.removed_members,
@@ -107,7 +95,7 @@ fn rows(cluster: &v1::Cluster) -> Vec<Vec<CellText>> {
 }
 
 async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure> {
-    let (cluster, member) = names(&mut context, &args.names).await?;
+    let (cluster, member) = cluster_and_member(&mut context, &args.names).await?;
     let request = v1::PermitMemberRequest {
         cluster: cluster.clone(),
         member: member.clone(),
@@ -117,10 +105,10 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
     let response = context.client.permit_member(request).await?;
     output::value(context.format, &response, || {
         format!(
-            "{member} may belong to cluster {cluster}. Its node's configuration needs\n\n\
-             [[member]]\ncluster = \"{cluster}\"\nname = \"{member}\"\n\
-             address = \"HOST:PORT\"\ndata_dir = \"/var/lib/quorate/{cluster}/{member}\"\n\n\
-             and hanode there has to run: it registers the member by itself."
+            "{member} may now join cluster {cluster}. Add this to hanode.toml on its \
+             node:\n\n[[member]]\ncluster = \"{cluster}\"\nname = \"{member}\"\naddress = \
+             \"HOST:PORT\"\ndata_dir = \"/var/lib/quorate/{cluster}/{member}\"\n\nThen run \
+             `systemctl restart quorate` there: hanode registers the member automatically."
         )
     })
 }
@@ -129,7 +117,7 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
-    let (cluster, member) = names(&mut context, &args.names).await?;
+    let (cluster, member) = cluster_and_member(&mut context, &args.names).await?;
     let request = v1::RemoveMemberRequest {
         cluster: cluster.clone(),
         member: member.clone(),
@@ -143,7 +131,8 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     }
     refuse_on_problems(&checked.problems)?;
     args.consent.ask(&format!(
-        "Take {member} out of cluster {cluster}? Its PostgreSQL is stopped, and its data kept."
+        "Remove {member} from cluster {cluster}? Its PostgreSQL is stopped, and its data is \
+         kept."
     ))?;
     let request = v1::RemoveMemberRequest { dry_run: false, ..request };
     let response = context.client.remove_member(request).await?;
@@ -152,8 +141,8 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
         return output::value(context.format, &response, String::new);
     }
     output::line(format!(
-        "{member} is no member of cluster {cluster} any more. Its agent stops PostgreSQL and keeps \
-         the data; take the [[member]] out of its node's configuration."
+        "{member} was removed from cluster {cluster}. Its node stops PostgreSQL and keeps the \
+         data; delete the [[member]] section from that node's hanode.toml."
     ))
 }
 
@@ -171,11 +160,8 @@ async fn wait_for_removal(
                 match found.into_iter().find(|m| m.name == member) {
                     None => return Ok(()),
                     Some(m) if !m.leaving => {
-                        let message = format!("{member} stays: its removal was given up");
-                        return Err(Failure::refused(
-                            message,
-                            "see `hactl history` for the reason",
-                        ));
+                        let message = format!("the removal of {member} was aborted");
+                        return Err(Failure::refused(message, "run `hactl history` to see why"));
                     }
                     Some(_) => {}
                 }
@@ -184,8 +170,13 @@ async fn wait_for_removal(
             Err(error) => return Err(error.into()),
         }
         if Instant::now() >= deadline {
-            let message = format!("{member} still leaves");
-            return Err(Failure::refused(message, "see `hactl explain` for what it waits for"));
+            let message = format!(
+                "timed out waiting for the removal of {member}, which is still in progress"
+            );
+            return Err(Failure::refused(
+                message,
+                "run `hactl explain` to see what it is waiting for",
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }

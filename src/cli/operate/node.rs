@@ -33,11 +33,11 @@ pub(crate) struct NodeArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// Show the nodes of the control plane
+    /// List the nodes of the control plane
     List,
     /// Add a node, and write the join file for `hanode join` on the new host
     Add(AddArgs),
-    /// Remove a controller permanently: its id is never used again
+    /// Remove a controller permanently. Its node ID is never reused
     Remove(RemoveArgs),
     /// Show the history of node changes
     History,
@@ -50,20 +50,29 @@ struct AddArgs {
     /// The address at which the other nodes reach it
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// Its roles: vote, run PostgreSQL, or both
+    /// Roles of the node: `controller` votes in Raft, `agent` runs PostgreSQL
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = [RoleArg::Controller])]
     roles: Vec<RoleArg>,
     /// The join file to write. Default: NAME.join.toml
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The secret that all nodes share: needed only without an API token, and when not run on a
+    /// File with the nodes' shared secret. Needed only if you have no API token and are not on a
     /// node
     #[arg(long, value_name = "FILE", default_value = SECRET_FILE)]
     secret_file: PathBuf,
-    /// Abort the join if the node does not vote within this many hours
-    #[arg(long, value_name = "HOURS", default_value_t = 24,
-          value_parser = clap::value_parser!(u64).range(1..=168))]
-    expires: u64,
+    /// Abort the join if it has not completed within this time, such as 90m, 12h or 7d. A plain
+    /// number means hours
+    #[arg(long = "expires", value_name = "TIME", default_value = "24h", value_parser = parse_expiry_ms)]
+    expires_ms: u64,
+}
+
+/// Parses `--expires` into milliseconds. A plain number means hours.
+fn parse_expiry_ms(text: &str) -> Result<u64, String> {
+    let text = text.parse::<u64>().map_or_else(|_| text.to_owned(), |hours| format!("{hours}h"));
+    match crate::datetime::parse_duration_ms(&text, &["s", "m", "min", "h", "d"])? {
+        ms @ 60_000..=604_800_000 => Ok(ms),
+        _ => Err("must be between 1m and 7d".to_owned()),
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -82,10 +91,12 @@ impl RoleArg {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("yes", crate::confirm::without_force_alias))]
 struct RemoveArgs {
     /// Name of the node
     name: String,
-    /// Remove it even if members are registered on it. Only for a node that is dead
+    /// Remove the node even if members are registered on it. Only for a node that is permanently
+    /// down
     #[arg(long)]
     force: bool,
     /// Cancel a pending removal
@@ -100,7 +111,7 @@ const COLUMNS: [Column; 9] = [
     Column::new("NAME"),
     Column::new("ADDRESS").optional(2),
     Column::new("ROLES"),
-    Column::new("LEADER"),
+    Column::new("RAFT"),
     Column::new("LAG").right().optional(3),
     Column::new("CONTACT").right(),
     Column::new("VERSION").optional(1),
@@ -172,7 +183,7 @@ async fn history(mut context: CommandContext) -> Result<(), Failure> {
     let response = nodes(&mut context).await?;
     output::value(context.format, &response.events, || {
         if response.events.is_empty() {
-            return "nothing has happened yet".to_owned();
+            return "no events yet".to_owned();
         }
         let row = |e: &v1::NodeEvent| -> Vec<CellText> {
             let node = format!("{} ({})", e.name, e.node);
@@ -191,12 +202,15 @@ async fn history(mut context: CommandContext) -> Result<(), Failure> {
 async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure> {
     let out = args.out.clone().unwrap_or_else(|| format!("{}.join.toml", args.name).into());
     if out.exists() {
-        return Err(Failure::Usage(format!("{} is there already", out.display())));
+        return Err(Failure::Usage(format!(
+            "{} already exists: choose another file with --out",
+            out.display()
+        )));
     }
     let request = v1::AddNodeRequest {
         name: args.name.clone(),
         address: args.address.clone(),
-        expires_in_ms: args.expires * 3_600_000,
+        expires_in_ms: args.expires_ms,
         requested_by: requested_by(),
         agent_only: !args.roles.contains(&RoleArg::Controller),
     };
@@ -205,8 +219,9 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
     // response.
     let secret = match response.token.is_empty() {
         true => Some(Secret::load(&args.secret_file).map_err(|problem| {
-            let text = "The join file has to hold the secret, since you have shown no key, or a node \
-                        runs an older version. Run this as root on a node, or give --secret-file.";
+            let text = "The join file must contain the shared secret, because you used no API token or \
+                 a node runs an older version. Run this command as root on a node, or add \
+                 --secret-file.";
             Failure::Usage(format!("{problem} {text}"))
         })?),
         false => None,
@@ -240,19 +255,20 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
     let redacted = v1::AddNodeResponse { token: String::new(), ..response.clone() };
     output::value(context.format, &redacted, || {
         let what = match response.id {
-            0 => format!("node {} may join until", response.name),
+            0 => format!("node {} can join until", response.name),
             id => format!(
-                "node {} gets id {id}. It votes once it runs and has caught up; it is given up at",
+                "node {} was assigned ID {id}. It becomes a voter once it is running and has \
+                 caught up; the join expires at",
                 response.name
             ),
         };
         let holds = match response.token.is_empty() {
-            true => "It holds the secret of the control plane",
-            false => "Whoever uses it first gets the secret of the control plane",
+            true => "It contains the control plane's shared secret",
+            false => "Whoever uses it first obtains the control plane's shared secret",
         };
         format!(
-            "{what} {}\n{} is written. {holds}: copy it to the new node over a safe channel, run there\n  \
-             hanode join --file {}\nand delete it in both places",
+            "{what} {}\nWrote {}. {holds}. Copy it to the new node over a secure channel, and \
+             run there:\n  hanode join --file {}\nThen delete both copies.",
             time(response.expires_unix_ms),
             out.display(),
             out.file_name().unwrap_or_default().to_string_lossy(),
@@ -277,7 +293,7 @@ async fn cancel_removal(mut context: CommandContext, args: &RemoveArgs) -> Resul
     };
     let response = context.client.remove_node(request).await?;
     output::value(context.format, &response, || {
-        format!("node {} (id {}) stays", args.name, response.id)
+        format!("canceled the removal of node {} (ID {})", args.name, response.id)
     })
 }
 
@@ -287,7 +303,7 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     }
     args.consent.require_promptable()?;
     args.consent.ask(&format!(
-        "Remove node {} from the control plane? It never comes back under its identity.",
+        "Remove node {} from the control plane? It cannot rejoin with the same node ID.",
         args.name
     ))?;
     let request = v1::RemoveNodeRequest {
@@ -308,19 +324,19 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
         }
         if Instant::now() >= deadline {
             return Err(Failure::refused(
-                format!("node {} is not removed yet", args.name),
-                "it goes on; see `hactl node list`",
+                format!("timed out waiting for the removal of node {}", args.name),
+                "the removal continues; check `hactl node list`",
             ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     output::value(context.format, &response, || {
-        format!("node {} (id {}) is removed", args.name, response.id)
+        format!("node {} (ID {}) was removed", args.name, response.id)
     })?;
     if context.format == Format::Table {
         output::note(
-            "its hanode ends by itself. If its file has members, it goes on for them alone. Its id is \
-             never used again",
+            "hanode on that node exits automatically, unless it has members, which it continues \
+             to run. The node ID is never reused.",
         )?;
     }
     Ok(())
@@ -329,6 +345,16 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn expiry_takes_units_and_a_plain_number_means_hours() {
+        for (text, hours) in [("24", 24), ("120m", 2), ("12h", 12), ("7d", 168)] {
+            assert_eq!(parse_expiry_ms(text), Ok(hours * 3_600_000), "{text}");
+        }
+        for text in ["", "0", "169", "8d", "30s", "1.5h", "-1"] {
+            assert!(parse_expiry_ms(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn nodes_are_shown() {
@@ -358,7 +384,7 @@ mod tests {
         let text = table(&response, Screen { width: None, colors: false });
         assert_eq!(
             text,
-            "ID  NAME  ADDRESS        ROLES  LEADER  LAG  CONTACT  VERSION  CHANGE\n \
+            "ID  NAME  ADDRESS        ROLES  RAFT    LAG  CONTACT  VERSION  CHANGE\n \
              1  n1    10.0.0.1:7400  voter  leader                0.1.0\n \
              4  n4    10.0.0.4:7400  voter            2    0.1 s  0.1.0    joining\n    \
              db                   agent\n\

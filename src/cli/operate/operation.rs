@@ -21,7 +21,7 @@ pub(crate) struct OperationArgs {
 enum OperationCommand {
     /// List running and scheduled operations
     List {
-        /// Include the last fifty finished operations
+        /// Include the last 50 finished operations
         #[arg(short, long)]
         all: bool,
     },
@@ -47,7 +47,7 @@ enum OperationCommand {
 
 const COLUMNS: [Column; 6] = [
     Column::new("ID").right(),
-    Column::new("WHAT").shrinkable(),
+    Column::new("OPERATION").shrinkable(),
     Column::new("STATE"),
     Column::new("TIME").shrinkable(),
     Column::new("BY").optional(1),
@@ -141,7 +141,7 @@ pub(crate) fn format_operation(operation: &v1::Operation) -> String {
 
 fn table(operations: &[v1::Operation], screen: Screen) -> String {
     if operations.is_empty() {
-        return "nothing is under way or scheduled".to_owned();
+        return "no running or scheduled operations".to_owned();
     }
     let row = |o: &v1::Operation| -> Vec<CellText> {
         let tone = match o.state() {

@@ -34,12 +34,13 @@ pub(crate) async fn await_operation(
     wait: &WaitArgs,
     done: impl FnOnce(&v1::Operation) -> String,
 ) -> Result<(), Failure> {
-    let started = started
-        .ok_or_else(|| Failure::refused("the answer names no operation", "see `hactl history`"))?;
+    let started = started.ok_or_else(|| {
+        Failure::refused("the response contains no operation", "see `hactl history`")
+    })?;
     let human_readable = context.format.is_human_readable();
     let scheduled = started.state() == v1::OperationState::Scheduled;
     if human_readable && started.state() == v1::OperationState::Running {
-        output::note(&format!("{} began", title(&started)))?;
+        output::note(&format!("{} started", title(&started)))?;
     }
     let finished = if wait.no_wait || scheduled {
         started

@@ -9,8 +9,8 @@ use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED, UNKNOWN};
-use crate::operate::proxy_tables::{self, counted};
-use crate::render::output;
+use crate::operate::proxy_tables;
+use crate::render::output::{self, counted};
 use crate::render::table::Screen;
 
 /// Time allowed for the Raft leader to answer a `hactl proxy` command, in addition to the time that
@@ -98,7 +98,7 @@ struct BackendListArgs {
 /// Rejects an empty filter argument. The API reads an empty filter as "all", which an unset shell
 /// variable must not select.
 fn non_empty(text: &str) -> Result<String, &'static str> {
-    if text.is_empty() { Err("it must not be empty") } else { Ok(text.to_owned()) }
+    if text.is_empty() { Err("must not be empty") } else { Ok(text.to_owned()) }
 }
 
 impl ProxyArgs {
@@ -232,11 +232,11 @@ fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8,
             ),
             (ProxyOutcome::NoAnswer | ProxyOutcome::Unspecified, _) => add(
                 UNKNOWN,
-                "did not answer, and may still execute the command",
+                "did not respond, and may still execute the command",
                 "check that it runs and can reach the controllers, then repeat the command",
             ),
             (_, ProxyAction::Pause) if !result.paused_databases.contains(database) => {
-                add(REFUSED, "was resumed during the wait", "its log says by whom");
+                add(REFUSED, "was resumed during the wait", "the proxy's log shows who resumed it");
             }
             (_, ProxyAction::Pause) if result.remaining > 0 => add(
                 UNKNOWN,

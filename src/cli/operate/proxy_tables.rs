@@ -2,7 +2,7 @@
 
 use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 
-use crate::render::output;
+use crate::render::output::{self, counted};
 use crate::render::table::{CellText, Column, Screen, render};
 
 const POOLS: [Column; 13] = [
@@ -96,10 +96,6 @@ fn summary(command: &v1::ProxyCommand, result: &v1::ProxyResult) -> Option<Strin
         ProxyAction::Resume => format!("{database:?} was not paused"),
         _ => return None,
     })
-}
-
-pub(crate) fn counted(count: u32, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn pool_row(proxy: &str, pool: &v1::ProxyPool) -> Vec<CellText> {

@@ -12,6 +12,7 @@ use crate::inspect::clients::switchover_impact;
 use crate::operate::operation_wait::{WaitArgs, await_operation};
 use crate::render::output::{self, Format};
 use crate::render::progress::Progress;
+use crate::target::ClusterArg;
 use crate::{CommandContext, datetime};
 
 /// Maximum wait for the switchover target to have the replication slots that clients use.
@@ -22,12 +23,17 @@ const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Arguments of `hactl switchover`.
 #[derive(Debug, Args)]
 pub(crate) struct SwitchoverArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
+    /// Refuse unless this member is the current primary
+    #[arg(long, visible_alias = "leader", alias = "master", value_name = "MEMBER")]
+    primary: Option<String>,
     /// The member to promote. Default: the best standby
-    #[arg(long, value_name = "MEMBER")]
+    #[arg(long, visible_alias = "candidate", value_name = "MEMBER")]
     to: Option<String>,
-    /// Start time, such as 2026-11-23T02:00:00Z or +2h. The switchover starts within five minutes
-    /// of that time or not at all
-    #[arg(long, value_parser = datetime::parse_schedule_time, value_name = "TIME")]
+    /// Start time, such as 2026-11-23T02:00:00Z, +2h or now. The switchover starts within five
+    /// minutes of that time or not at all
+    #[arg(long, visible_alias = "scheduled", value_parser = datetime::parse_start_time, value_name = "TIME")]
     at: Option<u64>,
     /// Proceed even if the new primary lacks replication slots that clients use. Those clients must
     /// start over
@@ -45,8 +51,13 @@ pub(crate) struct SwitchoverArgs {
 /// Arguments of `hactl failover`.
 #[derive(Debug, Args)]
 pub(crate) struct FailoverArgs {
+    #[command(flatten)]
+    pub(crate) target: ClusterArg,
+    /// Refuse unless this member is the current or most recent primary
+    #[arg(long, visible_alias = "leader", alias = "master", value_name = "MEMBER")]
+    primary: Option<String>,
     /// The member to promote. Default: the best member
-    #[arg(long, value_name = "MEMBER")]
+    #[arg(long, visible_alias = "candidate", value_name = "MEMBER")]
     to: Option<String>,
     /// Promote even if acknowledged commits may be lost. No other check is skipped
     #[arg(long)]
@@ -68,8 +79,11 @@ pub(crate) async fn switchover(
         args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
+    let epoch = check_primary(&mut context, &cluster, args.primary.as_deref()).await?;
     let request = v1::SwitchoverRequest {
         cluster: cluster.clone(),
+        // The control plane refuses if the primary changes after the check.
+        expect_epoch: epoch.unwrap_or_default(),
         target: args.to.clone().unwrap_or_default(),
         requested_by: requested_by(),
         dry_run: true,
@@ -94,21 +108,44 @@ pub(crate) async fn switchover(
             "" => "the best standby",
             target => target,
         };
-        let when = args.at.map(|at| format!(" at {}", output::time(at))).unwrap_or_default();
+        let when = args
+            .at
+            .filter(|at| *at > 0)
+            .map(|at| format!(" at {}", output::time(at)))
+            .unwrap_or_default();
         let missing_slots = missing_slots_clause(&checked);
         let disturbed: Vec<String> = checked.clients.iter().flat_map(switchover_impact).collect();
         if !disturbed.is_empty() {
             output::note(&disturbed.join("\n"))?;
         }
         let question = format!(
-            "Make {target_name} the primary of cluster {cluster}{when}{missing_slots}? Open transactions are lost, \
-             and writes stop for a moment."
+            "Make {target_name} the primary of cluster {cluster}{when}{missing_slots}? Open \
+             transactions are aborted, and writes pause briefly."
         );
         args.consent.ask(&format!("{question}{}", unlogged_warning(&checked.unlogged_tables)))?;
     }
     let request = v1::SwitchoverRequest { dry_run: false, ..request };
     let operation = context.client.switchover(request).await?.operation;
     await_operation(context, operation, &args.wait, promotion_result).await
+}
+
+/// Checks `--primary`, if it was given, and returns the epoch in which that member is the primary.
+async fn check_primary(
+    context: &mut CommandContext,
+    cluster: &str,
+    expected: Option<&str>,
+) -> Result<Option<u64>, Failure> {
+    let Some(expected) = expected else { return Ok(None) };
+    let status = context.client.status(cluster).await?;
+    // The tenure also names a primary that has failed.
+    let message = match status.clusters.first().and_then(|cluster| cluster.tenure.as_ref()) {
+        Some(tenure) if tenure.member == expected => return Ok(Some(tenure.epoch)),
+        Some(tenure) => {
+            format!("the primary of cluster {cluster} is {}, not {expected}", tenure.member)
+        }
+        None => format!("cluster {cluster} has no primary"),
+    };
+    Err(Failure::refused(message, format!("check `hactl status {cluster}`")))
 }
 
 /// Repeats a switchover's dry run while replication slots missing on the target are the only
@@ -128,7 +165,7 @@ async fn await_slots(
             return Ok(checked);
         }
         let seconds = SLOT_SYNC_TIMEOUT.as_secs();
-        progress.show(&format!("waiting for up to {seconds} s: {slots}"));
+        progress.show(&format!("waiting up to {seconds} s: {slots}"));
         sleep(SLOT_POLL_INTERVAL).await;
     }
 }
@@ -138,7 +175,7 @@ async fn await_slots(
 pub(crate) fn unlogged_warning(tables: &[String]) -> String {
     match tables {
         [] => String::new(),
-        _ => format!("\nThese unlogged tables lose all their rows: {}.", tables.join(", ")),
+        _ => format!("\nThese unlogged tables will lose all their rows: {}.", tables.join(", ")),
     }
 }
 
@@ -148,7 +185,7 @@ fn missing_slots_clause(checked: &v1::SwitchoverResponse) -> String {
     match checked.lacked_slots.as_slice() {
         [] => String::new(),
         slots => format!(
-            ", without slots that clients use on the primary, so that these have to begin anew: {}",
+            ", losing these replication slots, whose consumers must start over: {}",
             slots.join(", ")
         ),
     }
@@ -162,6 +199,7 @@ pub(crate) async fn failover(
         args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
+    check_primary(&mut context, &cluster, args.primary.as_deref()).await?;
     let request = v1::FailoverRequest {
         cluster: cluster.clone(),
         target: args.to.clone().unwrap_or_default(),
@@ -183,13 +221,17 @@ pub(crate) async fn failover(
         refuse_on_problems(&checked.problems)?;
         let target_name =
             if checked.target.is_empty() { "the best member" } else { &checked.target };
-        let question = format!("End the primary of cluster {cluster} and promote {target_name}?");
+        let question = format!(
+            "Fail over cluster {cluster}: fence the current primary and promote {target_name}?"
+        );
         if args.accept_data_loss {
             let question = format!("{question} ACKNOWLEDGED COMMITS MAY BE LOST.");
             args.consent.ask_for_name(&question, &cluster)?;
         } else {
             args.consent.ask(&question)?;
         }
+        // The request cannot name the primary, which may have changed while the prompt was open.
+        check_primary(&mut context, &cluster, args.primary.as_deref()).await?;
     }
     let request = v1::FailoverRequest { dry_run: false, ..request };
     let operation = context.client.failover(request).await?.operation;
@@ -218,8 +260,8 @@ pub(crate) fn print_dry_run<T: serde::Serialize>(
 ) -> Result<(), Failure> {
     output::value(format, response, || {
         let mut lines = match problems {
-            [] => format!("nothing stands against it; {would}"),
-            _ => "it would be refused:".to_owned(),
+            [] => format!("all checks passed; {would}"),
+            _ => "the command would be refused:".to_owned(),
         };
         for p in problems {
             lines.push_str(&format!("\n  {} (rule {})", p.message, p.rule));
@@ -238,8 +280,8 @@ pub(crate) fn print_checks<T: serde::Serialize>(
     output::value(format, response, || {
         let each = problems.iter().map(|p| format!("\n  {} (rule {})", p.message, p.rule));
         match problems {
-            [] => "nothing stands against it".to_owned(),
-            _ => format!("it would be refused:{}", each.collect::<String>()),
+            [] => "all checks passed".to_owned(),
+            _ => format!("the command would be refused:{}", each.collect::<String>()),
         }
     })?;
     if problems.is_empty() { Ok(()) } else { Err(Failure::AlreadyReported(REFUSED)) }

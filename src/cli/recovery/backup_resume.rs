@@ -50,22 +50,22 @@ pub(crate) async fn run(
         from: transfer.previous_owner.control_plane.clone(),
     };
     if transfer.is_complete() {
-        let text = || format!("the backups of cluster {cluster} are this control plane's already");
+        let text =
+            || format!("the backups of cluster {cluster} already belong to this control plane");
         return output::value(format, &resumed, text);
     }
     transfer.check(args.dry_run).await?;
     if args.dry_run {
-        let text = || format!("cluster {cluster} would go on with its backups");
+        let text = || format!("cluster {cluster} would resume its backups");
         return output::value(format, &resumed, text);
     }
     let question = format!(
-        "Have cluster {cluster} go on with the backups of control plane {}? If that still runs, IT HAS NO BACKUPS from \
-         then on; and if its members have follow = true, IT STOPS.",
+        "Transfer the backups of cluster {cluster} from control plane {} to this one? If the old \
+         cluster is still running, IT HAS NO BACKUPS from then on; if its members have \
+         standby_cluster = true, IT STOPS.",
         resumed.from
     );
     args.consent.ask_for_name(&question, &cluster)?;
     transfer.execute().await?;
-    output::value(format, &resumed, || {
-        format!("cluster {cluster} goes on with its backups, within half a minute")
-    })
+    output::value(format, &resumed, || format!("cluster {cluster} resumes its backups within 30 s"))
 }

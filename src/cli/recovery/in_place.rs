@@ -91,17 +91,18 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
     let data_loss = data_loss_text(&options.target);
     if args.dry_run {
         let would = format!(
-            "{member} would get the data from backup {} within about {estimate}, and be the next primary. {data_loss}. \
-             {UNLOGGED_WARNING}. Everything {} can be reached",
+            "{member} would be restored from backup {} in about {estimate} and become the \
+             primary. {data_loss}. {UNLOGGED_WARNING}. Recovery window: {}",
             plan.backup,
             selection.catalog.ranges_text(),
         );
         return print_dry_run(context.format, &plan, &would, &plan.problems);
     }
     let question = format!(
-        "Take cluster {cluster} back in time? {}. {UNLOGGED_WARNING}. The cluster goes on while {member} makes the data ready, \
-         for about {estimate}. Then {member} is the primary, and the others follow it. The old data is kept aside.",
-        data_loss.replace("is given up", "IS GIVEN UP")
+        "Restore cluster {cluster} in place? {}. {UNLOGGED_WARNING}. The cluster keeps running \
+         while {member} prepares the data, for about {estimate}. Then {member} becomes the \
+         primary, and the other members become its standbys. The old data directories are kept.",
+        data_loss.replace("is discarded", "IS DISCARDED")
     );
     consent.ask_for_name(&question, &cluster)?;
 
@@ -112,7 +113,8 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
     await_operation(context, started, wait, |finished| {
         let took = finished.ended_unix_ms.saturating_sub(finished.started_unix_ms);
         format!(
-            "done: {} is primary with the restored data, after {}; `hactl aside` lists what was there before",
+            "done: {} is primary with the restored data, after {}; `hactl old-data` lists the \
+             old data directories",
             finished.primary,
             output::age(took)
         )
@@ -126,11 +128,11 @@ fn data_loss_text(target: &RecoveryTarget) -> String {
         RecoveryTarget::Time(at) => {
             let ago = BootClock.wall().0.saturating_sub(at.millis().0);
             format!(
-                "All that was written since {} is given up ({})",
+                "Everything written since {} is discarded ({})",
                 output::time(at.millis().0),
                 output::age(ago)
             )
         }
-        _ => "All that was written after the target is given up".to_owned(),
+        _ => "Everything written after the recovery target is discarded".to_owned(),
     }
 }

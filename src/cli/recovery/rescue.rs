@@ -23,7 +23,7 @@ pub(crate) struct OtherControllersArgs {
     /// A receipt from `hactl retire` on another controller. Repeat for each
     #[arg(long = "receipt", value_name = "FILE")]
     receipts: Vec<PathBuf>,
-    /// A node whose machine is PERMANENTLY off: its hanode will never run again. Repeat for each
+    /// A node that is PERMANENTLY lost: its hanode will never run again. Repeat for each
     #[arg(long = "lost", value_name = "NODE")]
     lost: Vec<String>,
     /// Assert that there are NO members other than those shown: none joined later. Without this, if
@@ -41,7 +41,7 @@ pub(crate) struct OtherControllersArgs {
 /// Arguments of `hactl recover`.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// This node's data_dir, as in its configuration. Stop hanode first
+    /// This node's `data_dir` from hanode.toml. Stop hanode first
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) struct RecoverArgs {
 /// Arguments of `hactl retire`.
 #[derive(Debug, Args)]
 pub(crate) struct RetireArgs {
-    /// This node's data_dir, as in its configuration. Stop hanode first
+    /// This node's `data_dir` from hanode.toml. Stop hanode first
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// The node on which you will run `hactl recover`. The receipt is valid only there
@@ -78,7 +78,7 @@ impl OtherControllersArgs {
             let receipt = Receipt::decode(&bytes).map_err(|e| {
                 Failure::refused(
                     format!("{}: {e}", path.display()),
-                    "copy the receipt again from where `hactl retire` was run",
+                    "copy the receipt again from the node where you ran `hactl retire`",
                 )
             })?;
             receipts.push(receipt);
@@ -105,7 +105,7 @@ impl OtherControllersArgs {
             confirm_by_typing("the name of the control plane", &plan.new_generation.control_plane)?;
             if self.members_complete && !plan.recovery.proven {
                 confirm_by_typing(
-                    "\"complete\", where the lists of members above are",
+                    "\"complete\" (only if the member lists above are complete)",
                     "complete",
                 )?;
             }
@@ -132,10 +132,9 @@ pub(crate) fn recover(args: &RecoverArgs, format: Format) -> Result<(), Failure>
     drop(store);
     output::value(format, &plan.recovery, || {
         format!(
-            "this controller is the only one of generation {generation}; the state before is in {} (mode \
-             0600; keep it like a secret)\n\
-             next: start hanode here, look at `hactl status` and `hactl explain`, then add \
-             controllers",
+            "this node is now the only controller of generation {generation}; the previous state \
+             is saved in {} (mode 0600; treat it as a secret)\nnext: start hanode here, check \
+             `hactl status` and `hactl explain`, then add controllers with `hactl node add`",
             snapshot_path.display()
         )
     })
@@ -151,13 +150,14 @@ pub(crate) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
         let (term, index) = receipt.last;
         let end = serde_json::json!({ "node": receipt.node, "term": term, "index": index });
         return output::value(format, &end, || {
-            format!("the log of {} ends at entry {index} of term {term}", receipt.node)
+            format!("the Raft log of {} ends at entry {index} of term {term}", receipt.node)
         });
     }
     if !args.yes {
         output::note(&format!(
-            "controller {} of control plane {} never votes or leads again in generation {}, \
-             for a recovery on {} and no other node. Its members go on.",
+            "controller {} of control plane {} will never vote or be Raft leader again in \
+             generation {}. The receipt is valid only for a recovery on {}. The members on this \
+             node are not affected.",
             receipt.node, receipt.control_plane, receipt.generation, beneficiary.name
         ))?;
         confirm_by_typing("the name of the control plane", &receipt.control_plane)?;
@@ -217,8 +217,8 @@ fn describe(plan: &RecoveryPlan) -> String {
         names => names.join(", "),
     };
     let mut out = format!(
-        "control plane {} begins generation {} at {}\n  the only controller: {}\n  retired, by \
-         receipt: {}\n  stated to be off for ever: {}\n",
+        "control plane {} starts generation {} at {}\n  only controller: {}\n  retired, with a \
+         receipt: {}\n  declared permanently lost: {}\n",
         beginning.control_plane,
         recovery.generation,
         time(recovery.at.0),
@@ -228,13 +228,14 @@ fn describe(plan: &RecoveryPlan) -> String {
     );
     if recovery.proven {
         out.push_str(
-            "  the state is proven to be the newest: receipts and this node are a majority, so \
-             nobody can decide anything in the old group again\n",
+            "  this state is proven to be the newest: this node and the retired controllers form \
+             a majority, so the old Raft group can no longer commit anything\n",
         );
     } else {
         out.push_str(
-            "  the state may not be the newest. If a machine above is NOT off for ever, two control \
-             planes may go on side by side, and acknowledged commits can be lost\n",
+            "  this state may not be the newest. If a node declared lost ever runs again, two \
+             control planes may run at once (split brain), and acknowledged commits can be \
+             lost\n",
         );
     }
     for (name, cluster) in &beginning.state.clusters {
@@ -242,7 +243,7 @@ fn describe(plan: &RecoveryPlan) -> String {
         let lost: Vec<String> = lost.map(ToString::to_string).collect();
         let members: Vec<String> = cluster.members.keys().map(ToString::to_string).collect();
         out.push_str(&format!(
-            "  cluster {name}: epoch {}, members {}\n",
+            "  cluster {name}: timeline {}, members {}\n",
             cluster.epoch,
             members.join(", ")
         ));
@@ -251,20 +252,17 @@ fn describe(plan: &RecoveryPlan) -> String {
         }
         if !recovery.members_complete {
             out.push_str(
-                "    a member that joined after this state was made is not in this list. Where there \
-                 is none say so with --members-complete; else nobody is promoted until you accept \
-                 what may be missing: `hactl failover --accept-data-loss`\n",
+                "    members that joined after this state was written are not listed. If there \
+                 are none, add --members-complete; otherwise no member is promoted until you run \
+                 `hactl failover --accept-data-loss`\n",
             );
         }
         out.push_str(match lost.is_empty() {
             true if !recovery.members_complete => "",
-            true => {
-                "    every member is asked what it knows; a primary follows where all of them \
-                 answer\n"
-            }
+            true => "    a primary is promoted once all members have reported their state\n",
             false => {
-                "    nobody is promoted without the lost members until you accept what may be \
-                 missing: `hactl failover --accept-data-loss`\n"
+                "    without the lost members, no member is promoted until you run `hactl \
+                 failover --accept-data-loss`\n"
             }
         });
         if !lost.is_empty() {
@@ -277,16 +275,16 @@ fn describe(plan: &RecoveryPlan) -> String {
 /// Requires the operator to type `word`, which rules out an accidental confirmation.
 fn confirm_by_typing(what: &str, word: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
-        let message = "standard input is not a terminal, so nobody can be asked: give --yes";
+        let message = "cannot ask for confirmation: standard input is not a terminal; add --yes";
         return Err(Failure::Usage(message.to_owned()));
     }
-    write!(io::stderr(), "type {what} to go on: ")?;
+    write!(io::stderr(), "Type {what} to confirm: ")?;
     io::stderr().flush()?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
     match answer.trim() == word {
         true => Ok(()),
-        false => Err(Failure::refused("not done: that is something else", "")),
+        false => Err(Failure::refused("canceled: the input does not match", "")),
     }
 }
 
@@ -306,15 +304,17 @@ pub(crate) fn failed(error: &dyn std::error::Error) -> Failure {
 pub(crate) fn store_failed(error: &OfflineStoreError) -> Failure {
     if let OfflineStoreError::WrongUser { owner, .. } = error {
         let arguments: Vec<String> = std::env::args().collect();
-        let hint = format!("run it as that user: sudo -u '{owner}' {}", arguments.join(" "));
+        let hint =
+            format!("run the command as that user: sudo -u '{owner}' {}", arguments.join(" "));
         return Failure::refused(error.to_string(), hint);
     }
     let hint = match error {
         OfflineStoreError::Lock(_) => {
-            "stop hanode on this node first, and keep it stopped meanwhile"
+            "stop hanode on this node (`systemctl stop quorate`), and keep it stopped until this \
+             command has finished"
         }
         OfflineStoreError::Store(_) | OfflineStoreError::Path { .. } => {
-            "run this as the user of hanode"
+            "run this command as the user that runs hanode"
         }
         OfflineStoreError::NoStore(_)
         | OfflineStoreError::StoreExists(_)

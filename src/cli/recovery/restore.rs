@@ -20,8 +20,8 @@ use crate::render::output::{self, Format};
 /// Arguments of `hactl restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// The data directory: new, empty, or an old one of the same cluster, whose matching data is
-    /// reused
+    /// Target data directory: new, empty, or an old one of the same cluster, whose matching data is
+    /// reused (delta restore)
     #[arg(
         long,
         value_name = "DIR",
@@ -45,14 +45,14 @@ pub(crate) struct RestoreArgs {
     target_action: Option<TargetAction>,
     #[command(flatten)]
     set: SetArgs,
-    /// The timeline (epoch) to follow. Default: the newest
+    /// The timeline to follow. Default: the newest
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<u32>,
     /// The base backup to start from, as named by `hactl backup list`. Default: the nearest good
     /// one
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
-    /// Only show which backup would be used and which range is recoverable
+    /// Only show which backup would be used, and the recovery window
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// The user that PostgreSQL runs as. Default: `run_as` of the node, else postgres
@@ -62,7 +62,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
     /// The system identifier, if several clusters had this name
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long = "system-id", visible_alias = "system", value_name = "ID")]
     pub(crate) system: Option<String>,
     #[command(flatten)]
     pub(crate) file: BackupConfigArgs,
@@ -104,17 +104,17 @@ enum TargetAction {
 #[derive(Debug, Args)]
 #[group(id = "aim", multiple = false)]
 pub(crate) struct RestoreTargetArgs {
-    /// A point in time, such as "2026-12-01 12:00:00.123456+01", 2026-12-01T11:00:00Z or -10m
-    #[arg(long, value_name = "TIME", value_parser = datetime::parse_recovery_time, allow_hyphen_values = true)]
+    /// Recover to this time, such as "2026-12-01 12:00:00.123456+01", 2026-12-01T11:00:00Z or -10m
+    #[arg(long, visible_alias = "target-time", value_name = "TIME", value_parser = datetime::parse_recovery_time, allow_hyphen_values = true)]
     time: Option<datetime::UnixMicros>,
-    /// An LSN, such as 0/3000148
-    #[arg(long, value_name = "LSN")]
+    /// Recover to this LSN, such as 0/3000148
+    #[arg(long, visible_alias = "target-lsn", value_name = "LSN")]
     lsn: Option<Lsn>,
-    /// A restore point created by pg_create_restore_point()
-    #[arg(long, value_name = "NAME")]
+    /// Recover to this restore point, created by pg_create_restore_point()
+    #[arg(long, visible_alias = "target-name", value_name = "NAME")]
     name: Option<String>,
-    /// A top-level transaction ID, not that of a subtransaction
-    #[arg(long, value_name = "NUMBER")]
+    /// Recover to this transaction ID, which must not be that of a subtransaction
+    #[arg(long, visible_alias = "target-xid", value_name = "NUMBER")]
     xid: Option<u64>,
 }
 
@@ -150,7 +150,9 @@ pub(crate) async fn run(
     format: Format,
 ) -> Result<(), Failure> {
     let Some(into) = args.into.clone() else {
-        return Err(Failure::Usage("name a directory by --into, or give --in-place".to_owned()));
+        return Err(Failure::Usage(
+            "give a target directory with --into, or use --in-place".to_owned(),
+        ));
     };
     let (into, options) = (std::path::absolute(into)?, args.options()?);
     let context = args.file.read_selected()?;
@@ -175,7 +177,7 @@ pub(crate) async fn run(
     if args.dry_run {
         return output::value(format, &restored, || {
             format!(
-                "{} would be restored from backup {}; everything {} can be reached\n",
+                "{} would be restored from backup {}; recovery window: {}\n",
                 restored.cluster,
                 restored.backup,
                 selection.catalog.ranges_text()
@@ -187,13 +189,11 @@ pub(crate) async fn run(
     restored.incomplete = incomplete;
     let (state, next) = match in_recovery {
         true => (
-            "is paused at the target, and starts read-only",
-            "To continue, stop it and restore again with a later target. To promote it, do so without --target-action.",
+            "is paused at the recovery target, and starts read-only",
+            "To continue, stop it and restore again with a later target. To promote it, restore \
+             again without --target-action.",
         ),
-        false => (
-            "is ready",
-            "To make a cluster of it, see \"After all nodes are lost\" in the manual (restore.md).",
-        ),
+        false => ("is ready", "To turn it into a cluster, see docs/restore.md."),
     };
     let text = format!(
         "{} {state}. It does not archive WAL or run subscriptions.\n  Start:    {}\n  Connect:  {}\n  Stop:     {}\n{next}\n",

@@ -41,10 +41,10 @@ pub(crate) enum SnapshotCommand {
 pub(crate) struct SaveArgs {
     /// The snapshot file; it must not exist
     file: PathBuf,
-    /// Read from any node if there is no leader. The state may be outdated
+    /// Read from any node if there is no Raft leader. The state may be out of date
     #[arg(long, conflicts_with = "local")]
     stale: bool,
-    /// Read the store in this node's data_dir. Stop hanode first
+    /// Read the Raft store in this node's `data_dir` directly. Stop hanode first
     #[arg(long, value_name = "DIR")]
     local: Option<PathBuf>,
 }
@@ -80,7 +80,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "HOST:PORT", requires = "id")]
     address: Option<String>,
     /// The highest generation that you know of. The new one will be higher
-    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(long, value_name = "GENERATION", default_value_t = 0)]
     above: u64,
     #[command(flatten)]
     others: OtherControllersArgs,
@@ -134,7 +134,8 @@ pub(crate) async fn save(
     let size = bytes(content.len() as u64);
     output::value(format, &summary(&snapshot), || {
         format!(
-            "saved to {} ({size}); it holds the whole specification: keep it like a secret\n{}",
+            "saved to {} ({size}); treat it as a secret, because it contains the whole cluster \
+             configuration\n{}",
             args.file.display(),
             describe(&snapshot)
         )
@@ -164,8 +165,8 @@ pub(crate) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure>
         (Some(listed), _, _) => listed,
         (None, _, _) => {
             return Err(Failure::Usage(format!(
-                "the file knows no controller named {}: give --id and --address as in its \
-                 configuration",
+                "the snapshot has no controller named {}: give --id and --address as in that \
+                 node's hanode.toml",
                 args.node
             )));
         }
@@ -173,14 +174,14 @@ pub(crate) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure>
     let statement = args.others.statement()?;
     let mut random = [0; 16];
     getrandom::fill(&mut random)
-        .map_err(|e| Failure::refused(format!("no randomness: {e}"), ""))?;
+        .map_err(|e| Failure::refused(format!("could not generate a random store ID: {e}"), ""))?;
     let store = StoreId::from_bytes(random);
     let above = Generation(args.above);
     let plan =
         restore::plan(&snapshot, &node, store, &statement, above).map_err(|e| refused(&e))?;
     let note = format!(
-        "  the state is of {}; members that joined the cluster since are not known to it: start \
-         them before this controller\n",
+        "  the snapshot was taken at {}; it lacks members that joined later: start those before \
+         this controller\n",
         time(snapshot.at.0)
     );
     if !args.others.confirm_plan(format, &plan, &note)? {
@@ -192,8 +193,9 @@ pub(crate) fn restore(args: &RestoreArgs, format: Format) -> Result<(), Failure>
     drop(offline_store);
     output::value(format, &plan.recovery, || {
         format!(
-            "{} is the only controller of generation {}\nnext: start hanode there with node id {}, \
-             look at `hactl status` and `hactl explain`, then add controllers",
+            "{} is now the only controller of generation {}\nnext: start hanode there with node \
+             ID {}, check `hactl status` and `hactl explain`, then add controllers with `hactl \
+             node add`",
             node.name, plan.recovery.generation, node.id
         )
     })
@@ -222,8 +224,8 @@ fn summary(snapshot: &SavedSnapshot) -> SnapshotSummary<'_> {
 
 fn describe(snapshot: &SavedSnapshot) -> String {
     let source = match snapshot.from_leader {
-        true => "the leader",
-        false => "not the leader: it may have been old",
+        true => "the Raft leader",
+        false => "not the Raft leader, so possibly out of date",
     };
     let names: Vec<&str> = snapshot.controllers.iter().map(|c| c.name.as_str()).collect();
     let mut out = format!(
@@ -240,11 +242,11 @@ fn describe(snapshot: &SavedSnapshot) -> String {
     for cluster in summary(snapshot).clusters {
         let primary = cluster.primary.unwrap_or_else(|| "none".to_owned());
         out.push_str(&format!(
-            "cluster {}: epoch {}, primary {primary}, members {}, {} events\n",
+            "cluster {}: timeline {}, primary {primary}, members {}, {}\n",
             cluster.name,
             cluster.epoch,
             cluster.members.join(", "),
-            cluster.events
+            output::counted(cluster.events, "event")
         ));
     }
     out

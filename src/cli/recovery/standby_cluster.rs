@@ -16,12 +16,13 @@ use crate::render::output;
 /// Arguments of `hactl cluster promote`.
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArgs {
-    /// The cluster. Default: --cluster, else that of this node's member
+    /// Cluster name. Default: --cluster, or the cluster of this node's member
     name: Option<String>,
     /// The token that `hactl cluster demote` printed in the other data center
     #[arg(long, value_name = "TOKEN", value_parser = DemotionToken::parse, conflicts_with = "accept_data_loss")]
     token: Option<DemotionToken>,
-    /// The other data center is lost: continue with the WAL that it had sent
+    /// Promote without a token because the other data center is lost. Commits that have not arrived
+    /// here are lost
     #[arg(long)]
     accept_data_loss: bool,
     /// The member of this node that becomes the primary, if there are several
@@ -43,12 +44,12 @@ pub(crate) struct PromoteArgs {
 /// Arguments of `hactl cluster demote`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoteArgs {
-    /// The cluster. Default: --cluster, else that of this node's member
+    /// Cluster name. Default: --cluster, or the cluster of this node's member
     name: Option<String>,
     /// The member of this node, if there are several
     #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
-    /// Only check, and change nothing
+    /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -100,15 +101,20 @@ pub(crate) async fn promote(
     let until = output::time(promotion.archived_until().0);
     if args.dry_run {
         return output::value(context.format, &promoted, || {
-            format!("{member} would lead cluster {cluster}, with everything until {until}")
+            format!(
+                "{member} would become the primary of cluster {cluster}, with all commits up to \
+                 {until}"
+            )
         });
     }
     let question = match args.accept_data_loss {
         true => format!(
-            "Lead cluster {cluster} here, as if the other data centre was lost? What was committed there after {until} is \
-             gone, unless {member} has streamed it. (An idle cluster uploads WAL only every few minutes.) If it still runs, the cluster ends there as soon as it sees the sites."
+            "Promote standby cluster {cluster}, treating the other data center as lost? Commits \
+             made there after {until} are lost, unless {member} has streamed them. (An idle \
+             cluster uploads WAL only every few minutes.) If the old cluster is still running, \
+             it stops as soon as it reaches the backup repository."
         ),
-        false => format!("Lead cluster {cluster} here, with {member} as its primary?"),
+        false => format!("Promote standby cluster {cluster}, with {member} as its primary?"),
     };
     match args.accept_data_loss {
         true => args.consent.ask_for_name(&question, &cluster)?,
@@ -120,7 +126,8 @@ pub(crate) async fn promote(
     let until = output::time(included_until.0);
     output::value(context.format, &promoted, || {
         format!(
-            "cluster {cluster} is led here, and {member} is its primary, with everything until {until}"
+            "cluster {cluster} was promoted: {member} is its primary, with all commits up to \
+             {until}"
         )
     })
 }
@@ -153,15 +160,17 @@ pub(crate) async fn demote(mut context: CommandContext, args: &DemoteArgs) -> Re
     if args.dry_run {
         let demoted = DemoteOutput { cluster: cluster.clone(), token: None };
         return output::value(context.format, &demoted, || {
-            format!("cluster {cluster} would end here")
+            format!("cluster {cluster} would be demoted to a standby cluster")
         });
     }
     let question = match &owner {
         Some(owner) => format!(
-            "Have cluster {cluster} follow control plane {owner}? What was written here and is not there IS GIVEN UP."
+            "Make cluster {cluster} a standby cluster of control plane {owner}? Commits that \
+             exist only here ARE DISCARDED."
         ),
         None => format!(
-            "End cluster {cluster} here? Nobody can write to it until it is promoted in another data centre, or here again."
+            "Demote cluster {cluster} to a standby cluster? It accepts no writes until it is \
+             promoted in another data center, or here again."
         ),
     };
     args.consent.ask_for_name(&question, &cluster)?;
@@ -170,9 +179,13 @@ pub(crate) async fn demote(mut context: CommandContext, args: &DemoteArgs) -> Re
         DemoteOutput { cluster: cluster.clone(), token: token.map(|token| token.to_string()) };
     output::value(context.format, &demoted, || match &demoted.token {
         Some(token) => format!(
-            "cluster {cluster} has ended here. Promote it in the other data centre, on the node of a member:\n\n  \
-             hactl cluster promote {cluster} --token {token}\n"
+            "cluster {cluster} was demoted. To promote it in the other data center, run this \
+             there on the node of a member:\n\n  hactl cluster promote {cluster} --token \
+             {token}\n"
         ),
-        None => format!("cluster {cluster} follows control plane {}", owner.unwrap_or_default()),
+        None => format!(
+            "cluster {cluster} is now a standby cluster of control plane {}",
+            owner.unwrap_or_default()
+        ),
     })
 }

@@ -18,7 +18,7 @@ pub(crate) fn parse_kind(text: &str) -> Result<String, String> {
     let all = all_kinds();
     match all.contains(&wanted) {
         true => Ok(wanted),
-        false => Err(format!("there is no such kind; there are {}", all.join(", "))),
+        false => Err(format!("unknown event kind; valid kinds are {}", all.join(", "))),
     }
 }
 

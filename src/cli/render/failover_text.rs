@@ -13,16 +13,16 @@ pub(crate) struct FailoverPhase {
 /// Returns the phases of a failover or switchover that have completed so far, in order.
 pub(crate) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
     let before = match failover.reason() {
-        v1::CloseReason::LeaseLost => "nothing was heard of it",
-        _ => "it was on its way out",
+        v1::CloseReason::LeaseLost => "primary unreachable",
+        _ => "stopping the old primary",
     };
     let mut phases: Vec<FailoverPhase> =
         failover.before_ms.map(|ms| FailoverPhase { name: before, ms }).into_iter().collect();
     let mut at = 0;
     for (name, end) in [
-        ("the best member was found", failover.granted_ms),
-        ("it was promoted", failover.promoted_ms),
-        ("enough standbys followed", failover.active_ms),
+        ("choosing a candidate", failover.granted_ms),
+        ("promotion", failover.promoted_ms),
+        ("waiting for standbys", failover.active_ms),
     ] {
         let Some(end) = end else { break };
         phases.push(FailoverPhase { name, ms: end.saturating_sub(at) });
@@ -31,38 +31,45 @@ pub(crate) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
     phases
 }
 
+/// Says why the member `from` stopped being the primary.
+pub(crate) fn close_reason_text(reason: v1::CloseReason, from: &str) -> String {
+    match reason {
+        v1::CloseReason::Crashed => format!("PostgreSQL on {from} crashed"),
+        v1::CloseReason::GivenUp => format!("{from} stepped down"),
+        v1::CloseReason::LeaseLost => format!("{from} was unreachable"),
+        v1::CloseReason::Switchover => "switchover".to_owned(),
+        v1::CloseReason::Failover => "manual failover".to_owned(),
+        v1::CloseReason::Unreachable => format!("the standbys could not connect to {from}"),
+        v1::CloseReason::Recovered => "control plane recovery".to_owned(),
+        v1::CloseReason::Initial | v1::CloseReason::Unspecified => "unknown reason".to_owned(),
+    }
+}
+
 /// Returns a one-sentence title for a failover or switchover that names the old primary, the new
 /// primary and the reason.
 pub(crate) fn failover_title(failover: &v1::Takeover) -> String {
     let from = &failover.from;
-    let reason = match failover.reason() {
-        v1::CloseReason::Crashed => format!("PostgreSQL of {from} ended"),
-        v1::CloseReason::GivenUp => format!("{from} gave it up"),
-        v1::CloseReason::LeaseLost => format!("{from} was not heard of any more"),
-        v1::CloseReason::Switchover => "a switchover".to_owned(),
-        v1::CloseReason::Failover => "a failover by hand".to_owned(),
-        v1::CloseReason::Unreachable => format!("the standbys could not connect to {from}"),
-        v1::CloseReason::Recovered => "a recovery of the control plane".to_owned(),
-        v1::CloseReason::Initial | v1::CloseReason::Unspecified => "another reason".to_owned(),
-    };
+    let reason = close_reason_text(failover.reason(), from);
     let by = match failover.requested_by.as_str() {
         "" => String::new(),
-        by => format!(", asked for by {by}"),
+        by => format!(", requested by {by}"),
     };
-    let loss = if failover.data_loss_accepted { "; a loss of data was accepted" } else { "" };
+    let loss = if failover.data_loss_accepted { "; data loss was accepted" } else { "" };
     let epoch = failover.epoch;
     match (failover.to.as_str(), failover.active_ms) {
         ("", _) => {
-            format!("nobody has taken over from {from} yet, after epoch {epoch}: {reason}{by}")
+            format!("no successor to {from} yet after timeline {epoch}: {reason}{by}")
         }
         (to, None) => {
-            format!("{to} takes over from {from} after epoch {epoch}: {reason}{by}{loss}")
+            format!(
+                "{to} is replacing {from} as primary after timeline {epoch}: {reason}{by}{loss}"
+            )
         }
         (to, Some(_)) if to == from => {
-            format!("{to} is primary again after epoch {epoch}: {reason}{by}{loss}")
+            format!("{to} is primary again after timeline {epoch}: {reason}{by}{loss}")
         }
         (to, Some(_)) => {
-            format!("{to} took over from {from} after epoch {epoch}: {reason}{by}{loss}")
+            format!("{to} replaced {from} as primary after timeline {epoch}: {reason}{by}{loss}")
         }
     }
 }
@@ -97,13 +104,13 @@ mod tests {
             ..Default::default()
         };
         let text = failover_title(&failover);
-        assert!(text.starts_with("nobody has taken over from a yet"), "{text}");
+        assert!(text.starts_with("no successor to a yet"), "{text}");
         (failover.to, failover.active_ms) = ("b".to_owned(), Some(9));
         let text = failover_title(&failover);
-        assert_eq!(text, "b took over from a after epoch 4: a was not heard of any more");
+        assert_eq!(text, "b replaced a as primary after timeline 4: a was unreachable");
         failover.reason = v1::CloseReason::Switchover.into();
         failover.requested_by = "ada".to_owned();
         let text = failover_title(&failover);
-        assert_eq!(text, "b took over from a after epoch 4: a switchover, asked for by ada");
+        assert_eq!(text, "b replaced a as primary after timeline 4: switchover, requested by ada");
     }
 }

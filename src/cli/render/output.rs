@@ -83,7 +83,7 @@ pub(crate) fn item<T: Serialize>(
 /// When to use colors.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ColorMode {
-    /// On a terminal, where NO_COLOR is not set and TERM is not `dumb`.
+    /// On a terminal, unless NO_COLOR is set or TERM is `dumb`.
     #[default]
     Auto,
     /// Always.
@@ -171,6 +171,12 @@ fn visible_width(text: &str) -> usize {
         }
     }
     count
+}
+
+/// Formats a count with a noun whose plural ends in "s": `1 problem`, `2 problems`.
+pub(crate) fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
 /// Formats a size in bytes: `0 B`, `16.0 MiB`.

@@ -32,6 +32,10 @@ impl Column {
         Self { optional: order, ..self }
     }
 
+    pub(crate) const fn title(&self) -> &'static str {
+        self.title
+    }
+
     /// Right-aligns the column.
     pub(crate) const fn right(self) -> Self {
         Self { right: true, ..self }

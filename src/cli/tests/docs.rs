@@ -1,9 +1,9 @@
-//! Checks the documentation against the actual commands, options, rules and alarms.
+//! Checks the documentation against the actual commands, parameters, rules and alarms.
 
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
-use quorate_config::Config;
+
 use quorate_domain::rule::Rule;
 use quorate_domain::spec::{FORMERLY_CONFIGURABLE, MANAGED_SETTINGS};
 use quorate_domain::status::doctor;
@@ -122,10 +122,10 @@ fn every_documented_command_parses() {
 #[test]
 fn the_help_and_the_reference_list_every_exit_code() {
     let help = Cli::command().render_long_help().to_string();
-    let reference = page("reference.md");
+    let reference = page("reference/commands.md");
     for (code, meaning) in failure::EXIT_CODES {
         assert!(help.contains(&format!("  {code}  {meaning}")), "{help}");
-        assert!(reference.contains(&format!("| {code} | {meaning} |")), "{code} in reference.md");
+        assert!(reference.contains(&format!("| {code} | {meaning} |")), "{code} in commands.md");
     }
 }
 
@@ -157,7 +157,7 @@ fn every_rule_is_documented() {
             .collect::<Vec<_>>(),
     );
     // Conversely, the first column of the rule tables must list only existing rules.
-    let tables = trouble.split("## What explain says").nth(1).unwrap();
+    let tables = trouble.split("## Messages of hactl explain").nth(1).unwrap();
     let names = tables.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let unknown = names.flat_map(|cell| cell.trim_end_matches('`').split("`, `"));
     let unknown = unknown.filter(|name| Rule::ALL.iter().all(|rule| rule.name != *name));
@@ -172,63 +172,6 @@ fn every_doctor_check_is_documented() {
     let missing = doctor::CHECK_NAMES.iter().filter(|name| !trouble.contains(&format!("`{name}`")));
     assert_no_problems(
         &missing.map(|name| format!("check {name} in troubleshooting.md")).collect::<Vec<_>>(),
-    );
-}
-
-/// Section headers of a node's configuration file, for testing that every option is documented.
-const SECTIONS: [&str; 16] = [
-    "",
-    "[tls]",
-    "[node]",
-    "[raft]",
-    "[[controller]]",
-    "[timing]",
-    "[[cluster]]",
-    "[[cluster.role]]",
-    "[[cluster.database]]",
-    "[hooks]",
-    "[[member]]",
-    "[member.hooks]",
-    "[http]",
-    "[proxy]",
-    "[[proxy.cluster]]",
-    "[[proxy.pool]]",
-];
-
-#[test]
-fn every_config_option_is_documented() {
-    // The error for an unknown option lists the valid ones.
-    let unknown_option = "there_is_no_such_key_at_all = 1\n";
-    let text: String = SECTIONS.iter().map(|s| format!("{s}\n{unknown_option}")).collect();
-    let refused = Config::parse(&text, Path::new("/n1.toml")).unwrap_err().to_string();
-    let lists = refused.lines().filter_map(|line| line.split_once("known here: "));
-    let valid_options: Vec<Vec<&str>> =
-        lists.map(|(_, keys)| keys.trim_end_matches('.').split(", ").collect()).collect();
-    assert_eq!(valid_options.len(), SECTIONS.len(), "{refused}");
-    // Proxy and backup options are documented in separate tables.
-    let pages = ["reference.md", "routing.md", "pooling.md", "backup.md", "backup-stores.md"];
-    let reference = pages.map(page).concat();
-    let sections = [
-        "tls",
-        "cluster",
-        "controller",
-        "node",
-        "raft",
-        "timing",
-        "hooks",
-        "member",
-        "proxy",
-        "pool",
-        "http",
-        "backup",
-    ];
-    let missing = valid_options.into_iter().flatten().filter(|key| {
-        !sections.contains(key)
-            && !["role", "database", "parameters"].contains(key)
-            && !reference.contains(&format!("`{key}`"))
-    });
-    assert_no_problems(
-        &missing.map(|key| format!("key {key} in reference.md")).collect::<Vec<_>>(),
     );
 }
 

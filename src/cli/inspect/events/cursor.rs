@@ -19,8 +19,8 @@ impl EventGap {
 impl fmt::Display for EventGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count() {
-            1 => write!(f, "event {} is not kept any more", self.from),
-            n => write!(f, "{n} events, {} to {}, are not kept any more", self.from, self.to),
+            1 => write!(f, "event {} is no longer retained", self.from),
+            n => write!(f, "{n} events, {} to {}, are no longer retained", self.from, self.to),
         }
     }
 }
@@ -74,10 +74,10 @@ mod tests {
         assert_eq!(cursor.advance(5), None);
         let gap = cursor.advance(9).unwrap().unwrap();
         assert_eq!((gap.count(), cursor.last()), (3, 9));
-        assert_eq!(gap.to_string(), "3 events, 6 to 8, are not kept any more");
+        assert_eq!(gap.to_string(), "3 events, 6 to 8, are no longer retained");
         assert_eq!(cursor.advance(7), None);
         let one = cursor.advance(11).unwrap().unwrap();
-        assert_eq!(one.to_string(), "event 10 is not kept any more");
+        assert_eq!(one.to_string(), "event 10 is no longer retained");
     }
 
     #[test]

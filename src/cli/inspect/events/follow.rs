@@ -108,7 +108,7 @@ impl EventFollower {
                 Ok(stream) => stream,
                 Err(error) if is_transient(&error) => {
                     if !disconnected {
-                        self.note(format!("{error}; trying again")).await?;
+                        self.note(format!("{error}; retrying")).await?;
                     }
                     disconnected = true;
                     sleep(RETRY_BACKOFF).await;
@@ -120,11 +120,12 @@ impl EventFollower {
                 }
             };
             if disconnected {
-                self.note(format!("connected again, after event {}", self.cursor.last())).await?;
+                self.note(format!("reconnected; continuing after event {}", self.cursor.last()))
+                    .await?;
             }
             let reason = self.watch(stream).await?;
             disconnected = true;
-            self.note(format!("{reason}; going on after event {}", self.cursor.last())).await?;
+            self.note(format!("{reason}; continuing after event {}", self.cursor.last())).await?;
             sleep(RETRY_BACKOFF).await;
         }
     }
@@ -155,14 +156,14 @@ impl EventFollower {
                     }
                     behind = 0;
                 }
-                Ok(Ok(None)) => return Ok("the node has ended the watch".to_owned()),
+                Ok(Ok(None)) => return Ok("the node closed the event stream".to_owned()),
                 Ok(Err(status)) => {
-                    return Ok(format!("the watch was lost ({})", status.message()));
+                    return Ok(format!("the event stream was interrupted ({})", status.message()));
                 }
                 Err(_) if self.poll_leader().await? => {
                     behind += 1;
                     if behind >= BEHIND_MAX {
-                        return Ok("the node that is watched knows less than the leader".to_owned());
+                        return Ok("the connected node lags behind the Raft leader".to_owned());
                     }
                 }
                 Err(_) => behind = 0,
@@ -189,8 +190,8 @@ impl EventFollower {
         let seen = self.cursor.last();
         if self.cursor.rewind_to(newest) {
             self.note(format!(
-                "event {seen} was seen, and the newest is {newest} now: the control plane was set \
-                 back; what happens from now on is shown"
+                "the newest event is now {newest}, but event {seen} was already shown: the \
+                 control plane was restored to an earlier state; showing new events from here"
             ))
             .await?;
             return Ok(true);

@@ -43,12 +43,12 @@ impl LogReader {
             let reason = match open(&mut self.client, &self.request).await {
                 Ok(stream) => {
                     if std::mem::take(&mut reported) {
-                        self.note("it answers again").await?;
+                        self.note("reconnected").await?;
                     }
                     match self.forward(stream, &mut cursor).await? {
                         Some(reason) => reason,
                         None if !self.request.follow => return Ok(()),
-                        None => "the node has ended its answer".to_owned(),
+                        None => "the node closed the log stream".to_owned(),
                     }
                 }
                 // A node that was being followed is expected to return, so retry.
@@ -59,7 +59,7 @@ impl LogReader {
                 return self.fail(Failure::refused(reason, "")).await;
             }
             if !std::mem::replace(&mut reported, true) {
-                self.note(&format!("{reason}; trying again")).await?;
+                self.note(&format!("{reason}; retrying")).await?;
             }
             cursor.restart();
             self.request.since_unix_ms = self.request.since_unix_ms.max(cursor.at_ms);
@@ -169,8 +169,10 @@ pub(crate) async fn read_all(
     };
     match timeout(limit, read).await {
         Ok(Ok(())) => {}
-        Ok(Err(status)) => notes.push(format!("it broke off: {}", status.message())),
-        Err(_) => notes.push("it did not end in time".to_owned()),
+        Ok(Err(status)) => {
+            notes.push(format!("the transfer was interrupted: {}", status.message()))
+        }
+        Err(_) => notes.push("the transfer timed out".to_owned()),
     }
     Ok((lines, notes))
 }

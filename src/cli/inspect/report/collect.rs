@@ -89,7 +89,7 @@ pub(super) async fn collect_report(
         }
         let events = client.history_of_any(name, EVENTS_MAX).await;
         let events = report
-            .ok_or_record(&format!("the history of {name}"), events)
+            .ok_or_record(&format!("history of cluster {name}"), events)
             .unwrap_or_default()
             .events;
         report
@@ -98,7 +98,8 @@ pub(super) async fn collect_report(
         report.add_json(&format!("clusters/{name}/history.json"), &events);
         histories.push(events);
     }
-    report.archive.add("status.txt", status::render_status(&plane_status, false, FILE_SCREEN));
+    let layout = status::MemberLayout { topology: false, wide: true };
+    report.archive.add("status.txt", status::render_status(&plane_status, layout, FILE_SCREEN));
     report.add_json("status.json", &plane_status);
 
     let mut lines: Vec<NodeLogLine> = Vec::new();
@@ -127,18 +128,18 @@ async fn add_leader_data(
     report: &mut ReportBuilder<'_>,
 ) -> Option<v1::Status> {
     let nodes = client.list_nodes().await;
-    if let Some(nodes) = report.ok_or_record("the nodes", nodes) {
+    if let Some(nodes) = report.ok_or_record("node list", nodes) {
         report.add_json("nodes.json", &nodes);
     }
     let request = v1::DiagnoseRequest::default();
     let response = client.ask(true, &request, |mut c, r| async move { c.diagnose(r).await }).await;
-    if let Some(response) = report.ok_or_record("the doctor", response) {
+    if let Some(response) = report.ok_or_record("doctor output", response) {
         report.archive.add("doctor.txt", doctor::report(&response));
     }
     let request = v1::GetStatusRequest { linearizable: true, glance: true, ..Default::default() };
     let response =
         client.ask(true, &request, |mut c, r| async move { c.get_status(r).await }).await;
-    report.ok_or_record("the status", response)?.status
+    report.ok_or_record("cluster status", response)?.status
 }
 
 /// Adds to the incident report the data about a cluster that only the Raft leader has.
@@ -146,17 +147,22 @@ async fn add_cluster_data(client: &mut Client, name: &str, report: &mut ReportBu
     let cluster = name.to_owned();
     let request = v1::GetSpecRequest { cluster, revision: 0 };
     let response = client.ask(true, &request, |mut c, r| async move { c.get_spec(r).await }).await;
-    if let Some(response) = report.ok_or_record(&format!("the specification of {name}"), response) {
+    if let Some(response) =
+        report.ok_or_record(&format!("configuration of cluster {name}"), response)
+    {
         response.spec.iter().for_each(|spec| report.secrets.add_spec_secrets(spec));
         report.add_json(&format!("clusters/{name}/specification.json"), &response);
     }
     let request = v1::ExplainRequest { cluster: name.to_owned() };
     let response = client.ask(true, &request, |mut c, r| async move { c.explain(r).await }).await;
-    if let Some(response) = report.ok_or_record(&format!("the explanation of {name}"), response) {
+    if let Some(response) =
+        report.ok_or_record(&format!("explain output of cluster {name}"), response)
+    {
         report.archive.add(&format!("clusters/{name}/explain.txt"), explain::text(&response));
     }
     let response = client.operations(name, true).await;
-    if let Some(response) = report.ok_or_record(&format!("the operations of {name}"), response) {
+    if let Some(response) = report.ok_or_record(&format!("operations of cluster {name}"), response)
+    {
         report.add_json(&format!("clusters/{name}/operations.json"), &response);
     }
 }
@@ -196,10 +202,12 @@ fn add_node(
             Ok(configuration) => {
                 report.add_json(&format!("nodes/{name}/configuration.json"), &configuration);
             }
-            Err(_) => report.missing.push(format!("the configuration of {name} cannot be read")),
+            Err(_) => {
+                report.missing.push(format!("configuration of node {name}: could not be parsed"))
+            }
         }
     }
-    let Some((lines, notes)) = report.ok_or_record(&format!("the logs of {name}"), logs) else {
+    let Some((lines, notes)) = report.ok_or_record(&format!("logs of {name}"), logs) else {
         return Vec::new();
     };
     report.missing.extend(notes.into_iter().map(|note| format!("logs of {name}: {note}")));
@@ -225,8 +233,8 @@ fn describe_host(description: &v1::DescribeNodeResponse) -> String {
     // Writing to a `String` cannot fail.
     let mut out = String::new();
     let _ = writeln!(out, "{}: hanode {}", description.node, description.version);
-    let _ = writeln!(out, "  its clock: {}", time(description.at_unix_ms));
-    let _ = writeln!(out, "  hanode runs since: {}", time(description.started_unix_ms));
+    let _ = writeln!(out, "  system time: {}", time(description.at_unix_ms));
+    let _ = writeln!(out, "  hanode started: {}", time(description.started_unix_ms));
     for fact in &description.facts {
         let _ = writeln!(out, "  {}: {}", fact.name, fact.text);
     }
@@ -243,10 +251,9 @@ fn describe_host(description: &v1::DescribeNodeResponse) -> String {
 
 fn readme(status: &v1::Status, since_ms: u64, report: &ReportBuilder<'_>) -> String {
     let mut out = format!(
-        "Report of control plane {}, made at {} by hactl {}\n\n\
-         Begin with timeline.txt: the last changes of primary, phase by phase.\n\
-         Logs begin at {}.\n\n\
-         Missing:\n",
+        "Incident report for control plane {}, created at {} by hactl {}\n\nStart with \
+         timeline.txt, which shows recent failovers and switchovers phase by phase.\nLogs start \
+         at {}.\n\nMissing:\n",
         status.control_plane,
         time(status.at_unix_ms),
         env!("CARGO_PKG_VERSION"),
@@ -259,11 +266,11 @@ fn readme(status: &v1::Status, since_ms: u64, report: &ReportBuilder<'_>) -> Str
     out.push_str("\nFiles:\n");
     report.archive.names().for_each(|name| out.push_str(&format!("- {name}\n")));
     out.push_str(match report.secrets.keep_statements {
-        true => "\nPostgreSQL's logs hold statements and data of users.\n",
+        true => "\nThe PostgreSQL server logs contain SQL statements and user data.\n",
         false => {
-            "\nStatements and data of users are left out of PostgreSQL's logs, and values that look \
-             like secrets everywhere. No program finds all of them: look through the report before \
-             you give it away.\n"
+            "\nSQL statements and user data were removed from the PostgreSQL server logs, and \
+             values that look like secrets from all files. Automatic redaction can miss some: \
+             review the report before you share it.\n"
         }
     });
     out

@@ -68,7 +68,7 @@ impl Tarball {
         let path = format!("{}/{name}", self.directory);
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", &path));
         if name.len() > NAME_BYTES_MAX || directory.len() > DIRECTORY_BYTES_MAX {
-            return Err(io::Error::other(format!("{path} is too long for an archive")));
+            return Err(io::Error::other(format!("path {path} is too long for a tar archive")));
         }
         let mut header = [0; TAR_BLOCK_BYTES];
         let mut put = |at: usize, text: &str| {

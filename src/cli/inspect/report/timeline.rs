@@ -29,7 +29,7 @@ pub(super) fn timeline(
     let all: Vec<String> =
         failovers.map(|failover| render_failover(failover, events, logs)).collect();
     match all.is_empty() {
-        true => format!("cluster {}: no change of primary is remembered\n", cluster.name),
+        true => format!("cluster {}: no failover or switchover on record\n", cluster.name),
         false => format!("cluster {}\n\n{}", cluster.name, all.join("\n")),
     }
 }
@@ -46,7 +46,7 @@ fn render_failover(failover: &v1::Takeover, events: &[v1::Event], logs: &[NodeLo
         let bar = "#".repeat(usize::try_from(phase.ms * BAR_WIDTH / total_ms).unwrap_or(0));
         let _ = writeln!(out, "   {:>8}  {:<28}  {bar}", age(phase.ms), phase.name);
     }
-    let _ = writeln!(out, "\n   What was decided:");
+    let _ = writeln!(out, "\n   Events:");
     let within = |at: u64| {
         at >= from.saturating_sub(CLOCK_SKEW_MARGIN_MS)
             && at <= to.saturating_add(CLOCK_SKEW_MARGIN_MS)
@@ -59,7 +59,7 @@ fn render_failover(failover: &v1::Takeover, events: &[v1::Event], logs: &[NodeLo
     let log_lines: Vec<&NodeLogLine> =
         daemons.filter(|line| within(line.line.at_unix_ms)).collect();
     if !log_lines.is_empty() {
-        let _ = writeln!(out, "\n   What the daemons logged, each by its own clock:");
+        let _ = writeln!(out, "\n   hanode log (times are from each node's own clock):");
     }
     for line in log_lines.iter().take(LINES_MAX) {
         let after = format_offset(started, line.line.at_unix_ms);
@@ -67,7 +67,7 @@ fn render_failover(failover: &v1::Takeover, events: &[v1::Event], logs: &[NodeLo
             writeln!(out, "   {after:>10}  {}  {}", label(line, true), sanitize(&line.line.text));
     }
     if let Some(more @ 1..) = log_lines.len().checked_sub(LINES_MAX) {
-        let _ = writeln!(out, "   and {more} lines more: see the logs");
+        let _ = writeln!(out, "   ... {more} more in the log files under nodes/");
     }
     out
 }
@@ -129,6 +129,6 @@ mod tests {
         }
         assert!(!text.contains("much later") && !text.contains("LOG:"), "{text}");
         let quiet = v1::Cluster { name: "shop".to_owned(), ..Default::default() };
-        assert!(timeline(&quiet, &[], &[]).contains("no change of primary"));
+        assert!(timeline(&quiet, &[], &[]).contains("no failover or switchover"));
     }
 }

@@ -26,13 +26,13 @@ pub(super) enum KeyAction {
 
 /// The keyboard shortcuts of `hactl top`: key, action, label and help text.
 pub(super) const SHORTCUTS: [(char, KeyAction, &str, &str); 7] = [
-    ('s', KeyAction::Switchover, "switchover", "make a standby the primary"),
-    ('r', KeyAction::Restart, "restart", "restart a member, or all one after the other"),
-    ('p', KeyAction::Pause, "pause", "disable automatic failover, or end such a pause"),
-    ('e', KeyAction::Explain, "explain", "what the cluster waits for, and why"),
-    ('h', KeyAction::History, "history", "what happened to it"),
-    ('l', KeyAction::Logs, "logs", "the logs of all nodes, as they are written"),
-    ('d', KeyAction::Doctor, "doctor", "everything that is wrong, and what to do"),
+    ('s', KeyAction::Switchover, "switchover", "switch over to a standby"),
+    ('r', KeyAction::Restart, "restart", "restart one member, or all in a rolling restart"),
+    ('p', KeyAction::Pause, "pause", "pause or resume automatic failover"),
+    ('e', KeyAction::Explain, "explain", "explain what the cluster is waiting for"),
+    ('h', KeyAction::History, "history", "show the cluster's recent events"),
+    ('l', KeyAction::Logs, "logs", "follow the logs of all nodes"),
+    ('d', KeyAction::Doctor, "doctor", "run all health checks"),
 ];
 
 pub(super) fn action_for_key(key: char) -> Option<KeyAction> {
@@ -74,7 +74,8 @@ impl ActionRunner {
                 self.hactl(cluster, &["pause"]).await?;
             }
             KeyAction::Pause => {
-                let answer = read_line(&format!("End the pause of cluster {cluster}? [y/N] "))?;
+                let answer =
+                    read_line(&format!("Resume automatic failover for cluster {cluster}? [y/N] "))?;
                 if matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes") {
                     self.hactl(cluster, &["resume"]).await?;
                 }
@@ -83,7 +84,7 @@ impl ActionRunner {
                 self.switchover_or_restart(action, selected).await?
             }
         }
-        read_line("\nEnter goes back. ")?;
+        read_line("\nPress Enter to return. ")?;
         Ok(())
     }
 
@@ -99,12 +100,12 @@ impl ActionRunner {
         let members = members.join(", ");
         let restart = action == KeyAction::Restart;
         let answer = read_line(&match restart {
-            true => format!("Which member? {members}; Enter for all, one after the other: "),
-            false => format!("Who is to be primary? {members}; Enter for the best standby: "),
+            true => format!("Member to restart ({members}; Enter for a rolling restart): "),
+            false => format!("New primary ({members}; Enter for the best standby): "),
         })?;
         // The input must be a member name, not an option.
         if answer.starts_with('-') {
-            return output::note(&format!("{answer} is no member"));
+            return output::note(&format!("{answer} is not a member name"));
         }
         let words = match (restart, answer.as_str()) {
             (true, "") => vec!["restart", "--rolling"],

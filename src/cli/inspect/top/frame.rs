@@ -6,7 +6,9 @@ use quorate_pb::{text, v1};
 
 use super::actions::SHORTCUTS;
 use crate::inspect::logs::sanitize;
-use crate::inspect::status::{cluster_lines, headline, members_table};
+use crate::inspect::status::{
+    MemberLayout, cluster_lines, control_plane_line, members_table, without_member_prefix,
+};
 use crate::render::failover_text::{failover_phases, failover_title};
 use crate::render::output::{age, wrap_lines};
 use crate::render::table::{Screen, Tone, toned};
@@ -51,7 +53,7 @@ impl Frame<'_> {
         let status = &self.latest.status;
         let mut lines = LineBuffer { width: self.width, colors, all: Vec::new() };
         if !status.control_plane.is_empty() {
-            lines.add(headline(status).trim_end(), Tone::Plain);
+            lines.add(control_plane_line(status).trim_end(), Tone::Plain);
         }
         lines.add(&self.latest.problem, Tone::Bad);
         for found in status.findings.iter().take(FINDINGS_MAX) {
@@ -74,12 +76,15 @@ impl Frame<'_> {
         for (key, _, _, what) in SHORTCUTS {
             lines.add(&format!("{key}  {what}"), Tone::Plain);
         }
-        for (key, what) in [("up, down", "another cluster"), ("?", "this help"), ("q", "the end")] {
+        for (key, what) in
+            [("up, down", "select a cluster"), ("?", "show or hide this help"), ("q", "quit")]
+        {
             lines.add(&format!("{key}  {what}"), Tone::Plain);
         }
         lines.blank();
         lines.add(
-            "A key runs a command of hactl, which is shown: changes are checked first, and ask.",
+            "Each key runs the hactl command that it prints. Changes are checked first and need \
+             confirmation.",
             Tone::Plain,
         );
     }
@@ -89,7 +94,7 @@ impl Frame<'_> {
         let Some(first) = all.first() else {
             if !self.latest.status.control_plane.is_empty() {
                 lines.blank();
-                lines.add("there is no cluster yet: see `hactl init`", Tone::Plain);
+                lines.add("no clusters yet: see `hactl init --help`", Tone::Plain);
             }
             return;
         };
@@ -122,7 +127,7 @@ impl Frame<'_> {
         if !cluster.members.is_empty() {
             lines.blank();
             let screen = Screen { width: Some(self.width), colors: lines.colors };
-            let table = members_table(cluster, false, screen);
+            let table = members_table(cluster, MemberLayout::default(), screen);
             lines.all.extend(table.lines().map(|line| truncate_line(line, self.width)));
         }
         for member in &cluster.members {
@@ -132,7 +137,7 @@ impl Frame<'_> {
             if has_desired_role && actual != desired {
                 let (actual, desired) = (role_name(actual), role_name(desired));
                 lines.add(
-                    &format!("{} is {actual}, and is to be {desired}", member.name),
+                    &format!("{}: role is {actual}, changing to {desired}", member.name),
                     Tone::Changing,
                 );
             }
@@ -151,9 +156,9 @@ impl Frame<'_> {
                 _ if successor.next => {
                     lines.add(&format!("{member} would be the next primary"), Tone::Plain);
                 }
-                [] => lines.add(&format!("{member} could be it as well"), Tone::Plain),
+                [] => lines.add(&format!("{member} is also a failover candidate"), Tone::Plain),
                 problems => {
-                    let text = format!("{member} could not be it: {}", problems.join("; "));
+                    let text = format!("{member} cannot be promoted: {}", problems.join("; "));
                     lines.add(&text, Tone::Changing);
                 }
             }
@@ -240,7 +245,7 @@ impl LineBuffer {
             "" => String::new(),
             member => format!("{member}: "),
         };
-        self.add(&format!("! {member}{}", found.what), tone);
+        self.add(&format!("! {member}{}", without_member_prefix(&found.what, &found.member)), tone);
     }
 
     fn blank(&mut self) {
@@ -338,13 +343,13 @@ mod tests {
         let text = render_frame(&latest, "", 100, 40);
         for part in [
             "demo",
-            "leader n1",
+            "Raft leader n1",
             "a takes writes; two standbys confirm",
             "MEMBER",
             "streaming",
             "b would be the next primary",
-            "c could not be it: its disk is full",
-            "60 s ago  a took over from b after epoch 3: PostgreSQL of b ended; 1.0 s (0.4 s + 0.5 s",
+            "c cannot be promoted: its disk is full",
+            "60 s ago  a replaced b as primary after timeline 3: PostgreSQL on b crashed; 1.0 s (0.4 s",
             "s switchover",
             "q quit",
         ] {
@@ -378,7 +383,7 @@ mod tests {
     #[test]
     fn missing_leader_or_cluster_is_reported() {
         let mut empty = latest_status(vec![]);
-        assert!(render_frame(&empty, "", 80, 24).contains("there is no cluster yet"));
+        assert!(render_frame(&empty, "", 80, 24).contains("no clusters yet"));
         empty.problem = "no leader answers\x1b[2J".to_owned();
         let text = render_frame(&empty, "", 80, 24);
         assert!(text.contains("no leader answers?[2J"), "{text}");
@@ -398,7 +403,7 @@ mod tests {
         let latest =
             latest_status(vec![cluster("main", v1::Standing::Stopped, "nobody takes writes")]);
         let frame = |help| Frame { latest: &latest, selected: "", help, width: 80, height: 24 };
-        assert!(frame(true).lines(false).join("\n").contains("make a standby the primary"));
+        assert!(frame(true).lines(false).join("\n").contains("switch over to a standby"));
         let colored = frame(false).lines(true).join("\n");
         assert!(colored.contains("\x1b[31mnobody takes writes\x1b[0m"), "{colored}");
     }

@@ -43,7 +43,7 @@ async fn run(mut client: Client, cluster: String, sender: watch::Sender<LatestSt
                         String::new(),
                     ));
                 }
-                "the leader has gone, another is looked for".to_owned()
+                "lost the connection to the Raft leader; reconnecting".to_owned()
             }
             Err(error) => error_text(&error),
         };
@@ -58,7 +58,9 @@ async fn run(mut client: Client, cluster: String, sender: watch::Sender<LatestSt
 
 fn error_text(error: &Error) -> String {
     match error {
-        Error::NoLeader(_) => "no leader answers: what members do now is not known".to_owned(),
+        Error::NoLeader(_) => {
+            "no Raft leader: the current state of the members is unknown".to_owned()
+        }
         error => error.to_string(),
     }
 }

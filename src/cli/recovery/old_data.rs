@@ -1,4 +1,4 @@
-//! `hactl aside`: lists old PostgreSQL data directories that were set aside when a member's data
+//! `hactl old-data`: lists old PostgreSQL data directories that were set aside when a member's data
 //! was replaced.
 
 use quorate_pb::v1;
@@ -29,7 +29,7 @@ pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
         .collect();
     output::value(context.format, &kept, || {
         if rows.is_empty() {
-            return "no data directory is kept aside\n".to_owned();
+            return "no old data directories\n".to_owned();
         }
         render(&COLUMNS, &rows, Screen::stdout())
     })
@@ -47,7 +47,7 @@ fn rows(members: &[v1::Member]) -> Vec<Vec<CellText>> {
             since.into(),
             // Measuring the size can take minutes.
             match a.bytes {
-                0 => "being counted".to_owned(),
+                0 => "calculating".to_owned(),
                 counted => bytes(counted),
             }
             .into(),
