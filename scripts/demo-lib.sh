@@ -9,9 +9,12 @@ db_user=demo
 # Bounds every wait, so that a broken demo fails instead of hanging.
 deadline_s=${QUORATE_DEMO_DEADLINE_S:-120}
 
-# Maximum length of the demo directory, in bytes. "/n1/run/main.n1/socket/.s.PGSQL.5501" is appended to it, and a Unix
-# socket path is limited to 107 bytes.
-demo_dir_bytes_max=70
+# Maximum length of the demo directory, in bytes. A Unix socket path is limited to 107 bytes, and the longest one is
+# that of a test restore, in n1/main.trial/data.recovery.
+demo_dir_bytes_max=64
+
+# Succeeds if a path is too long for a new demo. An existing demo stays where it is.
+too_long() { [ "$(printf %s "$1" | wc -c)" -gt "$demo_dir_bytes_max" ] && [ ! -d "$1/n1/main" ]; }
 
 # Succeeds if all users can traverse $1 and its ancestors.
 traversable() {
@@ -37,14 +40,14 @@ demo_dir() {
     # shellcheck disable=SC2154 # root comes from lib.sh
     dir=$root/demo
     if [ "$(id -u)" -eq 0 ]; then
-      if [ ${#dir} -gt "$demo_dir_bytes_max" ] || ! traversable "$root"; then
+      if too_long "$dir" || ! traversable "$root"; then
         dir=/var/lib/quorate-demo
       fi
-    elif [ ${#dir} -gt "$demo_dir_bytes_max" ] || [ ! -w "$root" ]; then
+    elif too_long "$dir" || [ ! -w "$root" ]; then
       dir=${XDG_STATE_HOME:-$HOME/.local/state}/quorate-demo
     fi
   fi
-  [ ${#dir} -le "$demo_dir_bytes_max" ] ||
+  ! too_long "$dir" ||
     die "path $dir is too long for Unix sockets" "set QUORATE_DEMO_DIR to a path of at most $demo_dir_bytes_max bytes"
   printf '%s\n' "$dir"
 }

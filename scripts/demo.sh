@@ -72,13 +72,14 @@ web_ui=http://${web_address:-$host:8008}/
 # hactl finds 127.0.0.1:7401 without being told.
 printf -v ctl %q "$dir/bin/hactl"
 [ "$host" = 127.0.0.1 ] || ctl+=" -e $host:7401"
+printf -v superuser_psql 'PGPASSFILE=%q %s psql -U postgres' "$superuser_pgpass" "$ctl"
 
 if ! has_proxy_and_backups; then
   hactl status
   cat <<TEXT
 
 Web UI:     $web_ui
-Superuser:  PGPASSFILE=$superuser_pgpass $ctl psql -U postgres
+Superuser:  $superuser_psql
 
 This demo was created without a proxy and backups, which \`make demo-tour\` needs.
 To delete its data and create a complete one, run: make clean-demo demo
@@ -124,7 +125,7 @@ Connect through the proxy. Each node runs one, and the client uses the first tha
   read-only, on a standby:  $(uri ro_port)
   transaction pooling:      $(uri pool_port)
   read/write splitting:     $(uri auto_port)
-  as superuser:             PGPASSFILE=$superuser_pgpass $ctl psql -U postgres
+  as superuser:             $superuser_psql
 
 Next:
   make demo-tour    # switchover, failover and point-in-time recovery while a client writes
