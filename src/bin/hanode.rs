@@ -103,9 +103,9 @@ enum NodeCommand {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
-        /// How long to wait for the shutdown, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
+        /// How long to wait for the shutdown, such as 90s or 5m. A plain number means seconds.
+        #[arg(long, default_value = "60s", value_name = "TIME", value_parser = quorate_cli::parse_duration)]
+        timeout: std::time::Duration,
     },
     /// Write man pages and shell completions to a directory.
     #[command(hide = true)]
@@ -161,7 +161,7 @@ fn main() -> ExitCode {
         }
         NodeCommand::Check { config } => check(config),
         NodeCommand::Stop { config, timeout } => report(with_config(config, |config| {
-            runtime()?.block_on(stop::stop(&config, std::time::Duration::from_secs(timeout)))?;
+            runtime()?.block_on(stop::stop(&config, timeout))?;
             Ok(())
         })),
         NodeCommand::Manual(args) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::spec::{
-    DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision,
+    DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision, display_name,
 };
 use quorate_domain::state::observation::Observations;
 use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode, stored_text};
@@ -181,11 +181,14 @@ pub fn member_settings(
 
 /// Formats changes of the cluster configuration as one human-readable line.
 pub(super) fn changes_text(changes: &[SpecChange], more: u64) -> String {
-    let one = |change: &SpecChange| match (&change.old, &change.new) {
-        (None, Some(new)) => format!("{} = {new} added", change.key),
-        (Some(old), None) => format!("{} = {old} removed", change.key),
-        (Some(old), Some(new)) => format!("{} from {old} to {new}", change.key),
-        (None, None) => change.key.clone(),
+    let one = |change: &SpecChange| {
+        let key = display_name(&change.key);
+        match (&change.old, &change.new) {
+            (None, Some(new)) => format!("{key} = {new} added"),
+            (Some(old), None) => format!("{key} = {old} removed"),
+            (Some(old), Some(new)) => format!("{key} from {old} to {new}"),
+            (None, None) => key.to_owned(),
+        }
     };
     let mut all: Vec<String> = changes.iter().map(|change| one(&change.redacted())).collect();
     if more > 0 {
