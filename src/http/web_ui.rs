@@ -27,6 +27,7 @@ pub use action::{ActionKind, UiAction};
 use auth::WebUiAuth;
 
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+const SCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 /// Base path of the web UI.
 const BASE_PATH: &str = "/page";
 /// Maximum body size of a web UI request for an action such as a switchover, in bytes.
@@ -38,9 +39,17 @@ const PAGES_MAX: usize = 128;
 const STATIC_FILES: &[(&str, &str, &str)] = &[
     (BASE_PATH, "text/html; charset=utf-8", include_str!("web_ui/page.html")),
     ("/page/page.css", "text/css; charset=utf-8", include_str!("web_ui/page.css")),
-    ("/page/page.js", "text/javascript; charset=utf-8", include_str!("web_ui/page.js")),
-    ("/page/draw.js", "text/javascript; charset=utf-8", include_str!("web_ui/draw.js")),
-    ("/page/act.js", "text/javascript; charset=utf-8", include_str!("web_ui/act.js")),
+    ("/page/page.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/page.js")),
+    ("/page/act.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/act.js")),
+    ("/page/dom.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/dom.js")),
+    ("/page/draw.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/draw.js")),
+    ("/page/failovers.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/failovers.js")),
+    ("/page/findings.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/findings.js")),
+    ("/page/format.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/format.js")),
+    ("/page/graphs.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/graphs.js")),
+    ("/page/health.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/health.js")),
+    ("/page/members.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/members.js")),
+    ("/page/panels.js", SCRIPT_CONTENT_TYPE, include_str!("web_ui/panels.js")),
     ("/page/icon.svg", "image/svg+xml", include_str!("web_ui/icon.svg")),
 ];
 

@@ -72,8 +72,40 @@ impl Browser {
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
             browser.call(domain, json!({}));
         }
+        browser.resize(1366, 768);
         browser.navigate(url);
         browser
+    }
+
+    /// Sets the size of the viewport in pixels. It starts as that of a small laptop.
+    pub fn resize(&mut self, width: u32, height: u32) {
+        let size =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", size);
+    }
+
+    /// Waits until the element's computed background color is `green`, `amber` or `red`.
+    pub fn wait_for_color(&mut self, selector: &str, color: &str) {
+        let expression = format!(
+            "(() => {{ const e = document.querySelector({}); if (!e) return false; \
+             const [r, g, b] = getComputedStyle(e).backgroundColor.match(/\\d+/g).map(Number); \
+             return {{ green: g > 2 * r && g > 1.5 * b, amber: r > g && g > 0.6 * r && g > 2 * b, \
+             red: r > 3 * g && r > 3 * b }}[{}]; }})()",
+            json!(selector),
+            json!(color)
+        );
+        self.until(&format!("{selector} is {color}"), STEP_TIMEOUT, &expression);
+    }
+
+    /// Checks whether the selector matches, and all its elements are visible without scrolling.
+    pub fn is_above_the_fold(&mut self, selector: &str) -> bool {
+        let expression = format!(
+            "(() => {{ const all = [...document.querySelectorAll({})]; \
+             return all.length > 0 && all.map((e) => e.getBoundingClientRect()).every((r) => \
+             r.height > 0 && r.bottom + scrollY <= innerHeight && r.right + scrollX <= innerWidth); }})()",
+            json!(selector)
+        );
+        self.value(&expression) == json!(true)
     }
 
     /// Navigates to `url`.
@@ -125,7 +157,11 @@ impl Browser {
         let started = Instant::now();
         while self.value(expression) != json!(true) {
             if started.elapsed() > limit {
-                panic!("waited {limit:?} in vain: {what}\n{}\n{:?}", self.text(), self.problems);
+                panic!(
+                    "timed out after {limit:?} waiting until {what}\n{}\n{:?}",
+                    self.text(),
+                    self.problems
+                );
             }
             std::thread::sleep(Duration::from_millis(20));
         }

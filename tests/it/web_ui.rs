@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use quorate_api::InProcessClient;
-use quorate_domain::state::ClusterPause;
 use quorate_domain::state::access::{ApiTokenRecord, Role};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::observation::MemberReport;
+use quorate_domain::state::{ClusterPause, TenureStage};
 use quorate_domain::status::view::ControllerInfo;
 use quorate_harness::{Browser, Loopback, STEP_TIMEOUT};
 use quorate_http::web_ui::WebUi;
 use quorate_http::{HttpCaller, HttpPort, HttpRequest, HttpResponse};
 use quorate_node::web_ui::NodeWebUi;
+use quorate_types::pg_status::ClientLoad;
 use quorate_types::{ClusterName, Epoch, KeyName, WallMillis};
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
@@ -56,6 +59,7 @@ impl WebUiServer {
         let shutdown = tokio::sync::watch::Sender::new(false);
         let within = InProcessClient::new(fake.clone(), shutdown.subscribe(), 0);
         let pages = NodeWebUi::new(within, quorate_api::NodeSource::watch_view(&**fake), false);
+        runtime.spawn(pages.clone().record_activity());
         let port = HttpPort { number: PORT, is_node_port: true, ..HttpPort::default() };
         let page = WebUi::new(Arc::new(pages), port);
         let answer = |_: &HttpRequest| HttpResponse {
@@ -80,8 +84,71 @@ impl Drop for WebUiServer {
     }
 }
 
-/// JavaScript expression for the headline.
-const HEADLINE: &str = "document.querySelector('h1')?.textContent";
+/// JavaScript expression for the text of the status banner.
+const HEADLINE: &str = "document.getElementById('banner').textContent";
+/// Selects what must be visible without scrolling: the product, the cluster and all member cells.
+const ESSENTIALS: &str = ".brand, h1, #members th, #members td";
+
+/// Modifies the latest report of every member.
+fn update_reports(fake: &FakeNode, change: impl Fn(&mut MemberReport)) {
+    fake.update_view(|view| {
+        for cluster in Arc::make_mut(&mut view.clusters).values_mut() {
+            for received in cluster.observations.members.values_mut() {
+                change(Arc::make_mut(&mut received.report));
+            }
+        }
+    });
+}
+
+#[test]
+fn an_outage_is_red_and_the_members_stay_above_the_fold() {
+    let network = Loopback::take();
+    let host = network.host(1);
+    let fake = fake_leader(&network);
+    update_reports(&fake, |report| {
+        report.about.postgresql = "17.4".to_owned();
+        report.load = Some(ClientLoad { connections: 42, next_xid: 1000 });
+        report.alarms = vec![Alarm::with_subject(AlarmCode::PendingRestart, "", "set `a_name`")];
+    });
+    let server = WebUiServer::start(&fake, &host);
+    let mut browser = Browser::open(&format!("http://{host}:{PORT}/page"));
+    browser.wait_for_text("17.4");
+    browser.wait_for_text("42 on primary");
+    browser.wait_for_text("a is accepting writes");
+    // Equal warnings are merged, and backticks become code.
+    browser.wait_for_text("a, b, c: pending-restart: set a_name");
+    assert_eq!(browser.value("document.querySelector('#findings p code').textContent"), "a_name");
+    // Only the control plane's panel names the Raft leader.
+    assert_eq!(browser.value("/leader/i.test(document.getElementById('head').innerText)"), false);
+    browser.wait_for_text("Raft leader");
+
+    let paused = ClusterPause { by: "ann".to_owned(), at: WallMillis(1), until: None };
+    fake.update_cluster(|cluster| cluster.paused = Some(paused));
+    update_reports(&fake, |report| {
+        report.problems = (1..=20).map(|n| format!("fault number {n}")).collect();
+    });
+    browser.wait_for_text("fault number 1");
+    browser.wait_for_color("#banner", "amber");
+    assert!(browser.is_above_the_fold(ESSENTIALS));
+
+    // A failover is an outage from its first moment.
+    let tenure = fake.cluster().tenure.clone();
+    fake.update_cluster(|cluster| cluster.tenure.as_mut().unwrap().stage = TenureStage::Granted);
+    browser.wait_for_text("a is being promoted");
+    browser.wait_for_color("#banner", "red");
+    assert!(browser.is_above_the_fold(ESSENTIALS));
+    fake.update_cluster(|cluster| cluster.tenure = tenure);
+    browser.wait_for_color("#banner", "amber");
+
+    browser.resize(390, 844);
+    assert_eq!(browser.value("document.documentElement.scrollWidth <= innerWidth"), true);
+
+    // Stale data is red, whatever it says.
+    drop(server);
+    browser.wait_for_text("Connection lost");
+    browser.wait_for_color("#banner", "red");
+    assert_eq!(browser.problems, Vec::<String>::new());
+}
 
 #[test]
 fn every_state_is_shown_and_user_text_is_escaped() {
@@ -91,9 +158,9 @@ fn every_state_is_shown_and_user_text_is_escaped() {
     let server = WebUiServer::start(&fake, &first);
     let _other = WebUiServer::start(&fake, &second);
     let mut browser = Browser::open(&format!("http://{first}:{PORT}/"));
-    browser.wait_for_text("a takes writes; both standbys confirm");
-    browser.wait_for_text("1.0 MB behind");
-    browser.wait_for_text("b would be next");
+    browser.wait_for_text("a is primary, 2 of 2 standbys streaming");
+    browser.wait_for_text("1.0 MB");
+    browser.wait_for_text("b would be promoted");
     browser.wait_for_text("the disk is almost full");
     browser.wait_for_text("None yet.");
 
@@ -102,21 +169,23 @@ fn every_state_is_shown_and_user_text_is_escaped() {
     let paused = ClusterPause { by: markup.to_owned(), at: WallMillis(1), until: None };
     fake.update_cluster(|cluster| cluster.paused = Some(paused));
     browser.wait_for_text(&format!("paused by {markup}"));
-    assert_eq!(browser.value("document.querySelectorAll('img, h1 b').length"), 0);
+    assert_eq!(browser.value("document.querySelectorAll('img, #banner b').length"), 0);
 
     // When its node stops, the web UI continues with the next node.
     drop(server);
     fake.update_cluster(|cluster| cluster.paused = None);
     let gone = format!("!{HEADLINE}.includes('paused')");
-    browser.until("the page is told by the other node", STEP_TIMEOUT, &gone);
-    browser.wait_for_text("To act, open the page of");
+    browser.until("the other node sends the state", STEP_TIMEOUT, &gone);
+    browser.wait_for_text("for actions");
 
     // No controller is the leader.
     fake.update_view(|view| {
         view.leadership = Default::default();
         view.clusters = Arc::default();
     });
-    browser.wait_for_text("No controller leads, so nobody knows how it is; a was the last primary");
+    browser.wait_for_text("no Raft leader; the last known primary is a");
+    browser.wait_for_color("#banner", "red");
+    assert!(browser.is_above_the_fold(ESSENTIALS));
 
     // Many clusters, one of which has no primary.
     fake.update_view(|view| {
@@ -140,7 +209,7 @@ fn every_state_is_shown_and_user_text_is_escaped() {
     );
 
     fake.update_view(|view| Arc::make_mut(&mut view.state).clusters.clear());
-    browser.wait_for_text("No cluster yet");
+    browser.wait_for_text("No clusters yet");
     assert_eq!(browser.problems, Vec::<String>::new());
 }
 
@@ -160,7 +229,7 @@ fn actions_need_a_token_and_the_displayed_epoch() {
     });
     let _server = WebUiServer::start(&fake, &host);
     let mut browser = Browser::open(&format!("http://{host}:{PORT}/page"));
-    browser.wait_for_text("a takes writes");
+    browser.wait_for_text("a is primary");
     assert_eq!(
         browser.value("document.querySelector('[data-act=switchover]')"),
         serde_json::Value::Null
@@ -168,14 +237,14 @@ fn actions_need_a_token_and_the_displayed_epoch() {
     browser.click("[data-act=sign-in]");
     browser.type_text("quorate.ann.wrong");
     browser.click("dialog .main");
-    browser.wait_for_text("this key opens nothing");
+    browser.wait_for_text("invalid API token");
     browser.type_text(&key);
     browser.click("dialog .main");
     browser.wait_for_text("ann (operator)");
 
     // The dry run is shown first and offers the best candidate.
     browser.click("[data-act=switchover]");
-    browser.wait_for_text("Make b the primary?");
+    browser.wait_for_text("Switch over to b?");
     assert!(fake.cluster().operation.is_none());
     // The epoch changes while the confirmation dialog is open.
     fake.update_cluster(|cluster| {
@@ -183,12 +252,12 @@ fn actions_need_a_token_and_the_displayed_epoch() {
         cluster.tenure.as_mut().unwrap().epoch = Epoch(4);
     });
     browser.click("dialog [data-go]");
-    browser.wait_for_text("It was not done");
-    browser.wait_for_text("epoch 4");
+    browser.wait_for_text("The action failed");
+    browser.wait_for_text("now on timeline 4");
     assert!(fake.cluster().operation.is_none());
     browser.click("dialog [data-act=close]");
-    let new = "document.getElementById('one').innerText.includes('epoch 4')";
-    browser.until("the page shows the new epoch", STEP_TIMEOUT, new);
+    let new = "document.getElementById('one').innerText.includes('timeline 4')";
+    browser.until("the page shows the new timeline", STEP_TIMEOUT, new);
 
     browser.click("[data-act=pause]");
     browser.wait_for_text("Pause this cluster?");

@@ -1,7 +1,7 @@
 // Sign-in and operator actions. The API token stays in this tab and is sent with each request, so other pages cannot
 // use it.
 
-import { h } from '/page/draw.js';
+import { h, withCode } from '/page/dom.js';
 import { selectedCluster } from '/page/page.js';
 
 const byId = (id) => document.getElementById(id);
@@ -27,7 +27,7 @@ export function setSession(info, origin = null) {
 
 /** Renders the right end of the header. */
 export function sessionControls() {
-  if (remoteOrigin) return h('a', { href: `${remoteOrigin}/page` }, `To act, open the page of ${hello.node}`);
+  if (remoteOrigin) return h('a', { href: `${remoteOrigin}/page` }, `Open the web UI of ${hello.node} for actions`);
   if (hello?.name) return h('span', null, `${hello.name} (${hello.role}) `, h('button.plain', { type: 'button', 'data-act': 'sign-out' }, 'Sign out'));
   return h('button.plain', { type: 'button', 'data-act': 'sign-in' }, 'Sign in');
 }
@@ -50,28 +50,28 @@ function showDialog(children, onSubmit) {
 }
 
 const title = (text) => h('h2', { id: 'ask-title' }, text);
-const errorMessage = ({ error, todo }) => h('p', { role: 'alert' }, h('span.bad', null, error), todo && h('small', null, ` ${todo}`));
+const errorMessage = ({ error, todo }) => h('p', { role: 'alert' }, h('span.bad', null, withCode(error)), todo && h('small.hint', null, 'Hint: ', withCode(todo)));
 
 async function send(path, options) {
   try {
     const response = await fetch(path, { ...options, cache: 'no-store' });
     const body = await response.json();
-    return response.ok ? body : { error: `refused (${response.status})`, ...body };
+    return response.ok ? body : { error: `The request failed with HTTP status ${response.status}.`, ...body };
   } catch {
-    return { error: 'This node did not answer. Whether anything was done is seen in the history.' };
+    return { error: 'This node did not respond. Check the events to see whether the action was performed.' };
   }
 }
 
 function signIn(problem) {
   if (hello && !hello.private) {
     const httpsUrl = `https://${location.host}/page`;
-    showDialog([title('Sign in over HTTPS'), h('p', null, 'A key is taken only where nobody on the way can read it. This port speaks HTTPS as well: ', h('a', { href: httpsUrl }, httpsUrl)),
-      h('p.quiet', null, 'Or open this page on the machine of the node, such as through ssh -L.'), h('div.row', null, button('Close'))]);
+    showDialog([title('Sign in over HTTPS'), h('p', null, 'API tokens are accepted only over encrypted connections. This port also serves HTTPS: ', h('a', { href: httpsUrl }, httpsUrl)),
+      h('p.quiet', null, withCode('Alternatively, connect from the node itself, for example through `ssh -L`.')), h('div.row', null, button('Close'))]);
     return;
   }
-  showDialog([title('Sign in'), problem && h('p.bad', { role: 'alert' }, problem),
-    h('label', null, 'Key', h('input', { name: 'key', type: 'password', autocomplete: 'off', required: true, autofocus: true })),
-    h('p.quiet', null, 'An admin makes one: ', h('code', null, 'hactl access add NAME --role operator'), '. It stays in this tab.'),
+  showDialog([title('Sign in'), problem && h('p.bad', { role: 'alert' }, withCode(problem)),
+    h('label', null, 'API token', h('input', { name: 'key', type: 'password', autocomplete: 'off', required: true, autofocus: true })),
+    h('p.quiet', null, 'An administrator can create one with ', h('code', null, 'hactl access add NAME --role operator'), '. The token is kept only in this browser tab.'),
     h('div.row', null, button('Cancel'), h('button.main', null, 'Sign in'))].filter(Boolean), async (form) => {
     const token = form.elements.key.value.trim();
     const who = await send('/page/who', { headers: { authorization: `Bearer ${token}` } });
@@ -83,10 +83,10 @@ function signIn(problem) {
 }
 
 const ACTIONS = {
-  switchover: ({ members: [to] }) => ({ head: `Make ${to} the primary?`, text: 'Writes stop for less than a second. No commit is lost.', go: 'Switch over' }),
-  restart: ({ members: [who] }) => ({ head: `Restart PostgreSQL of ${who}?`, text: 'Its sessions end. The primary goes on.', go: 'Restart' }),
-  pause: () => ({ head: 'Pause this cluster?', text: 'Nothing takes over by itself meanwhile: a primary that fails stays down.', go: 'Pause' }),
-  resume: () => ({ head: 'End the pause?', text: 'What has to be done is done by itself again.', go: 'Resume' }),
+  switchover: ({ members: [to] }) => ({ head: `Switch over to ${to}?`, text: `${to} becomes the primary. Writes pause briefly, usually for less than a second. No commit is lost.`, go: 'Switch over' }),
+  restart: ({ members: [who] }) => ({ head: `Restart PostgreSQL on ${who}?`, text: 'Sessions on this standby are disconnected. The primary keeps running.', go: 'Restart' }),
+  pause: () => ({ head: 'Pause this cluster?', text: 'Automatic failover is disabled during the pause. If the primary fails, no standby is promoted.', go: 'Pause' }),
+  resume: () => ({ head: 'Resume this cluster?', text: 'Automatic failover and other automatic operations are enabled again.', go: 'Resume' }),
 };
 
 const post = (body) => send('/page/act', {
@@ -103,20 +103,20 @@ async function act(action, member) {
   const problems = dryRun.error ? [] : dryRun.problems;
   const { head, text, go } = ACTIONS[action](dryRun.members ? dryRun : { members: [member || 'another member'] });
   if (dryRun.error || problems.length) {
-    showDialog([title('This cannot be done now'), dryRun.error ? errorMessage(dryRun) : h('ul', null, problems.map((why) => h('li', null, why))), h('div.row', null, button('Close'))]);
+    showDialog([title('This action is not possible now'), dryRun.error ? errorMessage(dryRun) : h('ul', null, problems.map((why) => h('li', null, withCode(why)))), h('div.row', null, button('Close'))]);
     return;
   }
   const others = (cluster.glance?.successors ?? []).filter((s) => !s.problems.length && s.member !== dryRun.members?.[0]);
   showDialog([title(head), h('p', null, text),
-    dryRun.lacked_slots?.length > 0 && h('p.bad', null, `Slots that are lost with the old primary: ${dryRun.lacked_slots.join(', ')}`),
-    action === 'pause' && h('label', null, 'Until', h('select', { name: 'minutes' }, [[60, 'in an hour'], [240, 'in four hours'], [1440, 'tomorrow at this time'], [0, 'somebody ends it']].map(([value, name]) => h('option', { value }, name)))),
-    action === 'switchover' && others.length > 0 && h('p.quiet', null, 'Or to ', others.map((s) => [h('button.plain', { type: 'button', 'data-act': 'switchover', 'data-member': s.member }, s.member), ' '])),
+    dryRun.lacked_slots?.length > 0 && h('p.bad', null, `These replication slots will be lost: ${dryRun.lacked_slots.join(', ')}`),
+    action === 'pause' && h('label', null, 'Pause for', h('select', { name: 'minutes' }, [[60, '1 hour'], [240, '4 hours'], [1440, '24 hours'], [0, 'Until resumed']].map(([value, name]) => h('option', { value }, name)))),
+    action === 'switchover' && others.length > 0 && h('p.quiet', null, 'Other candidates: ', others.map((s) => [h('button.plain', { type: 'button', 'data-act': 'switchover', 'data-member': s.member }, s.member), ' '])),
     h('div.row', null, button('Cancel', { autofocus: true }), h('button.main', { 'data-go': action }, go))].filter(Boolean), async (form) => {
     const minutes = Number(form.elements.minutes?.value ?? 0);
     form.querySelector('[data-go]').disabled = true;
     const done = await post({ ...request, member: dryRun.members?.[0] ?? member, minutes, dry_run: false });
     if (done.error || done.problems?.length) {
-      showDialog([title('It was not done'), errorMessage(done.error ? done : { error: done.problems.join('; ') }), h('div.row', null, button('Close'))]);
+      showDialog([title('The action failed'), errorMessage(done.error ? done : { error: done.problems.join('; ') }), h('div.row', null, button('Close'))]);
     } else {
       close();
     }

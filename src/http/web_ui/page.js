@@ -1,22 +1,33 @@
 // Streams the state from this node, and switches to another node if it becomes unreachable.
 
-import { pluralize, patchChildren, h, clusterList, clusterView, summary, health } from '/page/draw.js';
+import { h, patchChildren } from '/page/dom.js';
+import { clusterList, clusterView, pageHeader } from '/page/draw.js';
+import { trackPointer } from '/page/graphs.js';
+import { health } from '/page/health.js';
 import { sessionControls, apiToken, mayAct, signOut, setSession } from '/page/act.js';
 
-/** Time since the last event after which the display is marked stale, in milliseconds. */
+/** Time since the last state after which the display is marked stale, in milliseconds. */
 const STALE_AFTER_MS = 7000;
 /** Timeout between events, in milliseconds. A node sends the state every second. */
 const STREAM_TIMEOUT_MS = 4000;
-const TIMED_OUT = 'silent';
+const TIMED_OUT = 'timed out';
+/** Interval between requests for the selected cluster's graphs, pools and events. */
+const DETAILS_INTERVAL_MS = 5000;
 /** Reconnect delays. The first are short, because a failover completes quickly. */
 const RETRY_BACKOFF_MS = [150, 400, 1000, 2000, 4000];
 
 const byId = (id) => document.getElementById(id);
 let state = null;
 let hello = null;
-let lastEventAt = performance.now();
+let lastStateAt = performance.now();
 let version = null;
 let abortController = null;
+/** Origin of the node that sent the last state. */
+let source = location.origin;
+/** The last response of `/page/details`, with the name of its cluster. */
+let details = null;
+/** The last request for details: what was displayed at the time, and whether it is still running. */
+let detailsRequest = { key: null, at: 0, running: false };
 
 /** Parses server-sent events into { event, data }. */
 async function* events(response) {
@@ -35,11 +46,31 @@ async function* events(response) {
   }
 }
 
+/** Returns the API token to send to a node. Other nodes get it only over HTTPS. */
+const tokenFor = (origin) => (origin === location.origin || origin.startsWith('https:') ? apiToken() : null);
+const authorization = (token) => (token ? { authorization: `Bearer ${token}` } : {});
+
+/** Fetches a cluster's details periodically, and immediately when its state changes. */
+async function refreshDetails(cluster) {
+  const key = [source, cluster.name, cluster.epoch, cluster.glance?.standing, Boolean(cluster.paused)].join();
+  const at = performance.now();
+  if (detailsRequest.running || (key === detailsRequest.key && at - detailsRequest.at < DETAILS_INTERVAL_MS)) return;
+  detailsRequest = { key, at, running: true };
+  try {
+    const options = { headers: authorization(tokenFor(source)), cache: 'no-store', signal: AbortSignal.timeout(STREAM_TIMEOUT_MS) };
+    const response = await fetch(`${source}/page/details?cluster=${encodeURIComponent(cluster.name)}`, options);
+    if (response.ok) details = { ...(await response.json()), cluster: cluster.name };
+  } catch {
+    // Keep the previous details. The stream notices an unreachable node.
+  }
+  detailsRequest.running = false;
+  draw();
+}
+
 /** Streams from one node until the stream closes. Returns false if the node failed. */
 async function streamFrom(origin) {
   const own = origin === location.origin;
-  // Send the API token to other nodes only over HTTPS.
-  const token = own || origin.startsWith('https:') ? apiToken() : null;
+  const token = tokenFor(origin);
   abortController = new AbortController();
   const { signal } = abortController;
   // Treat an unresponsive node as down.
@@ -49,8 +80,7 @@ async function streamFrom(origin) {
   const probeTimer = own ? 0 : setInterval(() => isOwnNodeUp().then((here) => here && abortController.abort()), 5000);
   let received = false;
   try {
-    const headers = token ? { authorization: `Bearer ${token}` } : {};
-    const response = await fetch(`${origin}/page/stream`, { headers, signal, cache: 'no-store' });
+    const response = await fetch(`${origin}/page/stream`, { headers: authorization(token), signal, cache: 'no-store' });
     if (own && (response.status === 401 || response.status === 403)) {
       clearTimeout(timeout);
       await waitForSignIn(await response.json(), token);
@@ -60,8 +90,6 @@ async function streamFrom(origin) {
     for await (const { event, data } of events(response)) {
       clearTimeout(timeout);
       timeout = setTimeout(onTimeout, STREAM_TIMEOUT_MS);
-      lastEventAt = performance.now();
-      received = true;
       if (event === 'hello') {
         hello = data;
         // An upgraded node serves a new version of the web UI.
@@ -69,7 +97,11 @@ async function streamFrom(origin) {
         if (own) version = data.version;
         setSession(hello, own ? null : origin);
       } else {
+        // A node that sends `hello` but no state has failed, and must not make old data look fresh.
+        received = true;
+        lastStateAt = performance.now();
         state = data;
+        source = origin;
       }
       draw();
     }
@@ -86,15 +118,19 @@ async function streamFrom(origin) {
 /** Checks whether the node that served this page responds. */
 const isOwnNodeUp = () => fetch('/page/icon.svg', { cache: 'no-store', signal: AbortSignal.timeout(3000) }).then(({ ok }) => ok, () => false);
 
+const notice = (title, text, ...more) => h('section.card.notice', null, h('h1', null, title), h('p.quiet', null, text), more);
+
 /** Waits for sign-in when reading requires an API token. */
 async function waitForSignIn({ error, private: isPrivate }, token) {
   setSession({ private: isPrivate });
   if (token) signOut();
   state = null;
+  details = null;
+  document.title = 'Quorate';
   byId('list').hidden = true;
-  patchChildren(byId('head'), [h('strong', null, 'Quorate')]);
-  patchChildren(byId('one'), [h('div.said', null, h('h1', null, 'Sign in to see this')), h('p.quiet', null, token ? `The key was not taken: ${error}.` : 'This control plane is closed: it shows itself to holders of a key.'),
-    h('p', null, h('button.main', { type: 'button', 'data-act': 'sign-in' }, 'Sign in'))]);
+  patchChildren(byId('head'), pageHeader(null));
+  patchChildren(byId('one'), [notice('Sign in to continue', token ? `The API token was rejected: ${error}.` : 'This control plane requires an API token.',
+    h('p', null, h('button.main', { type: 'button', 'data-act': 'sign-in' }, 'Sign in')))]);
   await new Promise((resolve) => {
     addEventListener('signed', resolve, { once: true });
     setTimeout(resolve, 10000);
@@ -123,11 +159,11 @@ async function watch() {
   }
 }
 
-/** The current time on the leader's clock. */
-const now = () => (state?.status.at_unix_ms ?? 0) + performance.now() - lastEventAt;
+/** The current time on the Raft leader's clock. */
+const now = () => (state?.status.at_unix_ms ?? 0) + performance.now() - lastStateAt;
 
 function selectCluster(clusters) {
-  const name = decodeURIComponent(location.hash.slice(1));
+  const name = location.hash.slice(1);
   return clusters.find((cluster) => cluster.name === name) ?? clusters[0];
 }
 
@@ -141,61 +177,59 @@ for (const end of ['pointerup', 'pointercancel']) {
   }), true);
 }
 
+/** Returns the age of the displayed state in milliseconds if it is stale, and 0 otherwise. */
+function staleFor() {
+  const age = performance.now() - lastStateAt;
+  return age > STALE_AFTER_MS ? age : 0;
+}
+
 function draw() {
   if (!state || pressed) return;
   const { status } = state;
-  const { clusters } = status;
-  const cluster = selectCluster(clusters);
-  const wanted = byId('filter').value.trim().toLowerCase();
-  byId('list').hidden = clusters.length < 2;
-  patchChildren(byId('clusters'), clusterList(clusters.filter((c) => c.name.includes(wanted)), cluster?.name));
-  if (cluster) {
-    patchChildren(byId('one'), clusterView(status, cluster, now(), mayAct()));
-    // Notify screen readers only when the state changes, not when a number does.
-    const announcement = `${cluster.name}: ${summary(cluster)}`;
-    if (byId('news').dataset.of !== announcement.replace(/[\d.]+/g, '')) {
-      byId('news').dataset.of = announcement.replace(/[\d.]+/g, '');
-      byId('news').textContent = announcement;
-    }
-    document.title = `${{ well: '●', weak: '◐', changing: '◆', stopped: '■' }[health(cluster)] ?? '○'} ${cluster.name} – Quorate`;
-  } else {
-    patchChildren(byId('one'), [h('div.said', null, h('h1', null, 'No cluster yet')), h('p.quiet', null, 'One appears as soon as a node with a [[member]] has registered.')]);
+  const cluster = selectCluster(status.clusters);
+  const staleMs = staleFor();
+  const view = {
+    status,
+    staleMs,
+    // Stop the clock when the data is stale, so that a failover does not appear to continue.
+    now: staleMs ? status.at_unix_ms : now(),
+    canAct: mayAct() && !staleMs,
+    details: details?.cluster === cluster?.name ? details : null,
+    otherNodes: origins().slice(1),
+  };
+  const filter = byId('filter').value.trim().toLowerCase();
+  document.body.classList.toggle('stale', staleMs > 0);
+  byId('list').hidden = status.clusters.length < 2;
+  patchChildren(byId('head'), pageHeader(view, hello?.node, sessionControls()));
+  patchChildren(byId('clusters'), clusterList(view, status.clusters.filter((c) => c.name.includes(filter)), cluster));
+  if (!cluster) {
+    document.title = 'Quorate';
+    patchChildren(byId('one'), [notice('No clusters yet', 'A cluster appears when a node with a [[member]] section has registered.')]);
+    return;
   }
-  head();
+  patchChildren(byId('one'), clusterView(view, cluster));
+  const { label, detail } = health(view, cluster);
+  if (!document.hidden) document.title = `${cluster.name}: ${label} – Quorate`;
+  // Notify screen readers only when the state changes, not when a duration does.
+  const announcement = `${cluster.name}: ${label}. ${detail}`;
+  const withoutDurations = announcement.replace(/[\d.]+ (ms|s|min)\b/g, '');
+  if (byId('news').dataset.of !== withoutDurations) {
+    byId('news').dataset.of = withoutDurations;
+    byId('news').textContent = announcement;
+  }
+  if (!staleMs) refreshDetails(cluster);
 }
 
-function head() {
-  const { status } = state;
-  const leader = status.raft?.leader;
-  const unhealthy = status.clusters.filter((c) => health(c) !== 'well').length;
-  const age = performance.now() - lastEventAt;
-  patchChildren(byId('head'), [
-    h('strong', null, status.control_plane),
-    h('span', null, status.from_leader && leader ? `${leader} leads` : 'nobody leads'),
-    status.clusters.length > 1 && h('span', null, `${pluralize(status.clusters.length, 'cluster')}, ${unhealthy ? `${unhealthy} to look at` : 'all well'}`),
-    h('span.end', null,
-      h('span', null, age > STALE_AFTER_MS ? 'not live' : `live from ${hello?.node ?? ''}`),
-      sessionControls()),
-  ].filter(Boolean));
-  const old = byId('old');
-  old.hidden = age <= STALE_AFTER_MS;
-  document.body.classList.toggle('old', age > STALE_AFTER_MS);
-  if (age > STALE_AFTER_MS) {
-    const links = origins().slice(1).map((origin) => h('a', { href: `${origin}/page` }, origin.replace(/^https?:\/\//, '')));
-    patchChildren(old, [document.createTextNode(`What you see is ${Math.round(age / 1000)} s old: no node answers this page.`), ...links]);
-  }
-}
-
-// Animate a running failover or switchover. Otherwise check for staleness once a second.
-let slow = 0;
+// Animate a running failover or switchover. Otherwise draw once a second if no state arrives.
+let ticks = 0;
 setInterval(() => {
   if (document.hidden || !state) return;
-  slow = (slow + 1) % 10;
-  const cluster = selectCluster(state.status.clusters);
-  const inProgress = cluster?.glance?.takeovers?.[0]?.active_ms === null && performance.now() - lastEventAt <= STALE_AFTER_MS;
-  if (inProgress) draw();
-  else if (slow === 0) head();
+  ticks = (ticks + 1) % 10;
+  const inProgress = selectCluster(state.status.clusters)?.glance?.takeovers?.[0]?.active_ms === null;
+  if (staleFor() ? ticks === 0 : inProgress) draw();
 }, 100);
+
+trackPointer(byId('one'), draw);
 
 addEventListener('hashchange', draw);
 byId('filter').addEventListener('input', draw);
@@ -209,7 +243,12 @@ addEventListener('keydown', (event) => {
     draw();
   }
 });
-document.addEventListener('visibilitychange', () => document.hidden && abortController?.abort());
+document.addEventListener('visibilitychange', () => {
+  if (!document.hidden) return;
+  abortController?.abort();
+  // A hidden tab receives no updates, so its title must not claim a state.
+  document.title = 'Quorate';
+});
 addEventListener('signed', () => {
   abortController?.abort();
   if (state) draw();

@@ -13,37 +13,44 @@ async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {
 
     // Open the web UI of the node that will be killed.
     let mut browser = Browser::open(&format!("http://{}:8008", next.host));
-    browser.wait_for_text(&format!("{} takes writes; both standbys confirm", old.member));
-    browser.wait_for_text("survives the loss of one node");
+    browser.wait_for_text(&format!("{} is primary, 2 of 2 standbys streaming", old.member));
+    browser.wait_for_text("tolerates 1 node failure");
+    browser.wait_for_color("#banner", "green");
+    assert!(browser.is_above_the_fold(".brand, h1, #members th, #members td"));
+    browser.wait_for_text("on primary");
     browser.click("[data-act=sign-in]");
     browser.type_text(key);
     browser.click("dialog .main");
     browser.wait_for_text("ann (operator)");
     browser.click("[data-act=switchover]");
-    browser.wait_for_text("the primary?");
+    browser.wait_for_text("Switch over to");
     let other = format!("dialog [data-act=switchover][data-member={}]", next.member);
-    if !browser.text().contains(&format!("Make {} the primary?", next.member)) {
+    if !browser.text().contains(&format!("Switch over to {}?", next.member)) {
         browser.click(&other);
-        browser.wait_for_text(&format!("Make {} the primary?", next.member));
+        browser.wait_for_text(&format!("Switch over to {}?", next.member));
     }
     browser.click("dialog [data-go]");
     browser.wait_for_text(&format!("{} → {}", old.member, next.member));
     browser.wait_for_text("switchover by ann");
-    browser.wait_for_text(&format!("{} takes writes; both standbys confirm", next.member));
+    browser.wait_for_text(&format!("{} is primary, 2 of 2 standbys streaming", next.member));
 
-    // Record every headline from here on.
+    // Record every headline and its tone from here on.
     browser.value(
-        "window.said = []; new MutationObserver(() => said.push(document.querySelector('h1')?.textContent))
+        "window.said = []; new MutationObserver(() => said.push(`${banner.dataset.tone}: ${banner.textContent}`))
             .observe(document.getElementById('one'), { subtree: true, childList: true, characterData: true })",
     );
     next.kill_everything().await;
     let last = format!(
-        "said.at(-1)?.includes('takes writes') && !said.at(-1).startsWith('{} ')",
+        "said.at(-1)?.includes(' is primary') && !said.at(-1).includes('{} is primary')",
         next.member
     );
-    browser.until("another takes writes", HEAL_TIMEOUT, &last);
+    browser.until("another member is primary", HEAL_TIMEOUT, &last);
     let headlines = browser.value("said").to_string();
     assert!(headlines.contains("No primary for"), "{headlines}");
+    let always_red =
+        "said.filter((s) => s.includes('No primary')).every((s) => s.startsWith('bad'))";
+    assert_eq!(browser.value(always_red), true, "{headlines}");
+    browser.wait_for_color("#banner", "amber");
     browser.wait_for_text(&format!("{} → ", next.member));
     assert_eq!(browser.problems, Vec::<String>::new());
 }
