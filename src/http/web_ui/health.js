@@ -26,7 +26,8 @@ export function health({ status, staleMs }, cluster) {
   // Headlines have the form "State: details". Those of older versions have no state.
   const [, label = 'Status', detail = sentence] = /^([A-Z][^:;]{0,40}): (.*)$/s.exec(sentence) ?? [];
   if (staleMs) return { tone: 'bad', label: 'Connection lost', detail: `no node has responded for ${duration(staleMs)}; the data below is out of date` };
-  return { tone: clusterTone(status, cluster), label: label === 'Unknown' ? 'Status unknown' : label, detail };
+  const state = label === 'Unknown' ? 'Status unknown' : label;
+  return { tone: clusterTone(status, cluster), label: cluster.paused ? `${state}, paused` : state, detail };
 }
 
 export const isReachable = (controller) => controller.leader || (controller.last_contact_ms ?? Infinity) < CONTACT_TIMEOUT_MS;

@@ -83,7 +83,7 @@ function disk({ data_space: data, wal_space: wal }) {
 }
 
 /** Lets a long host name wrap after its dots, so that it does not push other columns off the screen. */
-const breakable = (address) => (address.length > 21 ? address.split(/(?<=[.:])/).map((part) => [part, h('wbr')]) : address);
+const breakable = (address) => (address.length > 21 ? address.split(/(?<=\.)/).map((part) => [h('span', null, part), h('wbr')]) : address);
 
 export function members({ canAct }, cluster) {
   const row = (member) => {
