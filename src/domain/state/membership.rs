@@ -151,7 +151,7 @@ pub enum MembershipRefusal {
     Removed { member: MemberName },
     /// The name was not removed, so it needs no permission.
     #[error(
-        "{member} was never removed and needs no permission to join; add a [[member]] section \
+        "{member} was not removed and needs no permission to join; add a [[member]] section \
          for it to its node's configuration file, and it registers automatically"
     )]
     NothingToPermit { member: MemberName },
