@@ -180,7 +180,8 @@ impl PgDatabase {
             biased;
             copied = copy => copied.map_err(error::copy)?,
             () = await_idle(&progress_count), if from_backups => {
-                return Err(Error::Failed("timed out waiting for data from the backup repository".to_owned()));
+                let reason = "timed out waiting for data from the backup repository";
+                return Err(Error::Failed(reason.to_owned()));
             }
             reason = await_stall(&remote, &progress_count) => return Err(Error::Failed(reason)),
         };

@@ -96,10 +96,10 @@ fn reads_and_saves_external_hba_and_ident_files() {
     assert_eq!(saved, all);
 
     for (line, problem) in [
-        ("hba_file = '/nonexistent/hba'", "cannot be read"),
-        ("hba_file = 'pg_hba.conf'", "whole path"),
-        ("ident_file = '/nonexistent/ident'", "cannot be read"),
-        ("data_directory = '/nonexistent'", "data_dir of"),
+        ("hba_file = '/nonexistent/hba'", "could not be read"),
+        ("hba_file = 'pg_hba.conf'", "absolute path"),
+        ("ident_file = '/nonexistent/ident'", "could not be read"),
+        ("data_directory = '/nonexistent'", "set data_dir in"),
     ] {
         put(&data.join("postgresql.conf"), line);
         let found = read(&data, &locate_config(&data, &HostServices::default())).unwrap();

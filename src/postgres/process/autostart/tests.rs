@@ -216,8 +216,8 @@ fn finds_units_by_data_directory() {
     symlink("/dev/null", host.path("local/postgresql@15-shop.service")).unwrap();
     assert_eq!(host.autostarts(), Vec::<String>::new());
 
-    let red_hat = "[Service]\nEnvironment=PGDATA=/nonexistent/data/\nExecStartPre=/usr/libexec/check \
-                   ${PGDATA}\nExecStart=/usr/bin/postmaster -D ${PGDATA}\n";
+    let red_hat = "[Service]\nEnvironment=PGDATA=/nonexistent/data/\n\
+                   ExecStartPre=/usr/libexec/check ${PGDATA}\nExecStart=/usr/bin/postmaster -D ${PGDATA}\n";
     host.put("vendor/postgresql.service", red_hat);
     assert_eq!(host.autostarts(), Vec::<String>::new(), "of another directory");
     std::fs::create_dir(host.path("local/postgresql.service.d")).unwrap();

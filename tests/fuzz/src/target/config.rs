@@ -25,7 +25,7 @@ pub fn run(bytes: &[u8]) {
 /// breaks.
 fn check_rejected(error: &Error) {
     let message = error.to_string();
-    assert!(message.contains("hanode.toml") && message.contains("To mend it: "), "{message:?}");
+    assert!(message.contains("hanode.toml") && message.contains("Hint: "), "{message:?}");
     assert!(!message.chars().any(|c| c.is_control() && c != '\n'), "{message:?}");
     let problems = error.problems();
     assert_eq!(problems.is_empty(), matches!(error, Error::Syntax { .. }), "{message:?}");

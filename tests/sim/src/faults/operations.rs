@@ -6,6 +6,8 @@
 use std::time::Duration;
 
 use quorate_controller::Consensus as _;
+use quorate_domain::state::command::Rejection;
+use quorate_domain::state::membership::MembershipRefusal;
 use quorate_types::MemberName;
 use quorate_world::exec;
 use quorate_world::schedule::{self, OperatorAction, Topology};
@@ -133,7 +135,9 @@ impl FaultInjector {
                     return OperatorOutcome::Accepted { text: "it is over".to_owned() };
                 }
                 // The pause never took effect or has already ended.
-                OperatorOutcome::Refused { reason } if reason.contains("not paused") => {
+                OperatorOutcome::Refused { reason }
+                    if reason == Rejection::NotPaused.to_string() =>
+                {
                     return paused;
                 }
                 _ => exec::sleep(RETRY_INTERVAL).await,
@@ -160,6 +164,10 @@ impl FaultInjector {
             }
         }
         exec::sleep(Duration::from_millis(away_ms)).await;
+        let needless = [
+            MembershipRefusal::NothingToPermit { member: member.clone() },
+            MembershipRefusal::MemberAlready { member: member.clone() },
+        ];
         loop {
             match self.send_to_leader(OperatorRequest::Permit { member: member.clone() }).await {
                 OperatorOutcome::Accepted { .. } => {
@@ -169,7 +177,7 @@ impl FaultInjector {
                 }
                 // An earlier attempt succeeded, but its response was lost.
                 OperatorOutcome::Refused { reason }
-                    if reason.contains("was not removed") || reason.contains("already") =>
+                    if needless.iter().any(|refusal| reason.contains(&refusal.to_string())) =>
                 {
                     return stays();
                 }
