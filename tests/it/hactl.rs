@@ -50,7 +50,7 @@ fn wrong_usage_is_exit_code_2() {
         (&["status", "--timeout", "1y"], "ms, s, m, min, h or d"),
         (&["history", "-n", "0"], "1..=400"),
         (&["ps", "--config", "/nonexistent/hanode.toml"], "--run-dir"),
-        (&["status", "-e", "http://a:1"], "is not an endpoint"),
+        (&["status", "-e", "http://a:1"], "invalid endpoint"),
         (&["switchover", "--to", "b"], "add --yes"),
         (&["failover"], "add --yes"),
     ];
@@ -77,7 +77,7 @@ fn unreachable_endpoints_are_exit_code_3() {
     for args in commands {
         let (code, out, err) = run(hactl(args).env("HACTL_ENDPOINTS", &both));
         assert_eq!((code, out.as_str()), (Some(3), ""), "{args:?}: {err}");
-        assert!(err.contains("none of these endpoints answered"), "{args:?}: {err}");
+        assert!(err.contains("could not reach any endpoint"), "{args:?}: {err}");
         assert!(err.contains(&a) && err.contains(&b) && err.contains("refused"), "{err}");
         assert!(err.contains("check that hanode is running"), "{err}");
     }
@@ -120,7 +120,7 @@ fn ps_reports_no_process_only_for_a_valid_run_directory() {
     let own = dir.path().join("main.a.guard");
     std::fs::create_dir(&own).unwrap();
     let (code, out, _) = run(&mut hactl(&["ps", "--run-dir", path]));
-    assert!(code == Some(0) && out.contains("no process"), "{out}");
+    assert!(code == Some(0) && out.contains("no processes"), "{out}");
     let (code, out, _) = run(&mut hactl(&["ps", "--run-dir", path, "-o", "json"]));
     assert_eq!((code, out.as_str()), (Some(0), "[]\n"));
     std::fs::write(own.join("guard.json"), "{").unwrap();
@@ -146,9 +146,9 @@ async fn exit_codes_reflect_the_outcome() {
     let cases = [
         ("status", 0, "cluster main: primary a, timeline 3, lease renewed 0.2 s ago"),
         ("status -c nope", 1, "rule: cluster.exists"),
-        ("status -c NOPE", 2, "a letter first"),
-        ("explain", 0, "a is primary in epoch 3"),
-        ("history -n 2", 0, "a is open for writes"),
+        ("status -c NOPE", 2, "starting with a letter"),
+        ("explain", 0, "a is primary on timeline 3"),
+        ("history -n 2", 0, "a is accepting writes"),
         ("dsn", 0, "postgresql://10.0.0.1:5432,10.0.0.2:5432,10.0.0.3:5432/postgres?"),
         ("switchover --dry-run --to b", 0, "b would be promoted"),
         ("switchover --dry-run --to a", 1, "rule switchover.target-is-standby"),
@@ -179,7 +179,11 @@ async fn patronictl_spellings_work() {
         ("history main", 0, "EVENT"),
         ("events main --since 15m", 0, ""),
         ("show-config main", 0, "# cluster main, revision"),
-        ("edit-config main -p work_mem=64MB --dry-run", 0, "+ parameters.work_mem = "),
+        (
+            "edit-config main -p work_mem=64MB --no-validate --dry-run",
+            0,
+            "+ parameters.work_mem = ",
+        ),
         ("edit-config main -s postgresql.use_pg_rewind=true --force", 2, "is a Patroni option"),
         ("restart main b --dry-run", 0, "b would be restarted"),
         ("restart main --force", 1, "hactl restart main --rolling"),
@@ -219,7 +223,7 @@ async fn committed_state_is_shown_without_a_leader() {
     assert_eq!(code, Some(3), "{err}");
     assert!(out.contains("primary a, timeline 3") && err.contains("no Raft leader"), "{out}{err}");
     let (code, _, err) = run_against(lone.address, "switchover -c main --yes --timeout 2s").await;
-    assert!(code == Some(3) && err.contains("no leader answered in time"), "{err}");
+    assert!(code == Some(3) && err.contains("timed out waiting for a Raft leader"), "{err}");
 }
 
 /// The majority is lost, and the remaining node still names its old leader.

@@ -1,5 +1,4 @@
-//! `hactl old-data`: lists old PostgreSQL data directories that were set aside when a member's data
-//! was replaced.
+//! `hactl old-data`: lists the data directories that were kept when a member's data was replaced.
 
 use quorate_pb::v1;
 
