@@ -368,7 +368,7 @@ pub enum AccessRejection {
     /// The invitation to join was already used, and this request is not a retry of that use.
     #[error(
         "the join file for node {node} was already used {} s ago; whoever used it has the \
-         control plane's secret", .ago_ms / 1000
+         shared secret", .ago_ms / 1000
     )]
     Used {
         node: NodeName,

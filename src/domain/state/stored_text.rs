@@ -30,9 +30,9 @@ const AUDIT_ENTRIES: Rewordings = &[
     ("opened the API to everybody", "opened the API to callers without an API token"),
     ("left encryption between nodes to the leader", "set encryption between nodes to automatic"),
     ("allowed plain connections between nodes", "allowed unencrypted connections between nodes"),
-    ("changed the secret of the nodes", "rotated the node secret"),
+    ("changed the secret of the nodes", "rotated the shared secret"),
     ("took the invitation of node {} back", "revoked the join file of node {}"),
-    ("gave the secret to node {}", "sent the node secret to node {}"),
+    ("gave the secret to node {}", "sent the shared secret to node {}"),
 ];
 
 const REMOVAL_CANCEL_REASONS: Rewordings = &[("{} wants it to stay", "requested by {}")];
