@@ -161,7 +161,7 @@ fn every_state_is_shown_and_user_text_is_escaped() {
     browser.wait_for_text("a is primary, 2 of 2 standbys streaming");
     browser.wait_for_text("1.0 MB");
     browser.wait_for_text("b would be promoted");
-    browser.wait_for_text("the disk is almost full");
+    browser.wait_for_text("c: the disk is almost full");
     browser.wait_for_text("None yet.");
 
     // User names are shown as text, not interpreted as HTML.

@@ -14,8 +14,10 @@ const distinct = (items) => [...new Set(items)].filter(Boolean);
 export function mergeFindings({ status }, cluster) {
   const all = [...(cluster.glance?.findings ?? []), ...(status.findings ?? [])].map((finding) => {
     const prefix = `${finding.member}: `;
-    const isNamed = finding.what.startsWith(prefix);
-    return { ...finding, name: isNamed ? finding.member : '', text: isNamed ? finding.what.slice(prefix.length) : finding.what };
+    const text = finding.what.startsWith(prefix) ? finding.what.slice(prefix.length) : finding.what;
+    // Some messages, such as PostgreSQL's own errors, do not say which member they are about.
+    const needsName = text !== finding.what || !text.split(/[^\w-]+/).includes(finding.member);
+    return { ...finding, name: needsName ? finding.member : '', text };
   });
   const merged = groupBy(all, (f) => `${f.severity} ${f.text}`).map((same) => {
     const names = distinct(same.map((f) => f.name)).join(', ');
