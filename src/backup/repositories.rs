@@ -1,7 +1,7 @@
 //! All backup repositories of a cluster as one object store: writes go to all, reads come from any,
 //! and missing objects are copied between them.
 //!
-//! A write goes to all repositories concurrently, and succeeds if `write_sites` of them have it. A
+//! A write goes to all repositories concurrently, and succeeds if `write_repositories` have it. A
 //! read takes the first valid copy. An object is missing only if every repository says so: an error
 //! proves nothing.
 

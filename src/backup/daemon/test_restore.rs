@@ -563,11 +563,13 @@ fn ends_early(end: Lsn, wal_end: Lsn, segment_bytes: u64) -> bool {
 }
 
 /// Server log messages that indicate a missing resource on this machine.
-const LOCAL_FAILURES: [&str; 4] = [
+const LOCAL_FAILURES: [&str; 5] = [
     "No space left on device",
     "could not map anonymous shared memory",
     "Cannot allocate memory",
     "could not access file",
+    // The socket path under a long data directory exceeds the kernel's limit.
+    "could not create any Unix-domain sockets",
 ];
 
 fn is_local_failure(log: &str) -> bool {
@@ -632,6 +634,7 @@ mod tests {
             !is_local_failure(log)
                 && is_local_failure("PANIC:  could not write: No space left on device")
         );
+        assert!(is_local_failure("FATAL:  could not create any Unix-domain sockets"));
     }
 
     #[test]
