@@ -43,7 +43,10 @@ pub async fn add(cluster: &Cluster, node: &Node, roles: &str) -> PathBuf {
     let socket = format!("unix:{}", leader.state_dir().join("run/api.sock").display());
     let answer = cluster.hactl_with(&arguments, &[("HACTL_ENDPOINTS", &socket)]).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    assert!(answer.stdout.contains("Whoever uses it first gets the secret"), "{answer:?}");
+    assert!(
+        answer.stdout.contains("Whoever uses it first obtains the control plane's shared secret"),
+        "{answer:?}"
+    );
     let secret_text = std::fs::read_to_string(&secret).unwrap();
     assert!(
         !std::fs::read_to_string(&out).unwrap().contains(secret_text.trim()),

@@ -100,7 +100,7 @@ async fn closed_control_plane_enforces_roles() {
         let found = log.as_array().unwrap().iter().find(|entry| entry["text"] == text);
         found.unwrap_or_else(|| panic!("{text} in {log}"))["caller"].as_str().unwrap().to_owned()
     };
-    assert!(by("closed the API to callers without a key").starts_with("root on n2"));
+    assert!(by("closed the API to callers without an API token").starts_with("root on n2"));
     let pauses: Vec<&str> = log
         .as_array()
         .unwrap()
@@ -109,7 +109,7 @@ async fn closed_control_plane_enforces_roles() {
         .filter(|e| e["text"] == "pause")
         .map(|e| e["caller"].as_str().unwrap())
         .collect();
-    assert!(pauses[0].starts_with("otto (key) from "), "{pauses:?}");
+    assert!(pauses[0].starts_with("otto (API token) from "), "{pauses:?}");
 
     // A removed token is rejected promptly on all nodes.
     assert_success(&hactl_remote(&cluster, &admin, &["access", "remove", "vera"]).await);

@@ -70,7 +70,7 @@ async fn adopts_a_single_debian_server() {
     }
 
     eprintln!("-- it still runs: that is said, and nothing is done to it");
-    wait_for_finding(cluster, "adopt.waits", "b", "PostgreSQL runs on").await;
+    wait_for_finding(cluster, "adopt.waits", "b", "PostgreSQL is running on").await;
     let dry = until("the other members have reported too", HEAL_TIMEOUT, || async {
         Some(dry_run(cluster, &[]).await).filter(|dry| !dry.stdout.contains("adopt.all-members"))
     })
@@ -83,7 +83,8 @@ async fn adopts_a_single_debian_server() {
     eprintln!("-- it is stopped, and adopted");
     old.stop();
     wait_for_finding(cluster, "adopt.waits", "b", "was shut down cleanly as a primary").await;
-    wait_for_finding(cluster, "adopt.waits", "b", "turns off what would start this server").await;
+    wait_for_finding(cluster, "adopt.waits", "b", "disables whatever else would start this server")
+        .await;
     assert_eq!(debian.start_mode(), "auto", "nothing is changed before it is asked for");
     let dry = until("all members have reported", HEAL_TIMEOUT, || async {
         let dry = cluster.hactl(&["cluster", "adopt", "--dry-run"]).await;
@@ -94,9 +95,9 @@ async fn adopts_a_single_debian_server() {
     {
         assert!(dry.stdout.contains(text), "{text}: {dry:?}");
     }
-    assert!(dry.stdout.contains("not taken over: port"), "{dry:?}");
-    assert!(dry.stdout.contains("not taken over: max_connections = 77: the cluster"), "{dry:?}");
-    let step = format!("turned off on b: write `disabled` into {}", path(&debian.start_conf()));
+    assert!(dry.stdout.contains("not imported: port"), "{dry:?}");
+    assert!(dry.stdout.contains("not imported: max_connections = 77: the cluster"), "{dry:?}");
+    let step = format!("disabled on b: write `disabled` to {}", path(&debian.start_conf()));
     assert!(dry.stdout.contains(&step), "{dry:?}");
     let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
     assert_eq!(output.code, 0, "{output:?}");
@@ -300,7 +301,7 @@ async fn adopts_a_primary_with_standbys() {
     })
     .await;
     assert!(dry.stdout.contains("work_mem = 7MB"), "{dry:?}");
-    let first = format!("the first epoch is {}", before.epoch() + 1);
+    let first = format!("the cluster starts on timeline {}", before.epoch() + 1);
     assert!(dry.stdout.contains(&first), "{first}: {dry:?}");
     assert!(!dry.stdout.contains("rule host replication"), "{dry:?}");
     let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;

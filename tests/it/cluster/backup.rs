@@ -101,7 +101,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     corrupt_packs(&repository);
     let verify = ["backup", "verify", "--whole", "--config", file];
     let found = cluster.hactl(&verify).await;
-    assert!(found.code != 0 && found.stderr.contains("cannot be trusted"), "{found:?}");
+    assert!(found.code != 0 && found.stderr.contains("failed the test restore"), "{found:?}");
     // Only the control plane's relay tells the other members this soon.
     let failed_at = quorate_backup::wal::now().0;
     until("a new backup passes its test restore", 3 * HEAL_TIMEOUT, || async {
@@ -260,13 +260,13 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     conn.must("CREATE TABLE late WITH (autovacuum_enabled = off) TABLESPACE two AS SELECT generate_series(1, 10000)").await;
     restored::wait_for_archive(cluster).await;
     let refused = restore(&[]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("another server has"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("another server uses"), "{refused:?}");
     let (node, config) = (&cluster.nodes[0], cluster.nodes[0].config());
     node.stop().await;
     let config = config.to_str().expect("UTF-8");
     let beside = ["restore", "--into", into, "--tablespaces", below, "--config", config];
     let refused = cluster.hactl(&beside).await;
-    assert!(refused.code == 1 && refused.stderr.contains("another server has"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("another server uses"), "{refused:?}");
     node.start();
     cluster.wait_healthy().await;
     let conn = cluster.superuser(0).await;
@@ -312,7 +312,7 @@ async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     restored::wait_for_archive(cluster).await;
     let has_alarm = async || {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
-        status.stdout.contains("the directory cannot be used")
+        status.stdout.contains("could not access the directory")
     };
 
     let (repository, away) = (dir.path().join("site"), dir.path().join("away"));
@@ -359,7 +359,7 @@ async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     assert_eq!(restored_checksums(dir.path()), before_gap);
     let lost = conn.must("SELECT xmin FROM q_rows WHERE id = 2").await;
     let refused = restore(&["--xid", &lost]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("may lie in it"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("may contain the target"), "{refused:?}");
 }
 
 /// Returns the names of a repository's objects in directories of this kind.

@@ -70,7 +70,7 @@ async fn backups_separate_privileges_and_detect_a_missing_repository() {
         (listed.code != 0).then_some(listed)
     })
     .await;
-    assert!(refused.stderr.contains("does not open"), "{refused:?}");
+    assert!(refused.stderr.contains("cannot decrypt the encryption key"), "{refused:?}");
 
     eprintln!("-- the key is rotated");
     let rotated = on_node(&cluster, &["backup", "rotate-key", "--yes", "-o", "json"]).await;

@@ -114,7 +114,7 @@ fn assert_recloned_only_for_truncated_record(node: &Node) {
     // If the new primary has reached the next segment by the time the standby asks for it, the
     // standby streams that one, goes back for the record's start, and finds no such file.
     let skipped_a_segment = node.postgres_log().contains("could not open file \"pg_wal/0");
-    if !log.contains("has never written that") && !skipped_a_segment {
+    if !log.contains("never wrote the rest of it") && !skipped_a_segment {
         assert_not_recloned(node);
     }
 }
@@ -297,7 +297,7 @@ impl RaftLogFiller {
 }
 
 fn is_controller_down(node: &Node) -> bool {
-    node.daemon_log().contains("takes no part: its store will be opened anew")
+    node.daemon_log().contains("controller is down; reopening its Raft store")
 }
 
 /// The disk of a running Raft store fills up, first on the primary's node and then on the Raft

@@ -28,7 +28,7 @@ fn failover_completes_before_the_old_lease_expires() {
         let verdict = cluster.verify_rows(writers, since).await;
         eprintln!("no row for {:?}", verdict.outage);
         let logged_early_failover =
-            |n: &Node| n.daemon_log().contains("can acknowledge no commit any more");
+            |n: &Node| n.daemon_log().contains("can no longer acknowledge commits");
         assert!(
             cluster.nodes.iter().any(logged_early_failover),
             "the end of the lease was waited for"

@@ -175,7 +175,7 @@ async fn without_failsafe_the_primary_stops() {
     let pending = cluster.wait_healthy().await;
     assert_eq!(failsafe(&pending), "pending");
     let doctor = cluster.hactl(&["doctor", "-o", "json"]).await;
-    assert!(doctor.stdout.contains("was granted without"), "{doctor:?}");
+    assert!(doctor.stdout.contains("failsafe is enabled but not in effect"), "{doctor:?}");
     let target = cluster.standbys().await[0].member.clone();
     let moved = cluster.switchover(&target).await;
     assert_eq!(moved.code, 0, "{moved:?}");

@@ -186,7 +186,7 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     until("all is well", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["doctor"]).await;
         eprintln!("{}", output.stdout);
-        (output.code == 0 && output.stdout.contains("all is well")).then_some(())
+        (output.code == 0 && output.stdout.contains("no problems found")).then_some(())
     })
     .await;
     let follower = EventFollower::start(cluster, hooks.dir.path());

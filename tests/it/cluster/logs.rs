@@ -116,9 +116,9 @@ async fn logs_are_read_from_anywhere() {
     let text = |name: &str| {
         files.get(name).unwrap_or_else(|| panic!("{name} is not among {:?}", files.keys()))
     };
-    assert!(text("README.txt").contains(&format!("the logs of {}", down.name)));
+    assert!(text("README.txt").contains(&format!("logs of {}", down.name)));
     let timeline = text("timeline.txt");
-    for part in ["a switchover, asked for by", "was promoted", "hanode", "action=Promote"] {
+    for part in [": switchover, requested by", "  promotion  ", "hanode", "action=Promote"] {
         assert!(timeline.contains(part), "{part}:\n{timeline}");
     }
     let current_primary = cluster.primary().await;

@@ -248,17 +248,17 @@ async fn patroni_cluster_is_adopted_and_rolled_back() {
     cluster.nodes.iter().for_each(Node::start);
     until("what runs stands against it", HEAL_TIMEOUT, || async {
         let stdout = dry_run(cluster, &[]).await.stdout;
-        (stdout.matches("PostgreSQL runs on").count() == 2).then_some(())
+        (stdout.matches("PostgreSQL is running on").count() == 2).then_some(())
     })
     .await;
     primary.stop();
     standby.stop();
     let expected = [
-        "setting work_mem = 7MB",
-        "setting ssl_cert_file = server.crt",
-        "rule host shop all 192.0.2.0/24 md5",
-        "not taken over: cluster_name",
-        "not taken over: synchronous_standby_names",
+        "parameter work_mem = 7MB",
+        "parameter ssl_cert_file = server.crt",
+        "hba rule host shop all 192.0.2.0/24 md5",
+        "not imported: cluster_name",
+        "not imported: synchronous_standby_names",
     ];
     adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
@@ -330,7 +330,7 @@ async fn repmgr_cluster_is_adopted_and_rolled_back() {
     }
 
     cluster.nodes.iter().for_each(Node::start);
-    let expected = ["setting work_mem = 7MB", "not taken over: shared_preload_libraries: repmgr"];
+    let expected = ["parameter work_mem = 7MB", "not imported: shared_preload_libraries: repmgr"];
     adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
     for node in &cluster.nodes {

@@ -264,5 +264,8 @@ async fn documented_restore_after_total_loss_works() {
     eprintln!("-- the old data does not get them back");
     let config = config.to_str().expect("a path");
     let refused = lost.hactl(&["backup", "resume", "--yes", "--config", config]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("no later one"), "{refused:?}");
+    assert!(
+        refused.code == 1 && refused.stderr.contains("is not newer than timeline"),
+        "{refused:?}"
+    );
 }

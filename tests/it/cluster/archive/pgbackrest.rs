@@ -50,7 +50,7 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
     cluster.bring_up(&options).await;
     until("it has taken a backup", 2 * HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
-        assert!(!status.stdout.contains("the command for base backups failed"), "{status:?}");
+        assert!(!status.stdout.contains("the external backup command failed"), "{status:?}");
         status.json()?["clusters"][0]["backups"]["command_ended_unix_ms"].as_u64()
     })
     .await;
@@ -73,7 +73,7 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
     assert_eq!(copied.code, 0, "{copied:?}");
     until("it is told", HEAL_TIMEOUT, || async {
         let history = cluster.hactl(&["history", "-n", "60"]).await;
-        history.stdout.contains("came from the backups").then_some(())
+        history.stdout.contains("cloned from the backup repository").then_some(())
     })
     .await;
     cluster.wait_healthy().await;
