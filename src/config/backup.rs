@@ -241,10 +241,7 @@ mod tests {
     #[test]
     fn a_directory_is_enough() {
         let backup = parse("[[repository]]\naddress = \"/backup\"\n").unwrap();
-        assert_eq!(
-            (backup.every_hours, backup.keep_days, backup.write_repositories),
-            (Some(24), 14, 1)
-        );
+        assert_eq!((backup.every_hours, backup.keep_days, backup.write_sites), (Some(24), 14, 1));
         assert_eq!(backup.archive_interval, Duration::from_secs(1));
         let backup = parse("every_hours = 0\n[[repository]]\naddress = \"/backup\"\n").unwrap();
         assert_eq!((backup.every_hours, backup.verify_days), (None, Some(7)));

@@ -145,7 +145,7 @@ pub(crate) fn check_timing(
             "must be less than ttl_ms = {ttl_ms}, or the primary would be fenced as soon as it \
              gets its lease"
         ),
-        format!("lower it, or raise timing.ttl_ms"),
+        "lower it, or raise timing.ttl_ms".to_owned(),
     );
     // The election rule from the lease holder's side: up to `renew_ms` has already passed since the
     // last renewal when the leader is lost.
