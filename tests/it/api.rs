@@ -73,7 +73,8 @@ async fn status_includes_the_summary_on_request() {
     let status = api(&served).await.get_status(request.clone()).await.unwrap().into_inner().status;
     let status = status.unwrap();
     let summary = status.clusters[0].glance.clone().unwrap();
-    assert!(summary.sentence.starts_with("a takes writes; both standbys confirm"), "{summary:?}");
+    assert!(summary.sentence.contains(": a is primary, 2 of 2 standbys streaming,"), "{summary:?}");
+    assert!(status.clusters[0].members[1..].iter().all(|member| member.synchronous));
     assert!(summary.successors[0].next && summary.successors[0].member == "b");
     assert!(status.findings.iter().any(|found| found.check == "control-plane.voters"));
     assert_eq!(status.clusters[0].members[1].wanted(), v1::MemberRole::Standby);
@@ -479,7 +480,7 @@ async fn history_pages_and_follows() {
     let request = v1::WatchHistoryRequest { cluster: "main".into(), after_event: 4 };
     let mut stream = api.watch_history(request).await.unwrap().into_inner();
     let first = with_timeout(stream.message()).await.unwrap().unwrap().event.unwrap();
-    assert_eq!((first.id, first.text.as_str()), (5, "a is open for writes"));
+    assert_eq!((first.id, first.text.as_str()), (5, "a is accepting writes"));
     served.fake.update_cluster(|c| {
         let kind = EventKind::StopProven { closed: Epoch(3), member: member("a") };
         c.history.push_back(Event::new(6, WallMillis(6), Epoch(3), kind));
@@ -523,7 +524,7 @@ async fn explain_and_connection() {
     let mut api = api(&served).await;
     let request = v1::ExplainRequest { cluster: "main".to_owned() };
     let response = api.explain(request).await.unwrap().into_inner();
-    assert_eq!(response.summary, "a is primary in epoch 3, open for writes");
+    assert_eq!(response.summary, "a is primary on timeline 3, accepting writes");
     assert_eq!(
         (response.findings[0].rule.as_str(), response.findings[0].epoch),
         ("member.problem", 3)

@@ -65,7 +65,9 @@ async fn call_as(caller: &NodeIdentity, address: &str) -> Result<(), String> {
     let options = DialOptions { connect_timeout: CALL_TIMEOUT, ..DialOptions::default() };
     let transport = quorate_node::rpc::agent_client::GrpcTransport::new(caller.clone(), options);
     match transport.call(address, wire::Method::Poll, Vec::new(), CALL_TIMEOUT).await {
-        Err(wire::TransportError::Unreachable(reason)) if reason.contains("takes no part") => {
+        Err(wire::TransportError::Unreachable(reason))
+            if reason.contains("controller is unavailable") =>
+        {
             Ok(())
         }
         Err(wire::TransportError::Refused(reason)) => Err(reason),
@@ -130,8 +132,8 @@ fn nodes_of_two_versions_talk_until_encryption_is_required() {
             match required {
                 false => assert_eq!((in_, out), (Ok(()), Ok(()))),
                 true => {
-                    assert!(in_.unwrap_err().contains("have to be encrypted"));
-                    assert!(out.unwrap_err().contains("does not encrypt"));
+                    assert!(in_.unwrap_err().contains("requires encryption between nodes"));
+                    assert!(out.unwrap_err().contains("does not support TLS"));
                 }
             }
             assert_eq!(call_as(&ours, &here).await, Ok(()));
@@ -154,7 +156,7 @@ fn secret_is_rotated_node_by_node() {
         let ask = || async {
             let asked =
                 transport.call(&address, wire::Method::Poll, Vec::new(), CALL_TIMEOUT).await;
-            matches!(asked, Err(wire::TransportError::Unreachable(reason)) if reason.contains("no part"))
+            matches!(asked, Err(wire::TransportError::Unreachable(reason)) if reason.contains("controller is unavailable"))
         };
         for (ours, theirs) in [
             (&[1][..], &[1][..]),

@@ -105,7 +105,7 @@ async fn events_are_followed_from_node_to_node() {
     // Events that are no longer retained are reported as a gap.
     push_event(&second.fake, 10);
     assert_eq!(follower.next_id(), 10);
-    follower.wait_for_stderr("2 events, 8 to 9, are not kept any more");
+    follower.wait_for_stderr("2 events, 8 to 9, are no longer retained");
     assert!(follower.lines.try_recv().is_err(), "nothing twice");
 }
 
@@ -128,7 +128,7 @@ async fn events_are_filtered_and_shown() {
         json["events"].as_array().unwrap().iter().all(|e| e["kind"]["cluster_created"].is_object())
     );
     let (code, _, err) = run("events --kind nonsense", at()).await;
-    assert!(code == Some(2) && err.contains("there is no such kind"), "{err}");
+    assert!(code == Some(2) && err.contains("unknown event kind"), "{err}");
     let (code, _, err) = run("events --after yesterday", at()).await;
     assert!(code == Some(2) && err.contains("-10m"), "{err}");
     let (code, _, err) = run("events nope", at()).await;
@@ -143,7 +143,7 @@ async fn doctor_exit_code_reflects_the_worst_finding() {
     let (code, out, err) = run("doctor", at()).await;
     assert_eq!(code, Some(2), "{out}{err}");
     assert!(out.contains("PROBLEM  member.problem  main  c"), "{out}");
-    assert!(out.contains("WARNING  control-plane.voters") && out.contains("to do: "), "{out}");
+    assert!(out.contains("WARNING  control-plane.voters") && out.contains("hint: "), "{out}");
     leader.fake.update_view(|view| {
         let clusters = std::sync::Arc::make_mut(&mut view.clusters);
         let c = clusters.get_mut(&main_cluster()).unwrap();
@@ -166,5 +166,5 @@ async fn doctor_exit_code_reflects_the_worst_finding() {
     drop(leader);
     drop(lone);
     let (code, _, err) = run("doctor", "127.0.0.1:1".to_owned()).await;
-    assert!(code == Some(3) && err.contains("none of these endpoints"), "{err}");
+    assert!(code == Some(3) && err.contains("could not reach any endpoint"), "{err}");
 }

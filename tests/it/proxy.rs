@@ -89,7 +89,8 @@ async fn clients_follow_the_primary() {
     open.must("BEGIN; SELECT 1").await;
     let named = || async {
         let output = cluster.hactl(&["switchover", "--dry-run"]).await.stdout;
-        let all = ["1 session ends", "table mine", "oldest transaction", "user app (test)"];
+        let all =
+            ["1 session cannot be moved", "table mine", "oldest transaction", "user app (test)"];
         all.iter().all(|text| output.contains(text)).then_some(())
     };
     until("a dry run names the session and the transaction", STEP_TIMEOUT, named).await;
@@ -169,7 +170,7 @@ async fn a_switchover_waits_for_a_slow_transaction() {
     let commits = async {
         let waits = || async {
             let output = cluster.hactl(&["status"]).await.stdout;
-            output.contains("open transactions get their time").then_some(())
+            output.contains("waiting for open transactions to finish").then_some(())
         };
         until("the primary waits", HEAL_TIMEOUT, waits).await;
         slow.must("INSERT INTO slow VALUES (2); SELECT pg_sleep(1)").await;
@@ -243,7 +244,7 @@ async fn clients_are_served_without_any_controller() {
     let server = held.must(SERVER_NAME_SQL).await;
     wait_for_standby_route(entry_node).await;
     let disconnects =
-        || entry_node.daemon_log().matches("clients are led by what was known last").count();
+        || entry_node.daemon_log().matches("routing clients by the last known state").count();
     let before = disconnects();
     cluster.controllers()[0].kill_daemon().await;
     // Detecting this takes longer than a lease.
@@ -322,7 +323,7 @@ async fn proxy_and_daemon_survive_each_other() {
     let client = connect_client(host.clone()).await;
     assert!(client.must(SERVER_NAME_SQL).await.ends_with(&node.member));
     let twin = node.hanode(&["proxy", "--config", &file]).output().expect("hanode proxy");
-    assert!(String::from_utf8_lossy(&twin.stderr).contains("cannot listen"), "{twin:?}");
+    assert!(String::from_utf8_lossy(&twin.stderr).contains("could not listen"), "{twin:?}");
 
     eprintln!("-- it is reloaded, with a file that is wrong and with another port");
     let first = Proc::find(alone.id() as i32).expect("it runs");
@@ -334,11 +335,11 @@ async fn proxy_and_daemon_survive_each_other() {
     };
     write_file(file.as_ref(), &format!("{text}\nwrong = 1"), 0o644);
     first.signal(libc::SIGHUP);
-    wait_for_log("the reload has failed").await;
+    wait_for_log("reload failed").await;
     assert_eq!(connect_client(host.clone()).await.must("SELECT 1").await, "1");
     write_file(file.as_ref(), &text.replace(&(RO + 10).to_string(), &(RO + 20).to_string()), 0o644);
     first.signal(libc::SIGHUP);
-    wait_for_log("no more clients are taken").await;
+    wait_for_log("stopped accepting connections").await;
     let next = process::all().into_iter().find(|p| p.parent() == Some(first.pid()));
     let next = next.expect("its successor");
     assert_eq!(client.must("SELECT 1").await, "1");

@@ -423,7 +423,7 @@ fn a_wiped_controller_is_refused_and_a_late_one_is_not() {
         let StartError::Formation(FormationError::Wiped { node_id: 3, .. }) = &refused else {
             panic!("{refused}");
         };
-        assert!(refused.to_string().contains("never used"), "{refused}");
+        assert!(refused.to_string().contains("assigns a new ID"), "{refused}");
         // The other nodes continue.
         assert_eq!(group.add_cluster(&[1, 2]).await, 2);
     });

@@ -78,7 +78,7 @@ fn log_gap_is_refused() {
         log.blocking_append([entry(0), entry(1)]).await.unwrap();
         for index in [0, 1, 3] {
             let error = log.append([entry(index)], IOFlushed::noop()).await.unwrap_err();
-            assert!(error.to_string().contains("continue"), "{error}");
+            assert!(error.to_string().contains("gap in the Raft log"), "{error}");
         }
     });
 }

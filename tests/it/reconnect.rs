@@ -159,6 +159,6 @@ fn calls_canceled_during_a_stall_do_not_break_the_connection() {
         let waits = Rt::spawn(hello());
         serve(listener, &identity);
         let answer = Rt::timeout(WAIT_TIMEOUT, waits).await.unwrap().unwrap().unwrap_err();
-        assert_eq!(answer.message(), "this controller takes no part now");
+        assert_eq!(answer.message(), "this controller is unavailable");
     });
 }

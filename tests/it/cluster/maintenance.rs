@@ -169,7 +169,7 @@ async fn slot_of_a_long_absent_member_expires() {
     absent.start();
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
-    wait_for_notice(&cluster, "does not have WAL", &absent.member).await;
+    wait_for_notice(&cluster, "has already been removed on", &absent.member).await;
     wait_for_notice(&cluster, "slot-made", &absent.member).await;
     until("its slot is used again", HEAL_TIMEOUT, || async {
         (conn.must(&slot("active")).await == "true").then_some(())

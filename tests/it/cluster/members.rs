@@ -171,7 +171,7 @@ async fn two_clusters_on_one_control_plane() {
     })
     .await;
     let shown = cluster.hactl(&["history", "-c", "second"]).await;
-    assert!(shown.stdout.contains("cluster created, asked for by"), "{shown:?}");
+    assert!(shown.stdout.contains("cluster created by"), "{shown:?}");
 
     eprintln!("-- it is not removed while it runs, and then by force");
     // Another rule refuses it while the member's report is late.

@@ -68,7 +68,7 @@ async fn one_node_grows_to_three_and_back_to_one() {
     // A copy of the join file cannot be used a second time.
     let stolen = join(cluster, n3, &file, &[]).await;
     let errors = String::from_utf8_lossy(&stolen.stderr).into_owned();
-    assert!(!stolen.status.success() && errors.contains("was used before"), "{errors}");
+    assert!(!stolen.status.success() && errors.contains("was already used"), "{errors}");
     // The leader's daemon dies during the change, which continues after its restart.
     n1.kill_daemon().await;
     n1.start();
@@ -141,7 +141,10 @@ async fn one_node_grows_to_three_and_back_to_one() {
     std::fs::remove_file(n3.config()).unwrap();
     let again = join(cluster, n3, &file, &[]).await;
     let errors = String::from_utf8_lossy(&again.stderr).into_owned();
-    assert!(!again.status.success() && errors.contains("holds a Raft store"), "{errors}");
+    assert!(
+        !again.status.success() && errors.contains("already contains a Raft store"),
+        "{errors}"
+    );
     cluster.verify_rows(writers, since).await;
 }
 
@@ -208,7 +211,7 @@ async fn a_dead_node_is_replaced() {
     .await;
     cluster.verify_rows(writers, since).await;
     let history = cluster.hactl(&["node", "history"]).await;
-    assert!(history.stdout.contains("votes from now on"), "{history:?}");
+    assert!(history.stdout.contains("is now a voter"), "{history:?}");
 }
 
 /// Only a controller's store is lost. Its host rejoins with a new node ID, and its member keeps its
@@ -249,7 +252,7 @@ async fn removed_controller_keeps_running_its_members() {
     let node = cluster.standbys().await[0];
     assert_success(&cluster.hactl(&["member", "remove", "-y", &node.member]).await);
     assert_success(&cluster.hactl(&["node", "remove", &node.name, "--yes"]).await);
-    let message = "this node's controller never takes part again";
+    let message = "this node's controller is permanently disabled";
     until("it says so", HEAL_TIMEOUT, || async {
         node.daemon_log().contains(message).then_some(())
     })

@@ -58,7 +58,7 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     assert_eq!(copied.code, 0, "{copied:?}");
     until("it is told", HEAL_TIMEOUT, || async {
         let history = cluster.hactl(&["history", "-n", "60"]).await;
-        history.stdout.contains("came from the backups").then_some(())
+        history.stdout.contains("cloned from the backup repository").then_some(())
     })
     .await;
     let first_epoch = cluster.wait_healthy().await.epoch();

@@ -202,5 +202,5 @@ async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     let copied = cluster.hactl(&reinit).await;
     assert_eq!(copied.code, 0, "{copied:?}");
     assert!(!marker.exists());
-    await_output(&cluster, &["history"], &[&format!("copied from {}", other.member)]).await;
+    await_output(&cluster, &["history"], &[&format!("cloned from {}", other.member)]).await;
 }

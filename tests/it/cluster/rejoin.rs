@@ -165,22 +165,22 @@ async fn member_is_cloned_from_a_standby() {
     eprintln!("-- the standby serves");
     wipe().await;
     cluster.wait_healthy().await;
-    wait_for_event(&cluster, "c", &["copied from b"]).await;
+    wait_for_event(&cluster, "c", &["cloned from b"]).await;
 
     eprintln!("-- the standby dies in the middle");
     let logs = LogWatch::new([c]);
     let tree = b.tree();
     wipe().await;
-    logs.wait_for(&["a copy is begun", "source=b"]);
+    logs.wait_for(&["cloning started", "source=b"]);
     tree.guard.signal(libc::SIGKILL);
     tree.init.signal(libc::SIGKILL);
     cluster.wait_healthy().await;
-    wait_for_event(&cluster, "c", &["copied from a"]).await;
+    wait_for_event(&cluster, "c", &["cloned from a"]).await;
 
     eprintln!("-- the daemon is killed in the middle");
     let logs = LogWatch::new([c]);
     wipe().await;
-    logs.wait_for(&["a copy is begun"]).daemon().signal(libc::SIGKILL);
+    logs.wait_for(&["cloning started"]).daemon().signal(libc::SIGKILL);
     c.wait_for_exit(STEP_TIMEOUT).await;
     c.start();
     let after = cluster.wait_healthy().await;

@@ -69,14 +69,14 @@ async fn recovery_after_losing_two_of_three_nodes() {
     tokio::join!(lost[0].kill_everything(), lost[1].kill_everything());
     let explained = until("nobody leads", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain"]).await;
-        answer.stdout.contains("1 of 3 answer here").then_some(answer)
+        answer.stdout.contains("1 of 3 controllers reachable from here").then_some(answer)
     })
     .await;
     assert_eq!(explained.code, 3, "{explained:?}");
     assert!(explained.stdout.contains("hactl recover"), "{explained:?}");
     let status = cluster.hactl(&["--timeout", "3s", "status"]).await;
     assert_eq!(status.code, 3, "{status:?}");
-    assert!(status.stderr.contains("there is no leader"), "{status:?}");
+    assert!(status.stderr.contains("no Raft leader"), "{status:?}");
     let reader = cluster.superuser(survivor.index).await;
     reader.must("SELECT count(*) FROM q_rows").await;
 
@@ -88,7 +88,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
     assert!(refused.code == 1 && refused.stderr.contains("is locked"), "{refused:?}");
     survivor.terminate_daemon().await;
     let refused = cluster.hactl(&all).await;
-    assert!(refused.code == 2 && refused.stderr.contains("give --yes"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("add --yes"), "{refused:?}");
     let refused = cluster.hactl(&[&all[..5], &["--yes"]].concat()).await;
     assert!(refused.stderr.contains("rule recovery.all-controllers"), "{refused:?}");
     let dry = hactl_ok(cluster, &[&all[..], &["--dry-run"]].concat()).await;
@@ -118,7 +118,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
         node.start();
     }
     for node in lost {
-        wait_for_log(node, "a higher generation of the control plane exists").await;
+        wait_for_log(node, "a newer generation of the control plane exists").await;
     }
     cluster.wait_healthy().await;
     cluster.wait_for_rows(20).await;
@@ -130,7 +130,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
     for node in lost {
         node.terminate_daemon().await;
         node.start();
-        wait_for_log(node, "which never votes or leads again").await;
+        wait_for_log(node, "the control plane was recovered without it").await;
     }
     cluster.wait_healthy().await;
     let file = path_string(cluster.dir().join("state.snapshot"));
@@ -166,7 +166,7 @@ async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     hactl_ok(cluster, &["retire", "--data-dir", &dir, "--for", "n1", "--out", &receipt, "--yes"])
         .await;
     n2.start();
-    wait_for_log(n2, "this controller's store was retired").await;
+    wait_for_log(n2, "this controller's Raft store was retired").await;
     n1.terminate_daemon().await;
     let dir = data_dir(n1);
     let mut arguments =
@@ -203,7 +203,7 @@ async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     }
     hactl_ok(cluster, &[&arguments[..], &["--yes"]].concat()).await;
     let again = cluster.hactl(&[&arguments[..], &["--yes"]].concat()).await;
-    assert!(again.stderr.contains("holds a Raft store already"), "{again:?}");
+    assert!(again.stderr.contains("already contains a Raft store"), "{again:?}");
     n1.start();
     let restored = cluster.wait_for_new_epoch(recovered.epoch()).await;
     assert!(restored.epoch() > recovered.epoch(), "no epoch is granted twice");

@@ -130,7 +130,7 @@ async fn lost_or_foreign_data_is_detected() {
     let log = fs::read_to_string(wiped.log_path()).expect("a log");
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("wiped or replaced"), "{last}");
-    assert!(last.contains("never used"), "what is to be done about it: {last}");
+    assert!(last.contains("assigns a new ID"), "what is to be done about it: {last}");
     cluster.wait_for_rows(20).await;
     let primary = cluster.primary().await.member.clone();
     assert_eq!(Some(primary), before.primary(), "the others go on");

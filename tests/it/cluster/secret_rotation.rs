@@ -63,7 +63,7 @@ async fn secret_is_rotated_while_clients_write() {
     .await;
     // A rotation can start only after all nodes support it.
     until("the first one is agreed on", HEAL_TIMEOUT, || async {
-        any_node_logged(&cluster, "the secret of the nodes is agreed on").then_some(())
+        any_node_logged(&cluster, "committed the shared secret").then_some(())
     })
     .await;
     let before = cluster.wait_healthy().await;
@@ -107,7 +107,7 @@ async fn secret_is_rotated_while_clients_write() {
     let at = cluster.nodes.iter().position(|n| Some(&n.member) == after.primary().as_ref());
     let primary = cluster.superuser(at.unwrap()).await;
     until("the roles have new passwords", HEAL_TIMEOUT, || async {
-        any_node_logged(&cluster, "our roles have new passwords").then_some(())
+        any_node_logged(&cluster, "rotated the passwords of the internal roles").then_some(())
     })
     .await;
     let streams = "SELECT coalesce(bool_and(s.ssl), false) AND count(*) = 2 FROM pg_stat_replication r \

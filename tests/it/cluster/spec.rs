@@ -130,17 +130,17 @@ async fn spec_is_changed_while_clients_write() {
     let revision = cluster.spec().await["revision"].clone();
     for (assignment, message) in [
         ("parameters.work_men=1MB", "did you mean work_mem?"),
-        ("parameters.work_mem=4 mb", "upper and lower case differ"),
+        ("parameters.work_mem=4 mb", "case-sensitive"),
         ("parameters.shared_buffers=100TB", "16 to 1073741823"),
         ("parameters.log_statement=some", "none, ddl, mod, all"),
         ("parameters.port=1", "member.address"),
         ("parameters.shared_preload_libraries=pg_stat_statements,nope", "\"nope\", which"),
         ("parameters.session_preload_libraries=nope", "install the package"),
-        ("parameters.block_size=8192", "cannot be set"),
+        ("parameters.block_size=8192", "is read-only"),
         ("write_quorum=3", "number of standbys"),
         ("hba=[\"hosts all\"]", "does not begin"),
-        ("timing=1", "never changes"),
-        ("writequorum=1", "not a known key"),
+        ("timing=1", "cannot be changed after the cluster is created"),
+        ("writequorum=1", "unknown option"),
     ] {
         let refused = cluster.hactl(&["config", "set", assignment, "--yes"]).await;
         assert_eq!(refused.code, 2, "{assignment}: {refused:?}");
@@ -196,7 +196,7 @@ async fn edit_of_a_stale_revision_is_refused() {
     cluster.config(&["apply", "-f", file, "--yes"]).await;
     cluster.wait_for_setting("work_mem", "5MB").await;
     let same = cluster.config(&["apply", "-f", file, "--yes"]).await;
-    assert!(same.stdout.contains("nothing differs"), "{same:?}");
+    assert!(same.stdout.contains("no changes"), "{same:?}");
 
     eprintln!("-- an editor makes a change, and somebody else is faster");
     let editor = cluster.dir().join("editor.sh");
@@ -227,7 +227,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let dry = cluster.config(&["set", "parameters.max_connections=150", "--dry-run"]).await;
-    assert!(dry.stdout.contains("at a restart of PostgreSQL"), "{dry:?}");
+    assert!(dry.stdout.contains("requires a PostgreSQL restart"), "{dry:?}");
     cluster.config(&["set", "parameters.max_connections=150", "--yes"]).await;
     let waits = |all: &[Value]| all.iter().all(|m| pending_restart_names(m) == ["max_connections"]);
     let members = cluster.wait_for_member_specs("all wait for a restart", waits).await;
@@ -235,7 +235,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
     assert_eq!((&shown["running"], &shown["wanted"]), (&"60".into(), &"150".into()));
     for (command, text) in [
         (&["status"][..], "max_connections from 60 to 150"),
-        (&["config", "show"][..], "max_connections runs with 60, wanted is 150"),
+        (&["config", "show"][..], "max_connections is 60, configured value is 150"),
     ] {
         until(text, HEAL_TIMEOUT, || async {
             cluster.hactl(command).await.stdout.contains(text).then_some(())
@@ -273,7 +273,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
         .wait_for_member_specs("it says why", |all| {
             let own = all.iter().find(|m| m["member"] == standby.member.as_str());
             own.and_then(|m| m["pending_restart"][0]["first"].as_str())
-                .is_some_and(|s| s.contains("no restart lowers it; set it to 150"))
+                .is_some_and(|s| s.contains("a restart does not lower it; set it to 150"))
         })
         .await;
     cluster.verify_rows(writers, since).await;
@@ -416,7 +416,7 @@ extensions = ["hstore", "pg_stat_statements"]
     let status_text = until("the alarm says so", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let text = status.cluster().to_string();
-        let parts = ["objects-missing", "/nonexistent/password", "waits until"];
+        let parts = ["objects-missing", "/nonexistent/password", "cannot be created until"];
         parts.iter().all(|part| text.contains(part)).then_some(text)
     })
     .await;

@@ -164,12 +164,13 @@ async fn cluster_moves_to_another_data_center_and_back() {
     for node in &second.nodes {
         node.start();
     }
-    wait_for_summary(&second, "follows one; recoverable from").await;
+    wait_for_summary(&second, "standby cluster of one; recoverable from").await;
     wait_for_replay(&second).await;
     assert_serves_reads(&second).await;
     let refused = promote(&second, &[]).await;
     assert!(
-        refused.code == 1 && refused.stderr.contains("led by control plane one"),
+        refused.code == 1
+            && refused.stderr.contains("still the primary cluster in control plane one"),
         "{refused:?}"
     );
 
@@ -219,9 +220,9 @@ async fn cluster_moves_to_another_data_center_and_back() {
     let (sums, owner) =
         (checksums(&first).await, repository_dir(&first, dir.path()).await.join("id"));
     let token = demote(&first).await;
-    wait_for_summary(&second, "demoted, and led nowhere").await;
+    wait_for_summary(&second, "demoted to a standby cluster, no primary cluster yet").await;
     let refused = promote(&second, &["--token", "77:0/1"]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("no log of timeline 77"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("no WAL of timeline 77"), "{refused:?}");
     let demoted = std::fs::read(&owner).expect("an owner");
     let refused = promote(&second, &["--token", &token]).await;
     assert!(refused.code == 1 && refused.stderr.contains("library.so"), "{refused:?}");
@@ -247,7 +248,7 @@ async fn cluster_moves_to_another_data_center_and_back() {
     set_config(&second, &["work_mem=11MB"]).await;
 
     eprintln!("-- the first one follows with the data that it has, and it moves back");
-    wait_for_summary(&first, "follows two; recoverable from").await;
+    wait_for_summary(&first, "standby cluster of two; recoverable from").await;
     wait_for_replay(&first).await;
     let writer = second.writer(Mode::Fresh);
     second.wait_for_rows(30).await;
@@ -264,11 +265,15 @@ async fn cluster_moves_to_another_data_center_and_back() {
     restored::assert_contains_acknowledged(&second, &all);
     for node in first.member_nodes() {
         let log = std::fs::read_to_string(node.log_path()).expect("a log");
-        assert!(!log.contains("is restored, to follow"), "{} was copied", node.member);
+        assert!(
+            !log.contains("restoring a base backup for the standby cluster"),
+            "{} was copied",
+            node.member
+        );
     }
 
     eprintln!("-- the first one is lost: the second one goes on with what it had sent");
-    wait_for_summary(&second, "follows one; recoverable from").await;
+    wait_for_summary(&second, "standby cluster of one; recoverable from").await;
     let lost = first.wait_healthy().await.epoch();
     restored::wait_for_archive(&first).await;
     for node in &first.nodes {
@@ -299,7 +304,7 @@ async fn cluster_moves_to_another_data_center_and_back() {
         .hactl(&["cluster", "demote", "main", "--yes", "--config", config, "-o", "json"])
         .await;
     assert!(demoted.json().is_some_and(|json| json["token"].is_null()), "{demoted:?}");
-    wait_for_summary(&first, "follows two; recoverable from").await;
+    wait_for_summary(&first, "standby cluster of two; recoverable from").await;
     wait_for_replay(&first).await;
     let writer = second.writer(Mode::Fresh);
     second.wait_for_rows(30).await;
@@ -343,6 +348,7 @@ async fn assert_serves_reads(cluster: &Cluster) {
             .any(|line| line.starts_with("patroni_postgres_running") && line.ends_with(" 1"));
         (shown.code == 0
             && text.contains("standby cluster of one")
+            && text.contains("members replicating")
             && !is_bad
             && replica.contains(" 200 ")
             && runs)
@@ -618,7 +624,10 @@ async fn promotion_killed_during_or_after_replay_can_be_repeated() {
     }
     if !ended {
         let promoted = promote(&second, &["--accept-data-loss"]).await;
-        assert!(promoted.code == 0 || promoted.stderr.contains("led here already"), "{promoted:?}");
+        assert!(
+            promoted.code == 0 || promoted.stderr.contains("is already the primary cluster"),
+            "{promoted:?}"
+        );
     }
     second.wait_healthy().await;
     assert_eq!(checksums(&second).await, sums);
@@ -643,7 +652,7 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     })
     .await;
     write_file(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
-    wait_for_summary(&second, "follows one by streaming; ").await;
+    wait_for_summary(&second, "standby cluster of one, streaming; ").await;
 
     eprintln!("-- it finds the next primary");
     let writer = first.writer(Mode::Fresh);
@@ -669,6 +678,6 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     second.wait_healthy().await;
     assert!(rows(&second).await.is_superset(&streamed));
     restored::wait_for_archive(&second).await;
-    assert!(!second.nodes[0].daemon_log().contains("the sites lack some of the log"));
+    assert!(!second.nodes[0].daemon_log().contains("the archived WAL has a gap"));
     assert!(restored::restore(&second, dir.path(), &backup).await.is_superset(&streamed));
 }

@@ -31,7 +31,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
         (
             "control_plane = \"test\"",
             "control_plan = \"test\"",
-            &["control_plan:", "not a known key"],
+            &["control_plan:", "unknown option"],
         ),
         ("[raft]", "[raftt]", &["raftt"]),
         ("name = \"n2\"", "name = \"n1\"", &["controller[#2].name"]),
@@ -40,7 +40,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
         ("name = \"a\"\naddress", "name = \"a b\"\naddress", &["name"]),
         ("shared_buffers = \"16MB\"", "restart_after_crash = \"on\"", &["restart_after_crash"]),
         ("data_dir = \"n1/main\"", "data_dir = \"n1\"", &["member[#1].data_dir"]),
-        ("secret_file = \"secret\"", "secret_file = \"none\"", &["secret_file", "opened"]),
+        ("secret_file = \"secret\"", "secret_file = \"none\"", &["secret_file", "could not open"]),
         ("[[cluster]]", "[[cluster]\n", &["line"]),
         (":17400\"\ndata_dir", ":17400x\"\ndata_dir", &["node.listen"]),
         ("[raft]\n", "[timing]\nttl_ms = 100\n[raft]\n", &["ttl_ms"]),
@@ -87,7 +87,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
     fs::write(second.config(), &good).expect("written");
     let error_log = start_expecting_failure(second).await;
     assert!(
-        error_log.contains("another hanode, or a tool, works") && error_log.contains(&pid),
+        error_log.contains("another hanode or hactl process") && error_log.contains(&pid),
         "{error_log}"
     );
     assert!(node.daemon().is_alive());

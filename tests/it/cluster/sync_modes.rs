@@ -83,7 +83,7 @@ async fn two_members_and_a_witness() {
         let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
         let findings = output["findings"].as_array()?;
         let finding = findings.iter().find(|f| f["rule"] == "takeover.likely-quorum")?;
-        finding["text"].as_str()?.contains("needs the member that held epoch").then_some(())
+        finding["text"].as_str()?.contains("requires the former primary of timeline").then_some(())
     })
     .await;
     // There is no event to wait for, so sleep.

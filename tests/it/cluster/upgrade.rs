@@ -74,7 +74,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
 
     eprintln!("-- all are new: what is new may be used, and the old version is refused");
     let all: Vec<&Node> = cluster.nodes.iter().collect();
-    wait_for_log(&all, &format!("they are used to={}", FeatureLevel::KNOWN)).await;
+    wait_for_log(&all, &format!("which all nodes now support to={}", FeatureLevel::KNOWN)).await;
     eprintln!(
         "-- and what was said in clear text is encrypted now, without a restart of PostgreSQL"
     );

@@ -56,7 +56,9 @@ async fn damage_is_found_repaired_and_restored_around() {
     let restorable = |index: usize| report[0]["repositories"][index]["restorable"].get(0).is_some();
     assert!(found.code == 1 && restorable(0) && !restorable(1), "{found:?}");
     let verified = on_node(&["backup", "verify"]).await;
-    let has_all = ["is good", "pg_amcheck", "repaired"].iter().all(|w| verified.stdout.contains(w));
+    let has_all = ["passed the test restore", "pg_amcheck", "repaired"]
+        .iter()
+        .all(|w| verified.stdout.contains(w));
     assert!(verified.code == 0 && has_all, "{verified:?}");
     let list = on_host(&["backup", "list"]).await;
     assert!(list.stdout.contains("repaired"), "{list:?}");
@@ -97,9 +99,12 @@ async fn damage_is_found_repaired_and_restored_around() {
     assert_eq!(done.code, 0, "{done:?}");
     assert_eq!(restored::rows(dir.path(), into), [1].into());
     let refused = restore(&["--time", &after]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("can be reached"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("recovery window is"), "{refused:?}");
     let short = restore(&[]).await;
-    assert!(short.code == 0 && short.stderr.contains("LACKS WHAT WAS COMMITTED"), "{short:?}");
+    assert!(
+        short.code == 0 && short.stderr.contains("LOSES ALL TRANSACTIONS COMMITTED"),
+        "{short:?}"
+    );
     assert_eq!(restored::rows(dir.path(), into), [1, 2].into());
     let found = on_host(&["backup", "check"]).await;
     assert!(found.code == 1 && found.stdout.contains("in every repository"), "{found:?}");

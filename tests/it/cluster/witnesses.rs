@@ -41,7 +41,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     assert!(damage_wal(damaged, MARKER));
     damaged.start();
     behind.start();
-    await_explanation(&cluster, "cannot be replayed").await;
+    await_explanation(&cluster, "cannot replay WAL past").await;
     until("the damaged member counts in no quorum", HEAL_TIMEOUT, || async {
         (!cluster.leader_status().await.member(&damaged.member)?.counts).then_some(())
     })
@@ -156,7 +156,13 @@ async fn a_failover_waits_when_a_member_was_reverted() {
         std::fs::rename(snapshot(i), directory).expect("the snapshot");
     }
     reverted.start();
-    await_explanation(&cluster, "older than it was").await;
+    // The Raft leader reports the revert until the member's agent has noticed it.
+    until("explain reports the reverted data", HEAL_TIMEOUT, || async {
+        let output = cluster.hactl(&["explain"]).await.stdout;
+        let texts = ["its data has been reverted", "the data is older than it was"];
+        texts.iter().any(|text| output.contains(text)).then_some(())
+    })
+    .await;
 
     primary.start();
     cluster.wait_healthy().await;

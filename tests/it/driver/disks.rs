@@ -296,7 +296,7 @@ async fn foreign_data_is_remembered_during_rewind() {
     let granted = a.follow_duty(2, &lineage.with(Epoch(3), end));
     let outcome = b.db.rewind(&granted, &spec()).await.unwrap();
     assert!(
-        matches!(&outcome, RewindOutcome::Impossible { reason: why } if why.contains("number")),
+        matches!(&outcome, RewindOutcome::Impossible { reason: why } if why.contains("same ID")),
         "{outcome:?}"
     );
 }

@@ -268,7 +268,7 @@ async fn foreign_cluster_is_not_cloned_and_missing_wal_is_reported() {
         }
     })
     .await;
-    assert!(reason.contains("does not have WAL"), "{reason}");
+    assert!(reason.contains("has already been removed on"), "{reason}");
 
     // A re-clone fixes the standby, and the old directory is kept aside.
     b.db.stop().await.unwrap();

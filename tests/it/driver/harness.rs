@@ -404,7 +404,7 @@ pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
 
 /// Checks whether a stop for a switchover failed because its target did not acknowledge in time.
 pub fn is_unacknowledged(error: &Error) -> bool {
-    matches!(error, Error::Failed(reason) if reason.contains("nothing was stopped"))
+    matches!(error, Error::Failed(reason) if reason.contains("the primary was not stopped"))
 }
 
 /// Returns a callback that always reports the switchover as still requested.

@@ -156,7 +156,7 @@ async fn slots_are_kept_for_members_that_come_back() {
         }
     })
     .await;
-    assert!(reason.contains("does not have WAL"), "{reason}");
+    assert!(reason.contains("has already been removed on"), "{reason}");
     eprintln!("told after {:?}", started.elapsed());
 }
 
@@ -283,7 +283,10 @@ async fn manual_setting_changes_are_reverted() {
         let messages: Vec<_> = upkeep.notices.iter().map(|n| n.1.as_str()).collect();
         for name in ["restart_after_crash", "wal_receiver_timeout"].iter().chain(&files[..3]) {
             assert_eq!(
-                messages.iter().filter(|t| t.starts_with(name)).count(),
+                messages
+                    .iter()
+                    .filter(|t| t.trim_start_matches("reset ").starts_with(name))
+                    .count(),
                 1,
                 "{name}: {messages:?}"
             );
@@ -504,7 +507,7 @@ async fn impostor_standby_is_terminated() {
         // A returning impostor causes no second notice.
         assert_eq!(notice_codes(&upkeep).len(), usize::from(count == 1), "{upkeep:?}");
         let alarm = upkeep.alarms.iter().find(|a| a.code == AlarmCode::Impostor).unwrap();
-        let times = format!("{count} times");
+        let times = format!("(total: {count})");
         assert!(alarm.subject == "b" && alarm.text.contains(&times), "{alarm:?}");
         assert!(alarm.text.contains("127.0.0.1"), "{alarm:?}");
     }

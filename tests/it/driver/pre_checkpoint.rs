@@ -17,7 +17,7 @@ async fn pre_checkpoint_is_awaited_only_while_it_progresses() {
     );
     // The wait for a checkpoint that makes no progress times out.
     let error = eventually("it is left", || async { a.db.prepare_shutdown().await.err() }).await;
-    assert!(error.to_string().contains("does nothing"), "{error}");
+    assert!(error.to_string().contains("stalled checkpoint"), "{error}");
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
     drop(frozen);
     eventually("it can be stopped", || async {

@@ -98,13 +98,13 @@ async fn cascading_standby_clones_and_streams() {
     // A member cannot be an upstream if it is not a standby, follows another epoch, is sealed or is
     // down.
     let reason = rejection_reason(&c, &duty, &upstream(&a)).await;
-    assert!(reason.contains("no standby"), "{reason}");
+    assert!(reason.contains("not a standby"), "{reason}");
     let reason =
         rejection_reason(&c, &StandbyDuty { epoch: Epoch(3), ..duty.clone() }, &upstream(&b)).await;
-    assert!(reason.contains("standby of epoch 2, not standby of epoch 3"), "{reason}");
+    assert!(reason.contains("standby on timeline 2, expected standby on timeline 3"), "{reason}");
     b.seal(3).await;
     let reason = rejection_reason(&c, &duty, &upstream(&b)).await;
-    assert!(reason.contains("sealed of epoch 3"), "{reason}");
+    assert!(reason.contains("sealed on timeline 3"), "{reason}");
     b.kill_and_prove().await;
     rejection_reason(&c, &duty, &upstream(&b)).await;
 
@@ -208,7 +208,7 @@ async fn manually_promoted_standby_is_rewound() {
         let granted = a.follow_duty(2, &lineage.with(Epoch(3), Lsn(u64::MAX)));
         let doubtful = b.db.rewind(&granted, &spec).await.unwrap();
         assert!(
-            matches!(&doubtful, RewindOutcome::Impossible { reason } if reason.contains("number"))
+            matches!(&doubtful, RewindOutcome::Impossible { reason } if reason.contains("same ID"))
         );
 
         a.session().checkpoint(TEST_TIMEOUT).await.unwrap();

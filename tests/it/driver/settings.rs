@@ -39,8 +39,8 @@ async fn what_no_start_survives_is_never_written() {
 
     let bad: [(&str, &str, &str); 3] = [
         ("ssl", "on", "server.crt"),
-        ("session_preload_libraries", "nope", "install the package"),
-        ("shared_preload_libraries", "nope", "install the package"),
+        ("session_preload_libraries", "nope", "install its package"),
+        ("shared_preload_libraries", "nope", "install its package"),
     ];
     for (revision, (name, value, expected)) in (2..).zip(bad) {
         let upkeep_duty = duty_with_parameters(revision, &[(name, value)]);

@@ -133,7 +133,7 @@ async fn stuck_start_is_reported() {
         a.db.scan_disks().await.ok()?.stuck_start
     })
     .await;
-    assert!(message.contains("LOG:  ") && message.contains("does nothing"), "{message}");
+    assert!(message.contains("LOG:  ") && message.contains("has made no progress"), "{message}");
     a.kill_and_prove().await;
     std::fs::rename(&whole, &file).unwrap();
     a.start_sealed(3).await;

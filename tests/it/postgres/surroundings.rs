@@ -87,8 +87,8 @@ async fn settings_are_quoted_and_validated() {
     // Errors that only a start would reveal are found while the server runs.
     for (name, value, output) in [
         ("ssl", "on", "server.crt"),
-        ("shared_preload_libraries", "pg_stat_statements, nope", "names library \"nope\""),
-        ("session_preload_libraries", "nope", "is not on this node"),
+        ("shared_preload_libraries", "pg_stat_statements, nope", "lists library \"nope\""),
+        ("session_preload_libraries", "nope", "is not installed on this node"),
         ("local_preload_libraries", "auto_explain", "plugins"),
     ] {
         let error = check(name, value).await.unwrap_err();

@@ -53,7 +53,9 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         for client in &clients {
             assert_eq!(client.must("SELECT count(*) FROM grants").await, "0");
         }
-        assert!(!old.daemon_log().contains("is cut off"));
+        for text in ["is cut off", "the primary cannot reach"] {
+            assert!(!old.daemon_log().contains(text), "{text}");
+        }
 
         eprintln!("-- the primary is cut off, and its successor writes");
         cluster.network().cut_from_peers(old.index);

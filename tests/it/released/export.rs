@@ -40,7 +40,7 @@ async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
     assert!(backup(&["export", &path("base.tar")], 1).await.stderr.contains("exists"));
     backup(&["export-wal", &path("wal"), "--backup", FULL_BACKUP_ID], 0).await;
     let beyond = backup(&["export-wal", &path("none"), "--to", "9/0"], 1).await;
-    assert!(beyond.stderr.contains("they have 0/") && !root.join("none").exists(), "{beyond:?}");
+    assert!(beyond.stderr.contains("available: 0/") && !root.join("none").exists(), "{beyond:?}");
 
     backup(&["keep", FULL_BACKUP_ID], 0).await;
     let kept = backup(&["retention", "-o", "json"], 0).await.json().unwrap();
