@@ -104,12 +104,21 @@ enum NodeCommand {
         #[arg(long, short)]
         config: PathBuf,
         /// How long to wait for the shutdown, such as 90s or 5m. A plain number means seconds.
-        #[arg(long, default_value = "60s", value_name = "TIME", value_parser = quorate_cli::parse_duration)]
+        #[arg(long, default_value = "60s", value_name = "TIME", value_parser = parse_stop_timeout)]
         timeout: std::time::Duration,
     },
     /// Write man pages and shell completions to a directory.
     #[command(hide = true)]
     Manual(ManualArgs),
+}
+
+/// Parses the timeout of `hanode stop`. A plain number may be any number of seconds, including 0,
+/// which signals the daemon without waiting for it.
+fn parse_stop_timeout(text: &str) -> Result<std::time::Duration, String> {
+    match text.parse() {
+        Ok(seconds) => Ok(std::time::Duration::from_secs(seconds)),
+        Err(_) => quorate_cli::parse_duration(text),
+    }
 }
 
 fn main() -> ExitCode {
