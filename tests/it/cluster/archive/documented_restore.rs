@@ -51,8 +51,8 @@ impl Substitutions<'_> {
             ("/root/key.txt", format!("{run}/key.txt")),
             ("/backup/base", path(&self.store.base())),
             ("/backup/wal", path(&self.store.wal())),
-            ("/var/lib/postgresql/15/main", path(&data)),
-            ("/var/lib/postgresql/15", path(data.parent().expect("a parent"))),
+            ("/var/lib/quorate/main", path(&data)),
+            ("/var/lib/quorate", path(data.parent().expect("a parent"))),
             ("/etc/quorate/hanode.toml", path(&self.node.config())),
             ("2026-12-01 12:00:00+00", self.time.to_owned()),
         ] {
@@ -124,7 +124,7 @@ async fn run_blocks(
     for (place, lines) in blocks {
         eprintln!("-- {place}: {lines:#?}");
         match *place {
-            "on the node of a, as root" if lines[0].starts_with("hactl ") => {
+            "on n1, as root" if lines[0].starts_with("hactl ") => {
                 for line in lines {
                     let line = at(a).substitute(line);
                     match line.starts_with("hactl ") {
@@ -136,11 +136,15 @@ async fn run_blocks(
                     }
                 }
             }
-            "on the node of a, as root" => at(a).shell(names, &lines.join("\n")).await,
+            "on n1, as root" => at(a).shell(names, &lines.join("\n")).await,
             "anywhere" => {
                 for line in lines {
+                    // The manual's members n1, n2 and n3 are a, b and c here.
+                    let line = line
+                        .replace("--primary n1", "--primary a")
+                        .replace(r#""n1", "n2", "n3""#, r#""a", "b", "c""#);
                     if line.starts_with("hactl ") {
-                        hactl(cluster, line).await;
+                        hactl(cluster, &line).await;
                         continue;
                     }
                     let spec = cluster.dir().join("spec.toml");
@@ -185,8 +189,8 @@ async fn documented_pitr_from_archive_works() {
     store.wait_until_archived(cluster).await;
 
     let manual = read_manual("backup-tools.md");
-    let restore = shell_blocks(&manual, "### Restore to a point in time");
-    let back = shell_blocks(&manual, "### Take the whole cluster back from your archive");
+    let restore = shell_blocks(&manual, "## Point-in-time recovery (PITR)");
+    let back = shell_blocks(&manual, "## Restore the whole cluster");
     assert_eq!((restore.len(), back.len()), (1, 6), "the manual has other steps");
     let names = restore[0].1[0];
     run_blocks(cluster, &store, &time, names, &[&restore[..], &back].concat()).await;

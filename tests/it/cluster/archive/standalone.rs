@@ -130,7 +130,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let recipe = shell_blocks(&manual, "## Restore one table").remove(0).1.join("\n");
     let bin = postgres_program("psql");
     let recipe = recipe
-        .replace("/var/lib/postgresql/15", dir.path().to_str().expect("UTF-8"))
+        .replace("/var/lib/quorate", dir.path().to_str().expect("UTF-8"))
         .replace(
             "/usr/lib/postgresql/15/bin",
             bin.parent().and_then(Path::to_str).expect("a directory"),
