@@ -1,4 +1,4 @@
-//! Tests of migrating from Patroni and repmgr as described in `docs/install.md`, and of rolling
+//! Tests of migrating from Patroni and repmgr as described in `docs/migrate.md`, and of rolling
 //! back.
 //!
 //! The data directories mimic what Patroni 4.1 and repmgr 5.3 leave with PostgreSQL 15. Neither
