@@ -1,6 +1,6 @@
 //! API calls that remove and permit members, and create, adopt, list and remove clusters.
 
-use quorate_domain::spec::{MergeDestination, StoredSpec};
+use quorate_domain::spec::{MergeDestination, StoredSpec, without_auth_options};
 use quorate_domain::state::ClusterPhase;
 use quorate_domain::state::clusters::ClustersChange;
 use quorate_domain::state::command::Change;
@@ -23,6 +23,40 @@ const DRY_RUN_POSITION: RaftPosition = RaftPosition { term: 0, index: 0 };
 
 fn observations(view: &NodeView, cluster: &ClusterName) -> Observations {
     view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
+}
+
+/// Returns a warning if `configured` rules would be matched before `imported` rules that they do not
+/// precede on the adopted server. The text is an entry of `left_out`, which every `hactl` prints.
+fn hba_precedence_warning(
+    cluster: &ClusterName,
+    configured: &[String],
+    imported: &[String],
+) -> Option<String> {
+    let server_position = |rule: &String| {
+        imported.iter().position(|line| line.split_whitespace().eq(rule.split_whitespace()))
+    };
+    // The order that `apply` produces.
+    let appended = imported.iter().filter(|rule| !configured.contains(rule));
+    let positions: Vec<_> = configured.iter().chain(appended).map(server_position).collect();
+    let mut shadowing = Vec::new();
+    for (index, rule) in configured.iter().enumerate() {
+        let position = positions[index].unwrap_or(usize::MAX);
+        if positions[index + 1..].iter().flatten().any(|later| *later < position) {
+            // Authentication options can contain a password.
+            shadowing.push(format!("\"{}\"", without_auth_options(rule)));
+        }
+    }
+    if shadowing.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the precedence of the server's pg_hba.conf rules. WARNING: the cluster configuration puts \
+         {} before imported rules. The first matching rule wins, so an imported reject, hostssl, \
+         cert or ldap rule may never apply. Hint: to keep exactly the server's rules, run `hactl \
+         config set --cluster {cluster} --unset hba --allow-empty-hba --no-wait` before the \
+         adoption. After it, correct hba with `hactl config edit --cluster {cluster}`.",
+        shadowing.join(", ")
+    ))
 }
 
 /// Applies a command to a copy of the committed state and returns the result.
@@ -227,6 +261,7 @@ impl Operations {
             left_out.extend(own.map(other));
             own.is_none()
         });
+        left_out.extend(hba_precedence_warning(&cluster, &spec.hba, &adoption.hba));
         let mut response = v1::AdoptClusterResponse {
             member: adoption.member.to_string(),
             system_id: adoption.system_id.to_string(),
@@ -287,5 +322,40 @@ impl Operations {
             Ok(()) => drop(self.apply(command.cluster, command.change, token).await?),
         }
         Ok(Vec::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::hba_precedence_warning;
+    use crate::request;
+
+    const GENERATED: &str = "host all all samenet scram-sha-256";
+    const REJECT: &str = "host all guest all reject";
+
+    fn warning(configured: &[&str], imported: &[&str]) -> Option<String> {
+        let owned = |rules: &[&str]| rules.iter().map(|r| (*r).to_owned()).collect::<Vec<_>>();
+        let cluster = request::cluster("main").unwrap();
+        hba_precedence_warning(&cluster, &owned(configured), &owned(imported))
+    }
+
+    #[test]
+    fn warns_of_configured_rules_that_precede_imported_rules() {
+        let text = warning(&[GENERATED], &[REJECT]).unwrap();
+        for part in [GENERATED, "first matching rule wins", "--cluster main --unset hba"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        // The server has the rule too, but after its reject rule.
+        assert!(warning(&[GENERATED], &[REJECT, GENERATED]).is_some());
+        let text = warning(&["host all all all ldap ldapbindpasswd=hunter2"], &[REJECT]).unwrap();
+        assert!(text.contains("all ldap") && !text.contains("hunter2"), "{text}");
+    }
+
+    #[test]
+    fn does_not_warn_if_imported_rules_keep_their_precedence() {
+        assert_eq!(warning(&[], &[REJECT]), None);
+        assert_eq!(warning(&[GENERATED], &[]), None);
+        assert_eq!(warning(&[REJECT, GENERATED], &[REJECT]), None);
+        assert_eq!(warning(&["host  all guest all  reject"], &[REJECT, GENERATED]), None);
     }
 }
