@@ -4,7 +4,7 @@
 //!   frozen.
 //! - `lost`: age of the newest recoverable commit if all nodes are lost at an arbitrary moment.
 //!   Each run copies the repository as it is at that moment and restores it later.
-//! - `takeovers`: the repository becomes unavailable, the primary is killed, and the repository
+//! - `failovers`: the repository becomes unavailable, the primary is killed, and the repository
 //!   returns. At the end, every acknowledged row must be recoverable from a backup taken before the
 //!   first failover.
 //!
@@ -28,14 +28,15 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Proc, restored, unti
 enum Case {
     Commits,
     Lost,
-    Takeovers,
+    #[value(alias = "takeovers")]
+    Failovers,
 }
 
 /// Benchmarks WAL archiving.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Cases to measure.
-    #[arg(default_values = ["commits", "lost", "takeovers"])]
+    #[arg(default_values = ["commits", "lost", "failovers"])]
     cases: Vec<Case>,
     /// Number of runs.
     #[arg(long, default_value_t = 7)]
@@ -115,7 +116,7 @@ impl ArchiveBench {
             ratios.0.push(both[0] / both[1]);
         }
         table.row(vec![
-            "commits while the log is sent, of those without".into(),
+            "commit throughput with WAL archiving, relative to without".into(),
             format_spread(&ratios),
         ]);
         let peak = |scheduler: Proc| {
@@ -124,10 +125,7 @@ impl ArchiveBench {
         };
         let peak_kb =
             self.backup_schedulers().into_iter().filter_map(peak).max().expect("a figure");
-        table.row(vec![
-            "most memory of a process for backups, MB".into(),
-            (peak_kb >> 10).to_string(),
-        ]);
+        table.row(vec!["peak memory of a backup process, MB".into(), (peak_kb >> 10).to_string()]);
     }
 
     async fn measure_rpo(&self, runs: u64, table: &mut Table) {
@@ -162,7 +160,7 @@ impl ArchiveBench {
             let newest = entries.iter().rfind(|entry| rows.contains(&entry.id)).expect("a row");
             ages.0.push(ms(at.saturating_duration_since(newest.started)) / 1000.0);
         }
-        table.row(vec!["age of the newest commit that comes back, s".into(), format_spread(&ages)]);
+        table.row(vec!["age of the newest recoverable commit, s".into(), format_spread(&ages)]);
     }
 
     async fn measure_failovers(&self, runs: u64, downtime: Duration, table: &mut Table) {
@@ -171,18 +169,18 @@ impl ArchiveBench {
         self.back_up().await;
         for run in 0..runs {
             let (epoch, primary) = (cluster.wait_healthy().await.epoch(), cluster.primary().await);
-            fs::rename(self.repository_dir(), &moved_dir).expect("a site");
+            fs::rename(self.repository_dir(), &moved_dir).expect("the backup repository");
             let session = cluster.superuser(primary.index).await;
             session.must("SELECT pg_switch_wal(); CHECKPOINT").await;
             pause_for(downtime).await;
             primary.tree().postmaster().signal(libc::SIGKILL);
             cluster.wait_for_new_epoch(epoch).await;
             cluster.wait_for_rows(10).await;
-            fs::rename(&moved_dir, self.repository_dir()).expect("a site");
+            fs::rename(&moved_dir, self.repository_dir()).expect("the backup repository");
             // In every other run, the new primary is killed before it has uploaded anything.
             if run % 2 == 1 {
                 restored::wait_for_archive(cluster).await;
-                log_progress(&format!("{} takeovers", run + 1));
+                log_progress(&format!("{} failovers", run + 1));
             }
         }
         writer.stop().await;
@@ -194,7 +192,7 @@ impl ArchiveBench {
         )
         .await;
         table.row(vec![
-            format!("rows that come back after {runs} takeovers"),
+            format!("rows restored after {runs} failovers"),
             format!("all {}", cluster.journal.acknowledged()),
         ]);
     }
@@ -207,7 +205,7 @@ fn hard_link_copy(repository: &Path, into: &Path) {
 
 fn main() {
     let Arguments { cases, runs, away, .. } = Arguments::parse();
-    let mut table = Table::new("The archive", &["", &format!("median of {runs} (least to most)")]);
+    let mut table = Table::new("WAL archiving", &["", &format!("median of {runs} (min to max)")]);
     for case in cases {
         runtime().block_on(async {
             // `commits` includes the memory use of a base backup. In the other cases, a new base
@@ -216,7 +214,7 @@ fn main() {
             match case {
                 Case::Commits => bench.measure_commits(runs, &mut table).await,
                 Case::Lost => bench.measure_rpo(runs, &mut table).await,
-                Case::Takeovers => {
+                Case::Failovers => {
                     bench.measure_failovers(runs, Duration::from_secs(away), &mut table).await
                 }
             }

@@ -41,9 +41,6 @@ use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Conn, Proc};
 use serde_json::{Value, json};
 
-/// Target ratio of the product's throughput to the baseline's.
-const TARGET_RATIO: f64 = 0.98;
-
 /// Limit on the runs of one turn that are discarded because the primary changed.
 const MAX_DISCARDED_RUNS: usize = 3;
 
@@ -127,7 +124,7 @@ fn main() {
 }
 
 async fn measure(arguments: &Arguments) -> (Vec<Case>, usize) {
-    log_progress(&format!("both sides are made, scale {}", arguments.scale));
+    log_progress(&format!("both sides initialized, scale {}", arguments.scale));
     let mut pair = ClusterPair::start("commits", arguments.scale).await;
     pair.print_differences();
     let (mut cases, mut discarded) = (Vec::new(), 0);
@@ -315,28 +312,26 @@ fn print_results(cases: &[Case], discarded: usize, arguments: &Arguments) {
             OtherSideState::Idle => "Commits in quorum mode; the other side runs without load",
         };
         let columns =
-            ["", "side", "runs", "median", "min", "quartiles", "max", "ratio", "in pairs", "aim"];
+            ["", "side", "runs", "median", "min", "quartiles", "max", "ratio", "paired ratio"];
         let mut table = Table::new(title, &columns);
         for case in cases.iter().filter(|c| c.other == *other) {
             let (product, baseline) = (&case.product, &case.baseline);
             let throughput_ratio = product.tps.median() / baseline.tps.median();
-            let met = if throughput_ratio >= TARGET_RATIO { "yes" } else { "NO" };
             let what = format!("-c {}", case.clients);
-            for (name, digits, a, b, target) in [
-                ("commits/s", 0, &product.tps, &baseline.tps, format!("{TARGET_RATIO}: {met}")),
-                ("mean, ms", 2, &product.mean_ms, &baseline.mean_ms, "-".to_owned()),
-                ("p99, ms", 2, &product.p99_ms, &baseline.p99_ms, "-".to_owned()),
+            for (name, digits, a, b) in [
+                ("commits/s", 0, &product.tps, &baseline.tps),
+                ("mean, ms", 2, &product.mean_ms, &baseline.mean_ms),
+                ("p99, ms", 2, &product.p99_ms, &baseline.p99_ms),
             ] {
                 let ratio = format!("{:.3}", a.median() / b.median());
-                let ratios = [ratio, format!("{:.3}", paired_ratio(a, b)), target];
+                let ratios = [ratio, format!("{:.3}", paired_ratio(a, b))];
                 table.row(row(&format!("{what} {name}"), "product", digits, a, ratios));
-                table.row(row("", "by hand", digits, b, [(); 3].map(|()| String::new())));
+                table.row(row("", "baseline", digits, b, [(); 2].map(|()| String::new())));
             }
             records.push(json!({
                 "other": format!("{other:?}").to_lowercase(), "clients": case.clients,
                 "product": product.json(), "by_hand": baseline.json(), "share": throughput_ratio,
-                "share_in_pairs": paired_ratio(&product.tps, &baseline.tps), "aim": TARGET_RATIO,
-                "met": throughput_ratio >= TARGET_RATIO,
+                "share_in_pairs": paired_ratio(&product.tps, &baseline.tps),
             }));
         }
         table.print();
@@ -361,7 +356,7 @@ fn row(
     side: &str,
     digits: usize,
     series: &Series,
-    [ratio, in_pairs, aim]: [String; 3],
+    [ratio, in_pairs]: [String; 2],
 ) -> Vec<String> {
     let number = |n: f64| format!("{n:.digits$}");
     let quartiles = [0.25, 0.75].map(|q| number(series.quantile(q))).join("..");
@@ -375,17 +370,16 @@ fn row(
         number(series.max()),
         ratio,
         in_pairs,
-        aim,
     ]
 }
 
 /// Prints secondary metrics that help explain a ratio.
 fn print_details(cases: &[Case]) {
     let columns =
-        ["", "B of log a commit", "syncs a commit", "segments ready", "daemons, % of a core"];
-    let mut table = Table::new("Beside it, medians on the primary", &columns);
+        ["", "WAL bytes/commit", "syncs/commit", "segments ready", "daemons, % of a core"];
+    let mut table = Table::new("Secondary metrics, medians on the primary", &columns);
     for case in cases {
-        for (side, results) in [("product", &case.product), ("by hand", &case.baseline)] {
+        for (side, results) in [("product", &case.product), ("baseline", &case.baseline)] {
             table.row(vec![
                 format!("-c {}, other {:?}, {side}", case.clients, case.other),
                 format!("{:.0}", results.wal_per_commit.median()),

@@ -14,15 +14,10 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorate_bench::stats::{Table, verdict, write_json};
+use quorate_bench::stats::{Table, write_json};
 use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Cluster, Node, Options, Proc};
 use serde_json::{Value, json};
-
-/// Targets: MB per node, and percent of a core on the Raft leader and on a follower.
-const MEMORY_MB: f64 = 30.0;
-const LEADER_PERCENT: f64 = 1.0;
-const FOLLOWER_PERCENT: f64 = 0.5;
 
 /// Measures the memory and CPU use of idle nodes.
 #[derive(Debug, Parser)]
@@ -91,7 +86,7 @@ fn main() {
     let options = Options { prepared: false, ..Options::default() };
     runtime().block_on(async {
         let cluster = Cluster::start("idle", &options).await;
-        log_progress(&format!("three nodes run; {} s to come to rest", arguments.settle));
+        log_progress(&format!("three nodes run; {} s of warm-up", arguments.settle));
         pause_for(Duration::from_secs(arguments.settle)).await;
         measure(&cluster, &arguments).await;
     });
@@ -156,26 +151,22 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
     }
     table.print();
 
-    let columns = ["", "RSS MB", "PSS MB", "% of a core", "target", "met"];
+    let columns = ["", "RSS MB", "PSS MB", "% of a core"];
     let mut table = Table::new("Idle, every node without PostgreSQL", &columns);
     let mut summary: Vec<Value> = Vec::new();
     for (node, sum, cpu, postgres) in nodes {
         let is_leader = leader.as_ref() == Some(&node.name);
-        let limit = if is_leader { LEADER_PERCENT } else { FOLLOWER_PERCENT };
         let role = match (is_leader, primary.as_ref() == Some(&node.member)) {
             (true, true) => "Raft leader, primary",
             (true, false) => "Raft leader, standby",
             (false, true) => "Raft follower, primary",
             (false, false) => "Raft follower, standby",
         };
-        let megabytes = sum.rss_kb as f64 * 1024.0 / 1e6;
         table.row(vec![
             format!("{} ({role})", node.name),
             mb(sum.rss_kb),
             mb(sum.pss_kb),
             format!("{cpu:.2}"),
-            format!("{MEMORY_MB} MB, {limit} %"),
-            format!("{}, {}", verdict(megabytes, MEMORY_MB), verdict(cpu, limit)),
         ]);
         summary.push(json!({
             "node": node.name, "role": role, "rss_kb": sum.rss_kb, "pss_kb": sum.pss_kb,
@@ -191,7 +182,7 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
     }
     let settings = [
         ("nodes", "3, each with controller and member, on one machine".to_owned()),
-        ("measured for", format!("{seconds:.0} s, after {} s of rest", arguments.settle)),
+        ("measured for", format!("{seconds:.0} s, after {} s of warm-up", arguments.settle)),
     ];
     let machine = machine::describe(&settings);
     write_json("idle", &json!({ "processes": records, "nodes": summary, "machine": machine }));

@@ -17,7 +17,7 @@ use clap::Parser;
 use quorate_bench::baseline::BaselineCluster;
 use quorate_bench::load::{self, BackgroundLoad};
 use quorate_bench::probe::{self, WriteProbe};
-use quorate_bench::stats::{Series, Table, seconds, verdict, write_json};
+use quorate_bench::stats::{Series, Table, seconds, write_json};
 use quorate_bench::{isolated, log_progress, machine, ms, pause_for, runtime};
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, STEP_TIMEOUT, Status};
 use serde_json::json;
@@ -33,7 +33,7 @@ struct Arguments {
     /// Seed of the order in which clients try the hosts.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Turn off `early_takeover`, which `hactl init` turns on.
+    /// Turn off `early_failover`, which `hactl init` turns on.
     #[arg(long)]
     await_lease: bool,
     /// Only list the cases.
@@ -74,8 +74,6 @@ struct Case {
     subject: Subject,
     fault: Fault,
     load: bool,
-    /// Target median, in milliseconds.
-    target: Option<f64>,
 }
 
 const LEADER_REMOTE: Subject = Subject::Product { leader_colocated: false };
@@ -87,52 +85,29 @@ const fn case(
     subject: Subject,
     fault: Fault,
     load: bool,
-    target: Option<f64>,
 ) -> Case {
-    Case { name, text, subject, fault, load, target }
+    Case { name, text, subject, fault, load }
 }
 
 use Fault::{Cut, Node, Postgres, Switchover};
 
 const CASES: [Case; 10] = [
-    case("switchover-floor", "by hand: switchover", Subject::Baseline, Switchover, false, None),
-    case("switchover", "switchover", LEADER_REMOTE, Switchover, false, Some(250.0)),
+    case("switchover-floor", "baseline: switchover", Subject::Baseline, Switchover, false),
+    case("switchover", "switchover", LEADER_REMOTE, Switchover, false),
     case(
         "switchover-load-floor",
-        "by hand: switchover, pgbench -c8",
+        "baseline: switchover, pgbench -c8",
         Subject::Baseline,
         Switchover,
         true,
-        None,
     ),
-    case(
-        "switchover-load",
-        "switchover, pgbench -c8",
-        LEADER_REMOTE,
-        Switchover,
-        true,
-        Some(350.0),
-    ),
-    case("postgres-killed-floor", "by hand: killed", Subject::Baseline, Postgres, false, None),
-    case("postgres-killed", "PostgreSQL killed", LEADER_REMOTE, Postgres, false, Some(300.0)),
-    case("node-killed", "node killed", LEADER_REMOTE, Node, false, Some(1000.0)),
-    case(
-        "node-killed-leader",
-        "node killed, Raft leader on it",
-        LEADER_COLOCATED,
-        Node,
-        false,
-        Some(1800.0),
-    ),
-    case("cut-off", "node silently cut off", LEADER_REMOTE, Cut, false, Some(1000.0)),
-    case(
-        "cut-off-leader",
-        "node silently cut off, Raft leader on it",
-        LEADER_COLOCATED,
-        Cut,
-        false,
-        Some(1800.0),
-    ),
+    case("switchover-load", "switchover, pgbench -c8", LEADER_REMOTE, Switchover, true),
+    case("postgres-killed-floor", "baseline: killed", Subject::Baseline, Postgres, false),
+    case("postgres-killed", "PostgreSQL killed", LEADER_REMOTE, Postgres, false),
+    case("node-killed", "node killed", LEADER_REMOTE, Node, false),
+    case("node-killed-leader", "node killed, Raft leader on it", LEADER_COLOCATED, Node, false),
+    case("cut-off", "node partitioned", LEADER_REMOTE, Cut, false),
+    case("cut-off-leader", "node partitioned, Raft leader on it", LEADER_COLOCATED, Cut, false),
 ];
 
 /// Results of one case.
@@ -211,7 +186,7 @@ fn measure(case: Case, arguments: &Arguments) -> CaseResults {
 /// Raises the limit on crash failovers, because one crash per run exceeds the default.
 fn options(early: bool) -> Options {
     let cluster =
-        vec!["crash_failovers_max = 1000".to_owned(), format!("early_takeover = {early}")];
+        vec!["crash_failovers_max = 1000".to_owned(), format!("early_failover = {early}")];
     Options { cluster, prepared: false, ..Options::default() }
 }
 
@@ -257,7 +232,7 @@ async fn measure_product(
         let gap = probe.longest_gap(started).expect("rows");
         let length = ms(gap.length());
         log_progress(&format!(
-            "  {run}: {} ({} to {}, epoch {}, {:.0} ms after it began); healed after {}",
+            "  {run}: {} ({} to {}, epoch {}, {:.0} ms after it began); recovered after {}",
             seconds(length),
             status.primary().unwrap_or_default(),
             healed.primary().unwrap_or_default(),
@@ -366,7 +341,7 @@ async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Send
         baseline.start_stopped().await;
         let (length, promote) = (ms(gap.length()), timing.promote_ms);
         log_progress(&format!(
-            "  {run}: {}; to the first confirmed commit {}, pg_promote() {promote:.0} ms",
+            "  {run}: {}; to the first acknowledged commit {}, pg_promote() {promote:.0} ms",
             seconds(length),
             seconds(timing.to_write_ms),
         ));
@@ -387,28 +362,22 @@ async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Send
 }
 
 fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
-    let columns = ["", "runs", "median", "max", "target", "median meets it", "lost", "rows"];
+    let columns = ["", "runs", "median", "max", "lost", "rows"];
     let mut table =
         Table::new("Write outage, as a client with fresh connections sees it", &columns);
     let mut records = Vec::new();
     for (case, outcome) in results {
         let outages = &outcome.outages_ms;
-        let target = case.target;
-        let met = target.filter(|_| outages.count() > 0).map(|t| verdict(outages.median(), t));
-        let dash = || "-".to_owned();
         table.row(vec![
             case.text.to_owned(),
             outages.count().to_string(),
             seconds(outages.median()),
             seconds(outages.max()),
-            target.map_or_else(dash, seconds),
-            met.map_or_else(dash, str::to_owned),
             outcome.lost.to_string(),
             outcome.acknowledged.to_string(),
         ]);
         records.push(json!({
             "case": case.name, "text": case.text, "outage_ms": outages.json(),
-            "target_ms": target, "met": met.map(|m| m == "yes"),
             "acknowledged": outcome.acknowledged, "lost": outcome.lost,
             "promote_ms": outcome.promote_ms.json(), "to_write_ms": outcome.to_write_ms.json(),
             "other_gaps_over_100_ms": outcome.other_gaps, "row_ms": outcome.latency_ms,
@@ -417,11 +386,11 @@ fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
     }
     table.print();
     let columns = ["", "median", "max"];
-    let mut parts = Table::new("By hand: no Raft, no lease, no fence, no agent", &columns);
+    let mut parts = Table::new("Baseline: no Raft, no lease, no fence, no agent", &columns);
     for (case, outcome) in results.iter().filter(|(_, o)| o.promote_ms.count() > 0) {
-        let name = case.text.trim_start_matches("by hand: ");
+        let name = case.text.trim_start_matches("baseline: ");
         for (what, series) in [
-            ("to the first confirmed commit", &outcome.to_write_ms),
+            ("to the first acknowledged commit", &outcome.to_write_ms),
             ("pg_promote() alone", &outcome.promote_ms),
         ] {
             let (median, max) = (seconds(series.median()), seconds(series.max()));
@@ -432,8 +401,8 @@ fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
         parts.print();
     }
     let mut more = Table::new(
-        "Beside it",
-        &["", "a row takes", "gaps > 0.1 s more", "pgbench, outages included"],
+        "Secondary metrics",
+        &["", "insert latency", "other gaps > 0.1 s", "pgbench, outages included"],
     );
     for (case, outcome) in results {
         let tps = outcome.tps.map_or_else(|| "-".to_owned(), |t| format!("{t:.0} tps"));

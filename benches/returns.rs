@@ -118,7 +118,7 @@ fn main() {
 }
 
 async fn measure(methods: &[RejoinMethod], arguments: &Arguments, sender: &mpsc::Sender<Results>) {
-    log_progress(&format!("both sides are made, scale {}", arguments.scale));
+    log_progress(&format!("both sides initialized, scale {}", arguments.scale));
     let mut pair = ClusterPair::start("returns", arguments.scale).await;
     pair.print_differences();
     let size = "SELECT pg_database_size('postgres')";
@@ -147,7 +147,7 @@ async fn measure(methods: &[RejoinMethod], arguments: &Arguments, sender: &mpsc:
             pair.reset_for_run(Side::Hand).await;
             let streams = measure_baseline(&mut pair, *method, arguments).await;
             log_progress(&format!(
-                "  {run}: {method:?} by hand: streams after {}",
+                "  {run}: {method:?} baseline: streams after {}",
                 seconds(streams)
             ));
             times.baseline_ms.0.push(streams);
@@ -281,8 +281,8 @@ async fn measure_baseline(
 
 fn print_results(results: &Results, arguments: &Arguments) {
     let columns =
-        ["", "runs", "median", "min", "max", "by hand", "min", "max", "ratio", "counts after"];
-    let mut table = Table::new("A member comes back: until it streams", &columns);
+        ["", "runs", "median", "min", "max", "baseline", "min", "max", "ratio", "counts after"];
+    let mut table = Table::new("Member rejoin: time until streaming", &columns);
     let mut records = Vec::new();
     for (method, times) in &results.times {
         let found = METHODS.iter().find(|w| w.0 == *method);
@@ -310,7 +310,7 @@ fn print_results(results: &Results, arguments: &Arguments) {
     let settings = [
         ("sides", "a primary and two standbys each, all on this machine".to_owned()),
         ("database", format!("{:.0} MB, pgbench scale {}", results.database_mb, arguments.scale)),
-        ("while it is away", format!("{} transactions, a checkpoint", arguments.transactions)),
+        ("while it is down", format!("{} transactions, a checkpoint", arguments.transactions)),
         ("diverged by", "an update of 100,000 accounts".to_owned()),
     ];
     let machine = machine::describe(&settings);

@@ -404,6 +404,6 @@ fn main() {
     for ((_, step, _), costs) in bench.costs.iter().filter(|(of, _)| of.0 != 4 && of.2 == "quorate")
     {
         let most = costs.iter().map(|cost| cost.peak_memory).max().unwrap_or(0);
-        println!("most memory of quorate, {step}: {most} MB");
+        println!("peak memory of quorate, {step}: {most} MB");
     }
 }

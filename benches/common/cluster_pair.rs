@@ -59,9 +59,9 @@ impl ClusterPair {
 
     /// Prints the settings that differ unexpectedly.
     pub fn print_differences(&self) {
-        println!("\nSettings that differ (names, places and addresses apart)");
+        println!("\nSettings that differ (except names, paths and addresses)");
         for (name, product, baseline_value) in &self.differences {
-            println!("  {name}: product {product:?}, by hand {baseline_value:?}");
+            println!("  {name}: product {product:?}, baseline {baseline_value:?}");
         }
         if self.differences.is_empty() {
             println!("  none");
@@ -149,7 +149,7 @@ impl ClusterPair {
         }
         let sync_standbys_sql = "SELECT count(*) FROM pg_stat_replication \
                           WHERE state = 'streaming' AND sync_state = 'quorum'";
-        until("both standbys confirm", HEAL_TIMEOUT, || async {
+        until("both standbys are synchronous", HEAL_TIMEOUT, || async {
             (primary.must(sync_standbys_sql).await == "2").then_some(())
         })
         .await;

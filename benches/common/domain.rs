@@ -219,8 +219,8 @@ pub fn measure() -> Value {
     };
     row("apply: register a member again", &apply_us, false);
     row("planner pass, all healthy", &|n| plan_us(n, true), true);
-    row("planner pass, primary silent", &|n| plan_us(n, false), true);
-    row("what three members have to do", &desired_us, true);
+    row("planner pass, primary unreachable", &|n| plan_us(n, false), true);
+    row("desired state of three members", &desired_us, true);
     row("all invariants", &invariants_us, true);
     row("copy of the state", &copy_us, true);
     table.print();

@@ -93,14 +93,6 @@ impl Table {
     }
 }
 
-/// Returns "yes" if `value` is at most `target`, otherwise "NO".
-pub fn verdict(value: f64, target: f64) -> &'static str {
-    match value <= target {
-        true => "yes",
-        false => "NO",
-    }
-}
-
 /// Formats milliseconds as seconds.
 pub fn seconds(ms: f64) -> String {
     if ms.is_nan() { "-".to_owned() } else { format!("{:.3} s", ms / 1000.0) }

@@ -88,7 +88,7 @@ const fn subject(name: &'static str, title: &'static str, kind: SystemKind, fast
 
 const SUBJECTS: [Subject; 8] = [
     subject("quorate", "Quorate", SystemKind::Quorate, false),
-    subject("quorate-early", "Quorate, early takeover", SystemKind::Quorate, true),
+    subject("quorate-early", "Quorate, early failover", SystemKind::Quorate, true),
     subject("patroni", "Patroni", SystemKind::Patroni, false),
     subject("patroni-fast", "Patroni, fastest", SystemKind::Patroni, true),
     subject("pg_auto_failover", "pg_auto_failover", SystemKind::AutoFailover, false),

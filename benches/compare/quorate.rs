@@ -17,7 +17,7 @@ pub struct Quorate {
 impl Quorate {
     /// Starts Quorate on three hosts.
     pub async fn set_up(hosts: VirtualHosts, early_failover: bool) -> Quorate {
-        let cluster = vec![format!("early_takeover = {early_failover}")];
+        let cluster = vec![format!("early_failover = {early_failover}")];
         let options = Options { cluster, ..Options::default() };
         let addresses: Vec<String> = (0..SERVERS).map(VirtualHosts::address).collect();
         config::write(hosts.dir(), &addresses, &options);

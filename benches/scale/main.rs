@@ -186,11 +186,11 @@ fn print_results(runs: &[Value]) {
     row("memory of the leader", &|run| format!("{} MB", number(run, "leader_mb", 0)));
     row("memory of a follower", &|run| format!("{} MB", number(run, "follower_mb", 0)));
     row("renewal: median / p99 / max", &|run| of(run, "renewal_ms"));
-    row("renewals without an answer in time", &|run| run["renewals_late"].to_string());
+    row("lease renewals that timed out", &|run| run["renewals_late"].to_string());
     row("false failovers", &|run| run["false_failovers"].to_string());
-    row("leases and epochs that end with the leader", &|run| run["lost_with_leader"].to_string());
-    row("lost primary: noticed after", &|run| of(run, "closed_ms"));
-    row("lost primary: next one is open after", &|run| of(run, "active_ms"));
+    row("leases and epochs lost with the leader", &|run| run["lost_with_leader"].to_string());
+    row("lost primary: detected after", &|run| of(run, "closed_ms"));
+    row("lost primary: new primary writable after", &|run| of(run, "active_ms"));
     row("hactl status", &|run| format!("{} ms", number(run, "status_ms", 0)));
     row("hactl doctor", &|run| format!("{} ms", number(run, "doctor_ms", 0)));
     row("hactl snapshot save", &|run| format!("{} ms", number(run, "snapshot_ms", 0)));
