@@ -34,7 +34,7 @@ const LEADER_HEADER: &str = "quorate-leader";
 
 /// Message for an endpoint that accepts a connection but does not respond, possibly because it is
 /// busy.
-pub const NO_ANSWER: &str = "timed out waiting for a response";
+pub const NO_ANSWER: &str = "it did not answer in time";
 
 /// A gRPC connection to one node, as passed to call closures.
 pub type Connection = ControlPlaneClient<Channel>;

@@ -69,7 +69,7 @@ fn client_keeps_its_methods() {
 #[test]
 fn client_keeps_its_constants_and_functions() {
     assert_eq!(client::CONNECT_MAX, Duration::from_secs(1));
-    assert_eq!(client::NO_ANSWER, "timed out waiting for a response");
+    assert_eq!(client::NO_ANSWER, "it did not answer in time");
     assert_eq!(client::SOCKET, "unix:");
     let relayed: String = client::beyond("unix:/socket", "b:7400");
     assert_eq!(client::node_of(&relayed), "b:7400");
