@@ -92,7 +92,8 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             Type::Boolean,
             Value("false"),
             "Keep the primary running while no controller is reachable, as long as all other \
-             members promise not to take part in a failover. See [Nodes](../nodes.md).",
+             members promise not to take part in a failover. See \
+             [Failsafe mode](../nodes.md#failsafe-mode).",
         ),
         option(
             "early_failover",
@@ -100,7 +101,8 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             Value("false"),
             "Promote a standby as soon as the old primary can no longer acknowledge commits, \
              without waiting for its lease to expire. The old primary may serve stale reads \
-             until then. `hactl init` sets it to true. See [Operations](../operations.md).",
+             until then. `hactl init` sets it to true. See \
+             [Early failover](../replication.md#early-failover).",
         )
         .formerly("early_takeover"),
         option(
@@ -108,7 +110,7 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             Type::Boolean,
             Value("false"),
             "Require TLS between members. Otherwise TLS is used if both sides support it. See \
-             [Security](../security.md).",
+             [TLS for PostgreSQL](../security.md#tls-for-postgresql).",
         ),
         option("hba", Type::List, Unset, "Lines of `pg_hba.conf`."),
         option("ident", Type::List, Unset, "Lines of `pg_ident.conf`."),

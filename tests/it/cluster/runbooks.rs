@@ -1,4 +1,4 @@
-//! Tests that follow the multi-step procedures in `docs/operations.md`.
+//! Tests that follow the multi-step procedures in `docs/operations.md` and `docs/security.md`.
 
 use std::time::Instant;
 
