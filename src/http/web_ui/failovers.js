@@ -5,6 +5,7 @@ import { ago, duration } from '/page/format.js';
 
 /** The phases of a failover or switchover. */
 const PHASES = ['Detect', 'Stop old primary', 'Select', 'Promote', 'Open for writes'];
+const MEASUREMENT = "Measured from the request or from the old primary's last lease renewal, so clients may see a shorter outage.";
 
 const REASONS = {
   crashed: 'PostgreSQL crashed',
@@ -57,7 +58,7 @@ export function failovers({ now }, cluster) {
       h('span.track', { role: 'img', 'aria-label': labels.filter(Boolean).join(', ') }, segments),
       h(inProgress ? 'span.total.bad' : 'span.total', null, formatTotal(sum(parts))));
   };
-  return card('failovers', title, 'time until the new primary accepted writes',
+  return card('failovers', title, h('span', { title: MEASUREMENT }, 'time until the new primary accepted writes'),
     h('div.legend', { 'aria-hidden': 'true' }, PHASES.map((name, index) => h('span', null, h(`i.p${index}`), name))),
     h('div.bars', null,
       h('div.axis', { 'aria-hidden': 'true' }, ticks.map((ms) => h('span', { '--w': ((ms / axisMs) * 100).toFixed(3) }, ms ? `${ms / 1000} s` : '0'))),

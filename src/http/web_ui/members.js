@@ -25,6 +25,7 @@ function roleLabel(cluster, member) {
     if (tenure.stage !== 'active') return 'Candidate';
     return member.reachability === 'unknown' ? 'Last known primary' : 'Primary';
   }
+  if (member.role === 'ending') return 'Old primary';
   if (!tenure && !member.following) return NONE;
   return member.synchronous ? 'Sync standby' : 'Standby';
 }
