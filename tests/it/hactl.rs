@@ -326,8 +326,9 @@ fn every_hanode_command_in_the_manual_parses() {
                 _ => Vec::new(),
             };
             let commands = code.into_iter().filter_map(|c| c.trim().strip_prefix("hanode "));
-            command_lines
-                .extend(commands.map(|c| c.split('#').next().unwrap_or(c).trim().to_owned()));
+            // A comment or the next command of a list ends the command.
+            let commands = commands.map(|c| c.split(['#', '&']).next().unwrap_or(c));
+            command_lines.extend(commands.map(|c| c.trim().to_owned()));
         }
     }
     assert!(command_lines.len() >= 5, "{command_lines:?}");
