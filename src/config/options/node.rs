@@ -111,7 +111,7 @@ pub(super) const HTTP: SectionInfo = SectionInfo {
             Type::List,
             Unset,
             "Additional host names by which browsers and programs address this node. Under \
-             other names only health checks are served.",
+             other names only health checks and metrics are served.",
         ),
         option(
             "open",
