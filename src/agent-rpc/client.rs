@@ -121,9 +121,10 @@ impl<T: Transport> RpcClient<T> {
         self.controllers.lock_unpoisoned()
     }
 
-    /// Updates the controller list from the leader's state at this generation and index. Ignores an
-    /// empty list, and one older than the last. Configured addresses missing from the list are kept
-    /// and tried last, because the Raft log may be older than the controllers' configuration files.
+    /// Updates the controller list from the leader's state, whose age is given by its control plane
+    /// generation and Raft log index. Ignores an empty list, and one older than the last.
+    /// Configured addresses missing from the list are kept and tried last, because the Raft log may
+    /// be older than the controllers' configuration files.
     pub fn update_controllers(&self, reported: Vec<ControllerInfo>, at: (Generation, u64)) {
         if reported.is_empty() {
             return;
@@ -324,7 +325,7 @@ impl<T: Transport> RpcClient<T> {
         self.attempt(Method::Drain, request, deadline).await
     }
 
-    /// Asks another agent for a failsafe promise: not to take part in granting a new primary. Does
+    /// Asks another agent for a failsafe promise: not to help choose a new primary for a time. Does
     /// not affect which controller is called next.
     pub async fn request_promise(
         &self,

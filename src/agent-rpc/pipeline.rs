@@ -90,8 +90,8 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
         true
     }
 
-    /// Waits for a reply that is newer than all earlier ones, or for the failure of a call that was
-    /// not overdue. Cancel safe.
+    /// Waits for a reply to an RPC that was sent after all those answered so far, or for the
+    /// failure of an RPC that was not yet overdue. Cancel safe.
     pub async fn next(&mut self, now: impl Fn() -> BootTime) -> CompletedCall<K, R> {
         loop {
             let (call, result) = poll_fn(|cx| {

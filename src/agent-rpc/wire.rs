@@ -90,15 +90,18 @@ pub enum RpcError {
     /// The leader could not confirm its leadership or commit in time.
     #[error("the control plane is unavailable: {why}")]
     Unavailable { why: String },
-    /// The controller and the caller belong to different generations of the control plane.
+    /// The controller and the caller belong to different generations of the control plane: one of
+    /// them predates a recovery from quorum loss.
     #[error(
         "rule generation.current: this node is at control plane generation {own}, but the \
          request is from generation {got}"
     )]
     Generation {
-        /// Highest control plane generation known to the controller.
+        /// Highest control plane generation known to the controller. The generation increases with
+        /// each recovery from quorum loss.
         own: Generation,
-        /// The control plane generation that the caller sent.
+        /// The control plane generation that the caller sent. The generation increases with each
+        /// recovery from quorum loss.
         got: Generation,
     },
     /// The controller rejected the request because it violates one of the control plane's rules.
@@ -127,12 +130,13 @@ pub struct RegisterRequest {
     pub tags: Tags,
     /// System identifier of the member's data directory.
     pub system_id: Option<SystemId>,
-    /// Whether the member's existing data directory is to be adopted if the cluster has no data
-    /// yet.
+    /// Whether the member's existing data directory is to be taken over (adopted) as the cluster's
+    /// data if the cluster has none yet.
     #[serde(default)]
     pub adopt: bool,
-    /// Highest control plane generation that the agent obeys. A controller of a lower generation
-    /// stops permanently.
+    /// Highest control plane generation that the agent obeys. Each recovery from quorum loss
+    /// increases the generation, so a controller with a lower one has been replaced and stops
+    /// permanently.
     #[serde(default)]
     pub generation: Generation,
 }
@@ -151,8 +155,9 @@ pub struct ReportRequest {
     /// The sending node. The report is rejected if the member is bound to another node.
     pub node: NodeName,
     pub report: MemberReport,
-    /// Highest control plane generation that the agent obeys. A controller of a lower generation
-    /// stops permanently.
+    /// Highest control plane generation that the agent obeys. Each recovery from quorum loss
+    /// increases the generation, so a controller with a lower one has been replaced and stops
+    /// permanently.
     #[serde(default)]
     pub generation: Generation,
 }
@@ -200,21 +205,24 @@ pub struct PollRequest {
     /// Raft log index of the state that the agent already has; 0 for none. The leader delays its
     /// reply until there is a later state.
     pub known_index: u64,
-    /// The revision of the access rules that the agent has.
+    /// Revision of the API access rules (tokens and authentication settings) that the agent already
+    /// has.
     #[serde(default)]
     pub known_access: u64,
     /// Maximum time that the leader may hold the poll open while the state is unchanged, in
     /// milliseconds.
     pub wait_ms: u64,
-    /// Highest control plane generation that the agent obeys. A controller of a lower generation
-    /// stops permanently.
+    /// Highest control plane generation that the agent obeys. Each recovery from quorum loss
+    /// increases the generation, so a controller with a lower one has been replaced and stops
+    /// permanently.
     #[serde(default)]
     pub generation: Generation,
 }
 
 impl PollRequest {
-    /// Checks whether the agent needs these access rules. Equal revisions imply equal rules only if
-    /// the agent has a state of this generation.
+    /// Checks whether the leader must send these API access rules to the agent. Equal revisions
+    /// imply equal rules only if the agent's state is from the same control plane generation, that
+    /// is, with no recovery from quorum loss in between.
     pub fn needs_access_rules(&self, access: &AccessState) -> bool {
         self.known_index == 0 || self.known_access != access.revision
     }
@@ -233,14 +241,15 @@ pub struct PollReply {
     pub removed: BTreeSet<ClusterName>,
     /// The leader's view of each cluster's members.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
-    /// Control plane generation of the state. A higher generation is newer, regardless of the
-    /// index.
+    /// Generation of the control plane that sent this state; it increases with each recovery from
+    /// quorum loss. State of a higher generation is newer, regardless of the Raft log index.
     #[serde(default)]
     pub generation: Generation,
     /// The voting controllers as of `index`. Empty from older versions.
     #[serde(default)]
     pub controllers: Vec<ControllerInfo>,
-    /// Feature level that all controllers and agents support.
+    /// Feature level: a number that says which features all controllers and agents support, for
+    /// rolling upgrades.
     #[serde(default)]
     pub level: FeatureLevel,
     /// System identifiers of removed clusters that had the name of a requested one. Empty if
@@ -260,8 +269,9 @@ pub struct PollReply {
 pub struct RenewRequest {
     pub node: NodeName,
     pub claims: Vec<LeaseClaim>,
-    /// Highest control plane generation that the agent obeys. A controller of a lower generation
-    /// stops permanently.
+    /// Highest control plane generation that the agent obeys. Each recovery from quorum loss
+    /// increases the generation, so a controller with a lower one has been replaced and stops
+    /// permanently.
     #[serde(default)]
     pub generation: Generation,
 }
@@ -280,7 +290,8 @@ pub struct LeaseClaim {
 pub struct RenewReply {
     /// One renewal result per claimed lease, in the order of the request.
     pub renewals: Vec<Renewal>,
-    /// The control plane generation of the replying leader.
+    /// The replying leader's control plane generation, which increases with each recovery from
+    /// quorum loss.
     #[serde(default)]
     pub generation: Generation,
 }
@@ -291,7 +302,7 @@ pub struct RenewReply {
 pub enum Renewal {
     /// The lease is valid for its TTL, counted from when the renewal was sent.
     Acknowledged,
-    /// The claimant does not hold the lease.
+    /// The member that requested the renewal does not hold the primary's lease.
     Refused { why: String },
 }
 
@@ -299,11 +310,10 @@ pub enum Renewal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PromiseReply {
-    /// The peer promises not to take part in granting a new primary for the requested time, counted
-    /// from the request's arrival.
+    /// The peer promises not to help choose a new primary for the requested time, counted from the
+    /// request's arrival.
     Promised,
-    /// The peer refuses the failsafe promise, and may take part in granting a new primary at any
-    /// time.
+    /// The peer refuses the failsafe promise, and may help choose a new primary at any time.
     Denied(PromiseDenial),
 }
 

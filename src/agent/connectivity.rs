@@ -1,6 +1,6 @@
 //! Tests the network path to the primary while a standby does not stream.
 //!
-//! The agent only reports the result. The leader decides what follows.
+//! The agent only reports the result. The control plane leader decides how to act on it.
 
 use std::sync::Arc;
 use std::time::Duration;

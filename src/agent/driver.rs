@@ -39,8 +39,9 @@ pub enum Error {
     /// which must be confirmed first.
     #[error("the synchronous replication configuration is not confirmed yet: {0}")]
     Unconfirmed(String),
-    /// The standby has switched to a timeline that was not granted, or of which it has no WAL
-    /// record. It can neither follow another primary nor be promoted until it restarts.
+    /// The standby has switched to a timeline that the control plane never assigned to a primary,
+    /// or of which it has no WAL record. It can neither follow another primary nor be promoted
+    /// until it restarts.
     #[error("the standby has switched to {0} and must be restarted")]
     WrongTimeline(String),
     /// PostgreSQL or one of its tools reported an error.

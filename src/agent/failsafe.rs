@@ -39,8 +39,9 @@ const MIN_DELAY: Duration = Duration::from_millis(1);
 
 // ---- promises to other members ----
 
-/// Handles another agent's request for a promise. It never blocks, and the promise is kept only in
-/// memory: a restarted agent abstains as if it had just promised.
+/// Handles a primary's request for a failsafe promise: that this member will not help to choose a
+/// new primary for a time. It never blocks, and the promise is kept only in memory: a restarted
+/// agent abstains as if it had just promised.
 pub(super) fn handle_promise_request<D: Database, C: Clock>(
     members: &[Arc<MemberContext<D, C>>],
     request: &PromiseRequest,
@@ -70,7 +71,8 @@ pub(super) fn handle_promise_request<D: Database, C: Clock>(
 
 // ---- this member's lease ----
 
-/// A primary's lease that promises from all its peers may extend while no controller responds.
+/// A primary's lease that may be extended while no controller responds, if all other members
+/// promise not to help choose a new primary.
 struct FailsafeLease {
     epoch: Epoch,
     guard: GuardId,
@@ -161,8 +163,8 @@ fn extendable_lease<D: Database, C: Clock>(
     })
 }
 
-/// Returns the lease of a running primary if it is claimed and was never refused. An expired lease
-/// is never revived.
+/// Returns the lease of a running primary if the agent is still renewing it and no controller has
+/// refused a renewal. An expired lease is never revived.
 fn valid_lease(inner: &MemberRuntime, now: BootTime) -> Option<HolderLease> {
     let lease = inner.postmaster.lease?;
     let runs = matches!(
@@ -176,7 +178,8 @@ fn valid_lease(inner: &MemberRuntime, now: BootTime) -> Option<HolderLease> {
     fit.then_some(lease)
 }
 
-/// Requests promises from all peers concurrently. The first failure ends the round.
+/// Asks all other members concurrently to promise not to help choose a new primary. The first
+/// failure ends the round.
 async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     client: &RpcClient<T>,

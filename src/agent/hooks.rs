@@ -113,7 +113,8 @@ pub trait Hooks: fmt::Debug + Send + Sync + 'static {
     /// Returns whether this hook is configured.
     fn has(&self, hook: Hook) -> bool;
 
-    /// Returns whether the member abandons its epoch if [`Hook::BeforePromotion`] fails.
+    /// Returns whether the member abandons its promotion, and the epoch granted for it, if
+    /// [`Hook::BeforePromotion`] fails.
     fn is_required(&self) -> bool;
 
     /// Runs a hook with a timeout. Dropping the future kills all of its processes. The error is
@@ -139,7 +140,8 @@ impl Hooks for NoHooks {
     }
 }
 
-/// Returns the role to report when this member's epoch ends: stopped or fenced.
+/// Returns the role to report to hooks when this member stops being primary: stopped if its lease
+/// is still valid, otherwise fenced.
 pub(super) fn final_role(
     epoch: Epoch,
     lease: Option<HolderLease>,

@@ -134,8 +134,8 @@ fn schedule<D: Database, C: Clock>(
     (interval, timeout.min(TIMEOUT_MAX))
 }
 
-/// Returns the committed lease timing. The node's own file is never used, because the leader counts
-/// by the committed values.
+/// Returns the cluster's lease timing settings as committed through Raft. The node's configuration
+/// file is never used, because the leader computes lease expiry from the committed values.
 fn timing<D: Database, C: Clock>(
     cache: &StateCache,
     member: &MemberContext<D, C>,
@@ -143,7 +143,8 @@ fn timing<D: Database, C: Clock>(
     cache.get().clusters.get(&member.member.cluster).map(|c| c.spec.timing)
 }
 
-/// Returns the local member that claims a lease, with its cluster's committed lease timing.
+/// Returns the local member that requests a lease renewal, with its cluster's lease timing settings
+/// as committed through Raft.
 fn claimant<'a, D: Database, C: Clock>(
     members: &'a [Arc<MemberContext<D, C>>],
     cache: &StateCache,

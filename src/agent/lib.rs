@@ -68,7 +68,7 @@ pub struct ManagedMember {
     /// Failover priority, which breaks ties between candidates for promotion.
     pub priority: i32,
     pub tags: Tags,
-    /// Whether existing data of a server not created by Quorate may be adopted.
+    /// Whether Quorate may take over (adopt) an existing data directory that it did not create.
     pub adopt: bool,
     /// Whether the member belongs to a standby cluster, which replicates from another data center
     /// until it is promoted.

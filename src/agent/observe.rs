@@ -132,7 +132,8 @@ fn is_standby(process: &ProcessState) -> bool {
     matches!(process, ProcessState::Sealed { .. } | ProcessState::Following { .. })
 }
 
-/// Checks whether the member is in a steady state.
+/// Checks whether the member has settled in its role, as a standby or a writable primary, and is
+/// not in transition.
 fn is_steady<D: Database, C: Clock>(shared: &MemberContext<D, C>, status: &ServerStatus) -> bool {
     let inner = shared.lock();
     match (&inner.process, status) {

@@ -54,25 +54,28 @@ pub(super) struct PostmasterState {
     pub ending: Option<(Epoch, bool)>,
 }
 
-/// Findings about the current data that are not in the member record. Reset when the data is to be
-/// replaced.
+/// In-memory findings about the data directory, such as a failed rewind, that are not in the member
+/// record on disk. Reset when the data is to be replaced.
 #[derive(Default)]
 pub(super) struct DataFindings {
-    /// Whether the data needs nothing more from the source it was cloned from.
+    /// Whether the data directory has reached a consistent state, and so needs no more WAL from the
+    /// server it was cloned from.
     pub consistent: bool,
     pub rewind_failed: bool,
     pub source_lacks_wal: bool,
     /// Highest observed flush LSN. Kept in memory, because the member record on disk is updated
     /// only once a minute.
     pub flushed: Option<DurableLsn>,
-    /// Consecutive times that the server was found on a timeline that was not granted.
+    /// Consecutive times that the standby was found on a timeline that the control plane never
+    /// assigned to a primary.
     pub wrong_timeline_count: u32,
     /// Number of consecutive failed PostgreSQL starts, and the time of the first.
     pub start_failures: u32,
     pub failing_since: BootTime,
     /// Whether the data directory is the cause of PostgreSQL's failed starts.
     pub unstartable: bool,
-    /// Notice code and reason for distrusting the data, if it has WAL written without a grant.
+    /// Notice code and reason for distrusting the data directory, if it has WAL from a primary that
+    /// the control plane did not appoint.
     pub distrusted: Option<(Option<NoticeCode>, String)>,
 }
 
@@ -86,8 +89,8 @@ impl DataFindings {
     }
 }
 
-/// State keyed by epoch or operation ID. Both restart from the beginning when a cluster is
-/// recreated.
+/// Member state that refers to epoch numbers or operation IDs, and is reset when the cluster is
+/// recreated, because both numberings then start over.
 #[derive(Default)]
 pub(super) struct EpochMemory {
     /// Role (stopped or fenced) with which this member's last epoch as primary ended, as reported
@@ -108,8 +111,10 @@ pub(super) struct EpochMemory {
     /// The last reinitialization that was abandoned because the base backup failed from every
     /// source.
     pub abandoned_copy: Option<AbandonedCopy>,
-    /// Status of the restored data for the last in-place restore.
+    /// Status of the data that was restored from a backup to replace the member's data directory,
+    /// for the last in-place restore.
     pub restored: Option<RestoredData>,
-    /// Operation with which the operator accepts data loss, and when the agent learned of it.
+    /// ID of the failover operation in which the operator accepted data loss, and when the agent
+    /// learned of it.
     pub accepted_loss: Option<(u64, BootTime)>,
 }

@@ -57,8 +57,9 @@ pub(super) struct MemberContext<D, C> {
     pub wake_observer: Notify,
 }
 
-/// Mutable state of one member. Only the worker changes the record and the process state. The
-/// exception is a primary's confirmation, which any task clears when it finds it invalid.
+/// Mutable state of one member. Only the reconciliation worker changes the member record and the
+/// process state. The exception is the mark that a primary's synchronous replication configuration
+/// is confirmed, which any task clears when it finds it invalid.
 pub(super) struct MemberRuntime {
     pub record: MemberRecord,
     pub data: DataDirState,
@@ -66,8 +67,8 @@ pub(super) struct MemberRuntime {
     pub process: ProcessState,
     pub postmaster: PostmasterState,
     pub epoch_memory: EpochMemory,
-    /// Period during which the member takes no part in granting a new primary, because of a
-    /// failsafe promise.
+    /// Period during which the member takes no part in choosing a new primary, because it promised
+    /// so to a primary that cannot reach any controller (failsafe).
     pub abstention: Abstention,
     /// The standby to stream from instead of the primary, if any.
     pub upstream: cascade::UpstreamHealth,
@@ -273,8 +274,9 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
-    /// Returns how long a failsafe promise still keeps a sealed member from reporting its end of
-    /// WAL.
+    /// Returns how much longer a standby that has stopped streaming for a failover (is sealed) must
+    /// withhold its end of WAL from the leader, because it promised the old primary not to help
+    /// replace it (failsafe).
     pub fn seal_withheld_for(&self) -> Option<Duration> {
         let (state, now) = (self.state()?, self.clock.now());
         let inner = self.lock();
@@ -320,8 +322,9 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         })
     }
 
-    /// Returns the data state to report. A member of a standby cluster never counts as empty, or a
-    /// new cluster would be initialized next to the one that it follows.
+    /// Returns the data directory state to report to the leader. A member of a standby cluster is
+    /// never reported as empty, or the leader would initialize a new database instead of
+    /// replicating the primary cluster.
     fn reported_data(&self, inner: &MemberRuntime) -> DataDirState {
         let awaits = |cluster: &ClusterState| cluster.phase == ClusterPhase::AwaitingMembers;
         match inner.own_data() {
@@ -397,7 +400,8 @@ impl MemberRuntime {
         }
     }
 
-    /// Returns the status of restored data that is to replace the member's.
+    /// Returns the status of data that was restored from a backup and is to replace the member's
+    /// data directory.
     fn restored(&self) -> Option<RestoredData> {
         let known = self.epoch_memory.restored.as_ref();
         let Some(own) = self.record.restore_status() else { return known.cloned() };
@@ -417,8 +421,9 @@ impl MemberRuntime {
         }
     }
 
-    /// Returns the member's condition for its status report. A member bound by a failsafe promise
-    /// withholds its end of WAL, which the leader needs to grant a new primary.
+    /// Returns the member's condition for its status report. A member that has promised the primary
+    /// not to help replace it (failsafe) withholds its end of WAL, which the leader needs to choose
+    /// a new primary.
     fn condition(&self, participates: bool) -> MemberCondition {
         if let Some(busy) = &self.busy {
             return busy.clone();
@@ -484,7 +489,8 @@ impl MemberRuntime {
         }
     }
 
-    /// Returns the upstream standby at this address, unless the address is the primary's.
+    /// Returns the name of the cascading upstream standby if `address` is its address, or `None`
+    /// otherwise, as for the primary's address.
     pub fn upstream_at(&self, address: &str) -> Option<&MemberName> {
         self.upstream.upstream().filter(|u| u.address == address).map(|u| &u.member)
     }
@@ -512,8 +518,8 @@ impl MemberRuntime {
         self.postmaster.lease.filter(|lease| self.primary_epoch() == Some(lease.epoch))
     }
 
-    /// Records that the server must exit, or has exited `by_itself`. Its epoch is no longer
-    /// renewed.
+    /// Records that PostgreSQL must exit, or has exited on its own (`by_itself`). If it is the
+    /// primary, its lease is no longer renewed.
     pub fn begin_exit(&mut self, by_itself: bool, now: BootTime) {
         if let Some(epoch) = self.primary_epoch() {
             self.postmaster.ending = Some((epoch, by_itself));

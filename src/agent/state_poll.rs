@@ -23,8 +23,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The newest committed state that this node has received. It never regresses: a reply from a
-/// deposed or lagging leader has a lower index, and one from a replaced control plane has a lower
-/// generation, whatever its index.
+/// deposed or lagging leader has a lower Raft log index, and one from a control plane that was
+/// replaced after quorum loss has a lower generation number, whatever its index.
 #[derive(Clone)]
 pub(super) struct StateCache(Arc<watch::Sender<Arc<AgentSnapshot>>>);
 
@@ -41,8 +41,8 @@ impl StateCache {
         self.0.borrow().clone()
     }
 
-    /// Raises the minimum control plane generation: state from lower generations is rejected from
-    /// now on.
+    /// Raises the minimum control plane generation, a number that increases with each recovery from
+    /// quorum loss. State from lower generations is rejected from now on.
     pub fn raise_generation(&self, generation: Generation) {
         self.0.send_if_modified(|cached| {
             let higher = generation > cached.generation;
@@ -136,7 +136,8 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
     }
 }
 
-/// Ends forwarding through a follower once the leader can be reached directly again.
+/// Periodically retries unreachable controllers, so that RPCs stop being forwarded through a Raft
+/// follower once the leader can be reached directly again.
 pub(super) async fn retry_unreachable<RT: Runtime, T: Transport>(client: RpcClient<T>) {
     loop {
         RT::sleep(RETRY_INTERVAL).await;

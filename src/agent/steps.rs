@@ -156,7 +156,8 @@ pub trait Driver: Sync {
     /// Renders `synchronous_standby_names` for a synchronous configuration.
     fn standby_names(&self, sync: &SyncConfig) -> String;
 
-    /// Returns the `application_name`, private or public, under which a member streams WAL.
+    /// Returns the `application_name` under which a member streams WAL: its member name or, if
+    /// `private`, an unguessable name that other clients cannot claim.
     fn standby_name(&self, member: &MemberName, private: bool) -> String;
 
     /// Gives access to the walsender state, which must be reset when the process tree exits.
@@ -164,8 +165,8 @@ pub trait Driver: Sync {
 
     // ---- settings ----
 
-    /// Writes the PostgreSQL settings of a sealed standby and reloads, without waiting for every
-    /// process to apply them.
+    /// Writes the PostgreSQL settings that keep a standby from receiving WAL (seal it) and reloads,
+    /// without waiting for every process to apply them.
     fn write_sealed(
         &self,
         server: &mut Self::Server,

@@ -73,8 +73,8 @@ struct StreamObservation {
     foreign_timeline: Option<Timeline>,
 }
 
-/// Records whether this cascaded standby is streaming. Returns `None` if it is not following the
-/// epoch that it is assigned to.
+/// Records whether this cascaded standby is streaming. Returns `None` if it is not configured to
+/// follow the epoch (primary's timeline) that the control plane has assigned to it.
 fn observe_stream<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     duty: &StandbyDuty,

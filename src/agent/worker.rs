@@ -62,8 +62,8 @@ const NOT_READY_DELAY: Duration = Duration::from_millis(15);
 /// Initial and maximum backoff after a failed action.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Initial and maximum time during which no epoch is accepted after the pre-promotion hook has
-/// declined a promotion.
+/// Initial and maximum time during which the member refuses to become primary after the
+/// pre-promotion hook has declined a promotion.
 const DECLINED_BACKOFF_MIN: Duration = Duration::from_secs(2);
 const DECLINED_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Interval of periodic maintenance, such as of replication slots.
@@ -81,7 +81,8 @@ const STARTUP_FAILURE_GRACE: Duration = Duration::from_secs(60);
 /// killed.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 const SEAL_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle time after which a sealed standby polls for WAL less often.
+/// Idle time after which a sealed standby (one cut off from all WAL sources) polls for WAL less
+/// often.
 const SEALED_IDLE_DELAY: Duration = Duration::from_secs(10);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of short database operations.
@@ -135,12 +136,14 @@ struct Worker<RT, T, D, C> {
     /// The next copy uses another source.
     used_sources: BTreeMap<MemberName, BootTime>,
     copy_failures: copy_failures::CopyFailures,
-    /// System identifier and cluster incarnation of the data adopted by this agent process.
+    /// System identifier of the existing data directory that this agent process took over
+    /// (adopted), and the cluster's incarnation number, which increases with each adoption.
     adopted: Option<(SystemId, u64)>,
-    /// The last observed term of the cluster's primary: its epoch, whether the epoch is closed, and
-    /// its stage.
+    /// The last observed term of the cluster's primary: its epoch, whether the epoch is closed
+    /// (lease renewals are refused), and its stage (granted, promoted or active).
     tenure: Option<(Epoch, bool, TenureStage)>,
-    /// Time at which the primary's epoch, or its stage or closed state, last changed.
+    /// Time of the last change to the primary's term: a new epoch, a new promotion stage, or the
+    /// end of its lease renewals.
     tenure_at: BootTime,
     /// Summary of the member's desired state at the last reconciliation step, for detecting
     /// changes.
@@ -174,7 +177,8 @@ struct RunningServer {
     /// Progress of sealing the standby (stopping its WAL reception and replay), while that is under
     /// way.
     sealing: Option<SealProgress>,
-    /// The standby's known streaming configuration, and when it may reduce polling once sealed.
+    /// The standby's known streaming configuration, and when it may poll for WAL less often once it
+    /// is sealed (cut off from all WAL sources).
     stream: Option<StreamOptions>,
     idle_at: Option<BootTime>,
     /// Time of the next maintenance run, and the inputs of the last one.
@@ -409,7 +413,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Resets the upstream's health state unless it was checked in this epoch.
+    /// Resets the health check results of the cascading upstream standby if the assigned upstream
+    /// or the primary's epoch has changed.
     fn note_upstream(&self, desired: &DesiredState, now: BootTime) {
         let DesiredState::Follow(duty) = desired else { return };
         let mut inner = self.shared.lock();
@@ -420,8 +425,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         inner.upstream.set_upstream(duty.epoch, upstream, on_upstream, now);
     }
 
-    /// Resets the worker's failure state when the primary's epoch or its stage changes, because
-    /// earlier failures no longer apply.
+    /// Resets the worker's failure state when the primary's epoch or its promotion stage changes,
+    /// because earlier failures no longer apply.
     fn track_tenure(&mut self, tenure: Option<(Epoch, bool, TenureStage)>) {
         if tenure == self.tenure {
             return;
@@ -636,8 +641,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Resets the member record and applies `change`. Discards all state that refers to other data
-    /// or to the epochs of another cluster incarnation.
+    /// Resets the member record for a recreated or newly adopted cluster, and applies `change`.
+    /// Discards all state that refers to the previous data or to the previous cluster's epochs.
     async fn reset_record(
         &self,
         system_id: Option<SystemId>,

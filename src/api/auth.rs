@@ -185,7 +185,8 @@ pub(super) fn digest(credential: &str) -> String {
     hex::encode(Sha256::digest(credential))
 }
 
-/// Admits a node that claims to have an invitation. The token is verified where it is redeemed.
+/// Lets a joining node make its call without credentials, over an encrypted connection only. Its
+/// invitation token is verified later, when it is redeemed.
 fn authenticate_joining_node(peer: Option<&PeerInfo>) -> Result<Principal, AuthError> {
     if peer.is_none_or(|peer| peer.transport == PeerTransport::Plain) {
         return Err(AuthError::PlaintextJoin);

@@ -285,8 +285,8 @@ fn merge_outputs(entries: &mut Vec<ManifestEntry>, outputs: Vec<WorkerOutput>) {
     });
 }
 
-/// Returns the packs that the manifest entries refer to, and renumbers those references to match
-/// the returned list.
+/// Returns the packs (repository objects with data blocks) that the manifest entries refer to, and
+/// renumbers those references to match the returned list.
 fn referenced_packs(entries: &mut [ManifestEntry], packs: PackTable) -> Vec<Pack> {
     let mut numbers: BTreeMap<u32, u32> = BTreeMap::new();
     let mut slots: Vec<&mut PackSlot> = Vec::new();

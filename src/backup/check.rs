@@ -26,7 +26,8 @@ use crate::{Error, Repositories};
 /// Options of a repository check.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The indexes of the repositories to read. The others are only listed, and supply repairs.
+    /// The indexes of the backup repositories whose objects the check downloads and validates. The
+    /// other repositories are only listed, and supply intact copies for repairs.
     pub repositories: BTreeSet<usize>,
     /// Whether the repository check repairs bad copies and stores its report. Otherwise it writes
     /// nothing.
@@ -184,7 +185,8 @@ async fn restorable_ranges(
     Ok(catalog.ranges().into_iter().map(TimeRange::from).collect())
 }
 
-/// Describes WAL that is missing from all repositories, which no listing can reveal.
+/// Describes archived WAL that is missing from all repositories, which comparing their object
+/// listings cannot reveal.
 fn wal_problems(catalog: &Catalog, retained: &RetainedObjects, retention: Duration) -> Vec<String> {
     let mut problems = Vec::new();
     let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);

@@ -12,8 +12,8 @@ pub enum Error {
         /// The store's error, with a hint if one is known.
         reason: String,
     },
-    /// A location is empty, or holds a different repository than the one known there. Nothing is
-    /// written to it.
+    /// A configured storage location is empty, or holds a different backup repository than the one
+    /// previously seen there. Nothing is written to it.
     #[error("{repository}: {reason}")]
     WrongRepository {
         /// The repository's configured address.
@@ -33,7 +33,8 @@ pub enum Error {
     )]
     Deposed {
         cluster: String,
-        /// The control plane that now owns the cluster.
+        /// Name of the control plane in the other data center, which promoted its standby cluster
+        /// and now runs the primary.
         leader: String,
     },
     /// An object is corrupt, or was encrypted with another key.

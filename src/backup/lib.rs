@@ -51,8 +51,9 @@ pub use repositories::{
     problems,
 };
 
-/// Tunes glibc's allocator to return pack and WAL chunk buffers to the system once they are
-/// uploaded. By default it keeps them for every thread that has used one, which doubles memory use.
+/// Tunes glibc's allocator to return the buffers of backup data and archived WAL to the system once
+/// they are uploaded. By default it keeps them for every thread that has used one, which doubles
+/// memory use.
 pub fn tune_allocator() {
     #[cfg(target_env = "gnu")]
     // SAFETY: these calls only set allocator parameters. Buffers for file parts are below the

@@ -4,52 +4,62 @@
 /// A deliberate bug that the backup simulations inject to prove that they detect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
-    /// A new primary does not upload the WAL that its predecessors had not.
+    /// Injected bug: a new primary does not archive the WAL that earlier primaries left unarchived.
     AncestorWalNotUploaded,
-    /// A new primary does not upload its timeline history.
+    /// Injected bug: a new primary does not upload its timeline history.
     HistoryNotUploaded,
-    /// A new primary uploads its first segment only from the switch point on.
+    /// Injected bug: a new primary uploads its first WAL segment only from the timeline switch
+    /// point on.
     FirstSegmentTruncated,
-    /// Injected bug: WAL that still exists locally is not archived if the start of its upload slice
-    /// was removed.
+    /// Injected bug: WAL that still exists locally is not archived if the start of its slice (the
+    /// fixed-size WAL range uploaded as one object) was already removed.
     PartialSliceSkipped,
     /// Injected bug: recovery reads WAL that a deposed primary uploaded.
     DeposedWalReplayed,
-    /// The end of a timeline counts as missing if only its successor's first segment has it.
+    /// Injected bug: the last WAL of a timeline counts as missing if only the next timeline's first
+    /// segment has it.
     EndOfParentNeeded,
-    /// Nothing is uploaded while one repository is unreachable.
+    /// Injected bug: nothing is uploaded while one repository is unreachable.
     AllRepositoriesRequired,
-    /// Members release their WAL without checking the archive for gaps.
+    /// Injected bug: members let PostgreSQL remove their WAL without checking the archive for gaps.
     GapsNotBackfilled,
-    /// A gap is backfilled by a member whose WAL does not reach that far yet.
+    /// Injected bug: a gap in the WAL archive is backfilled by a member whose WAL does not reach
+    /// that far yet.
     BackfilledTooEarly,
-    /// A backup with damaged pages can be the base of the recovery window.
+    /// Injected bug: retention may rely on a backup with damaged pages as the start of the recovery
+    /// window.
     DamagedIsBase,
-    /// A backup counts for a timeline that forked before the backup's end.
+    /// Injected bug: a backup counts as restorable on a timeline that forked before the backup's
+    /// end.
     DivergedBackupCounts,
     /// Injected bug: retention keeps only the timeline with the highest number.
     NewestTimelineAlone,
-    /// WAL is retained from the needed LSN instead of the start of its segment.
+    /// Injected bug: WAL is retained from the needed LSN instead of the start of its segment.
     SegmentStartExpired,
-    /// The last verified backup expires like any other.
+    /// Injected bug: the last backup that passed a test restore expires like any other.
     VerifiedBackupExpires,
-    /// A repository whose owner never changed accepts any writer.
+    /// Injected bug: a repository whose owner (the control plane allowed to write to it) never
+    /// changed accepts any writer.
     ForeignAdmitted,
-    /// The first repository determines the owner, even if it has missed a change.
+    /// Injected bug: the first repository alone determines which control plane may write backups,
+    /// even if it has missed a change of that owner.
     FirstRepositoryDecidesOwner,
-    /// A repository that has missed an ownership change is never updated.
+    /// Injected bug: a repository that has missed a change of owner (the control plane allowed to
+    /// write to it) is never updated.
     StaleOwnerNotUpdated,
-    /// A former owner never rechecks its ownership.
+    /// Injected bug: a control plane never rechecks that it is still the one allowed to write to
+    /// the repositories.
     OwnerNotConfirmed,
-    /// A write that a repository has missed is forgotten.
+    /// Injected bug: a failed write to one repository is not recorded for a later retry.
     MissedWriteForgotten,
-    /// Injected bug: comparing the repositories never finds a difference.
+    /// Injected bug: comparing the repositories' object listings with each other never finds a
+    /// missing object.
     NothingCompared,
-    /// Injected bug: comparing the repositories brings deleted objects back.
+    /// Injected bug: synchronizing the repositories with each other copies deleted objects back.
     DeletedObjectRestored,
-    /// A damaged object is not repaired.
+    /// Injected bug: a damaged repository object is not repaired.
     DamageNotRepaired,
-    /// A failed read counts as a missing object.
+    /// Injected bug: a failed read counts as a missing object.
     ErrorIsMissing,
 }
 

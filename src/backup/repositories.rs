@@ -50,7 +50,8 @@ use store_error::{FailureKind, StoreError};
 
 /// Time for which a failed request is retried if no other repository can serve it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time to wait for the remaining repositories in quorum-only mode, once enough have responded.
+/// Time to wait for the remaining repositories once enough have responded, in the mode that does
+/// not need them all (quorum-only).
 const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 /// Maximum attempts of a write to one repository after enough others have succeeded.
 const ATTEMPTS_AFTER_QUORUM: u32 = 3;
@@ -91,7 +92,8 @@ pub struct Repositories {
     skips_unreachable: bool,
     /// Whether an unresponsive repository is abandoned once enough others have responded.
     quorum_only: bool,
-    /// The owner and identities that are checked before any write.
+    /// The expected owner (the control plane allowed to write) and repository identities, which
+    /// each repository must match before any write.
     claim: Option<Arc<OwnershipClaim>>,
     /// Whether writes are refused because this view covers only some of the configured
     /// repositories.
@@ -247,7 +249,7 @@ impl Repositories {
     }
 
     /// Runs one request per repository and returns the results in order. In quorum-only mode,
-    /// `enough` successes suffice.
+    /// unresponsive repositories are abandoned once `enough` requests have succeeded.
     async fn fan_out<T, F>(&self, enough: usize, requests: Vec<F>) -> Vec<Result<T, StoreError>>
     where
         F: Future<Output = Result<T, StoreError>>,

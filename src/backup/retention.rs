@@ -258,8 +258,9 @@ pub struct ExpiryPlan {
     pub marks: BTreeMap<String, WallMillis>,
 }
 
-/// Applies the grace period to unneeded objects, given the marks of the last run. The period
-/// restarts for an object that was needed in between.
+/// Decides which unneeded repository objects have passed the grace period and can be removed.
+/// `marks` says since when each was unneeded, as of the last run. The period restarts for an object
+/// that was needed in between.
 pub fn plan_expiry(
     unneeded: BTreeSet<String>,
     marks: &BTreeMap<String, WallMillis>,

@@ -70,8 +70,8 @@ pub type TestRestoreFn = Arc<
     dyn Fn(BackupMember, OpenRepository) -> BoxFuture<'static, Result<(), String>> + Send + Sync,
 >;
 
-/// Stops the cluster here because the named control plane has promoted it in another data center.
-/// This prevents split brain.
+/// Callback that stops the local cluster because the named control plane has promoted its standby
+/// cluster in another data center. This prevents split brain.
 pub type OnDeposedFn = Arc<dyn Fn(BackupMember, String) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// An error that restarts the scheduler loop.
@@ -135,11 +135,12 @@ struct BackupScheduler {
     /// The WAL archiver, present on the primary. It outlives the connection to PostgreSQL, to
     /// archive the WAL of a shutdown.
     archiver: Option<Archiver>,
-    /// The last cluster-wide refresh token that this member acted on. A new token asks it to read
-    /// the repositories again.
+    /// The last refresh token that this member acted on: a cluster-wide value, relayed by the
+    /// control plane, whose change tells members to read the backup repositories again.
     cluster_token: Option<u64>,
     survey: SurveySchedule,
-    /// Names of the backups and test restores at the primary's last survey.
+    /// Names of the backups and test restores that the primary found in its last scan of the
+    /// repositories.
     records: Option<Vec<String>>,
     /// OIDs of the server's user tablespaces; `None` until it has answered.
     tablespaces: Option<BTreeSet<u32>>,
@@ -160,7 +161,8 @@ struct BackupScheduler {
     test_restore: Option<JoinHandle<Result<(), String>>>,
     /// When and why the last test restore could not run on this machine.
     test_restore_failure: Option<(Instant, String)>,
-    /// The test restores and the repository check, as of the last survey.
+    /// Results of the test restores and of the repository check, as of the last scan of the backup
+    /// repositories.
     verification: Verification,
 }
 

@@ -127,8 +127,8 @@ async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Re
     }
 }
 
-/// Returns the digests of all intact timeline histories in the repositories, for the record of the
-/// first format 2 encryption key.
+/// Returns the digests of all intact timeline history files in the repositories. They are stored
+/// with the first encryption key of backup format 2.
 pub(crate) async fn history_digests(repositories: &Repositories) -> Result<Vec<String>, Error> {
     let mut digests = Vec::new();
     for ObjectInfo { name, .. } in repositories.list(HISTORY_FOLDER, "").await? {

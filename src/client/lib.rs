@@ -324,8 +324,8 @@ impl Client {
         self.once(&request.cluster, request.dry_run, &request, call).await
     }
 
-    /// Makes a cluster continue from restored data or runs the dry run, like
-    /// [`Client::switchover`].
+    /// Starts the operation that replaces a cluster's data with restored data, or runs its dry run,
+    /// like [`Client::switchover`].
     pub async fn restore(
         &mut self,
         mut request: v1::RestoreRequest,

@@ -18,8 +18,8 @@ pub struct HttpConfig {
     pub listen_is_explicit: bool,
     /// Additional host names of the node under which HTTP clients may read more than health checks.
     pub names: Vec<String>,
-    /// Whether cluster status and configuration are readable without authentication even if the
-    /// control API is closed.
+    /// Whether cluster status and configuration are readable over HTTP without authentication even
+    /// after `hactl access close` has restricted the control API.
     pub open: bool,
 }
 

@@ -99,10 +99,10 @@ pub enum LogFormat {
 /// Policy for hosts whose kernel cannot guarantee that a whole process tree terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FencingPolicy {
-    /// A member never gets a primary lease on a host that cannot guarantee that all PostgreSQL
-    /// processes terminate.
+    /// A member never becomes primary on a host that cannot guarantee that all PostgreSQL processes
+    /// terminate.
     Required,
-    /// A member gets a primary lease even on a host that cannot guarantee fencing, and the status
+    /// A member may become primary even on a host that cannot guarantee fencing, and the status
     /// shows the weaker fencing. Two primaries are briefly possible.
     BestEffort,
 }
@@ -120,7 +120,8 @@ pub struct NodeConfig {
     pub advertise: Address,
     /// Directory of the Raft store and of member state.
     pub data_dir: PathBuf,
-    /// Directory for sockets and guard directories. Defaults to `<data_dir>/run`.
+    /// Directory for sockets and for the files of the guards (fencing processes). Defaults to
+    /// `<data_dir>/run`.
     pub run_dir: PathBuf,
     pub log_format: LogFormat,
 }
@@ -196,8 +197,8 @@ pub struct MemberConfig {
     pub fencing: FencingPolicy,
     /// Tags that control what the member may be used for.
     pub tags: Tags,
-    /// Whether the data of an existing server in `data_dir` may be adopted, see `hactl cluster
-    /// adopt`.
+    /// Whether Quorate may take over managing an existing server's data in `data_dir`, see `hactl
+    /// cluster adopt`.
     pub adopt: bool,
     /// Whether the member belongs to a standby cluster, which replays the backups of a cluster in
     /// another data center.
@@ -234,8 +235,8 @@ pub struct Config {
     pub raft: RaftConfig,
     /// All initial controllers, the same on every node.
     pub controllers: Vec<ControllerConfig>,
-    /// Lease timing. It must be equal on all nodes, because the holder and the leader both measure
-    /// a lease with it.
+    /// Timing of the primary's lease. It must be equal on all nodes, because the primary's node and
+    /// the Raft leader both use it to compute when a lease expires.
     pub timing: LeaseTiming,
     /// Interval between a member's reports to the leader, in milliseconds.
     pub report_ms: u64,
@@ -281,7 +282,8 @@ impl Config {
         self.node.roles.contains(&role)
     }
 
-    /// Directory of the guard of `member`: its socket, lock and record.
+    /// Directory of `member`'s guard, the process that fences its PostgreSQL. It holds the guard's
+    /// socket, lock and record of its processes.
     pub fn guard_dir(&self, member: &MemberConfig) -> PathBuf {
         // No name contains a dot, so two members never share a directory.
         self.node.run_dir.join(format!("{}.{}.guard", member.cluster, member.name))

@@ -145,7 +145,8 @@ impl Spelling {
         self.aliases.iter().find(|(new, _)| *new == name).map_or(name, |(_, former)| *former)
     }
 
-    /// Respells the option names that `message` quotes in backticks.
+    /// Replaces the option names that `message` quotes in backticks with the former names, where
+    /// the operator wrote those.
     pub(crate) fn apply(&self, message: String) -> String {
         self.aliases.iter().fold(message, |message, (name, former)| {
             message.replace(&format!("`{name}`"), &format!("`{former}`"))
@@ -153,7 +154,8 @@ impl Spelling {
     }
 }
 
-/// Configurations that differ only in spelling are equal.
+/// Always equal, so that it makes no difference to a comparison of configurations whether they use
+/// current or former option names.
 impl PartialEq for Spelling {
     fn eq(&self, _: &Self) -> bool {
         true

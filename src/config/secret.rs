@@ -106,8 +106,8 @@ impl Secret {
         bytes.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
-    /// Derives the secret from which private standby names are made; see
-    /// [`Self::standby_name_token`].
+    /// Derives the secret from which the standbys' unguessable `application_name` values are made;
+    /// see [`Self::standby_name_token`].
     pub fn standby_names_secret(&self, control_plane: &str) -> Self {
         Self(self.derive(&["names", control_plane]).0)
     }
@@ -128,9 +128,10 @@ impl Secret {
         self.derive(&["password", control_plane, cluster.as_str(), role.label()])
     }
 
-    /// Derives the unguessable part of the private name by which a primary of `cluster` identifies
-    /// standby `member`. Others can read it, so nothing else may depend on it. Call this on the
-    /// result of [`Self::standby_names_secret`], which survives a rotation of the shared secret.
+    /// Derives the unguessable part of the `application_name` by which a primary of `cluster`
+    /// identifies standby `member`. Others can read it, so nothing else may depend on it. Call this
+    /// on the result of [`Self::standby_names_secret`], which survives a rotation of the shared
+    /// secret.
     pub fn standby_name_token(&self, cluster: &ClusterName, member: &MemberName) -> Password {
         self.derive(&["standby-name", cluster.as_str(), member.as_str()])
     }

@@ -28,7 +28,8 @@ struct Inner {
 }
 
 impl ChangeIndex {
-    /// Creates a change index in which every cluster counts as changed at `last_applied`.
+    /// Creates a change index in which every cluster counts as last changed at the Raft log index
+    /// `last_applied`.
     pub(super) fn new(last_applied: Arc<AppliedState>) -> Self {
         let changed = || watch::Sender::new(last_applied.index);
         let clusters =

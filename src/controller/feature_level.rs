@@ -1,9 +1,10 @@
-//! Raises the feature level once all nodes support a higher one.
+//! Raises the feature level (which features the control plane may use) once all nodes support a
+//! higher one.
 //!
-//! All members of the Raft group, including learners, and the agents of all members must confirm
-//! it; a node that does not respond blocks the raise. This runs in the task that changes the Raft
-//! membership, so that no older controller can join between the check and the command. After the
-//! raise, none is admitted.
+//! All members of the Raft group, including learners, and the agents of all cluster members must
+//! confirm that they support the new level; a node that does not respond blocks the raise. This
+//! runs in the task that changes the Raft membership, so that no older controller can join between
+//! the check and the command. After the raise, no older controller is admitted.
 
 use std::time::Duration;
 
@@ -74,8 +75,8 @@ impl LevelRaiser {
         }
     }
 
-    /// Checks whether a membership step may be taken: a node may join only if it supports the
-    /// features in use.
+    /// Checks whether a step of a Raft membership change may be taken: a node may join only if it
+    /// supports the features in use.
     pub(super) async fn check_admission<R: Consensus>(
         &self,
         raft: &R,

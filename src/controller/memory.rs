@@ -78,12 +78,12 @@ impl LeaderMemory {
         self.inner.lock_unpoisoned()
     }
 
-    /// Updates the memory to match the Raft role: fresh for a new term, empty without leadership.
-    /// Returns `true` if a leadership begins.
+    /// Updates the controller's in-memory state to match its Raft role: fresh for a new term, empty
+    /// without leadership. Returns `true` if a leadership begins.
     ///
-    /// The ledger starts now, not when the election was won. A renewal that arrived in between was
-    /// recorded in the memory that is replaced here, and the new ledger must cover it as it covers
-    /// the election.
+    /// The ledger of lease renewals starts now, not when the election was won. A renewal that
+    /// arrived in between was recorded in the state that is replaced here, so the new ledger must
+    /// wait out that lease too, like those from before the election.
     pub(super) fn sync_with_role(&self, role: &Role, clock: &impl Clock) -> bool {
         let mut inner = self.lock();
         match &*inner {
@@ -185,8 +185,8 @@ impl LeaderMemory {
         }
     }
 
-    /// Records the arrival of lease renewals. Returns their tickets and the term to which they
-    /// belong.
+    /// Records the arrival of lease renewals at the Raft leader. Returns a ticket that identifies
+    /// each renewal until it is answered, and the current Raft term.
     pub(super) fn record_renewals(
         &self,
         claims: impl Iterator<Item = (ClusterName, Epoch)>,

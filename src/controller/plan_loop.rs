@@ -329,8 +329,8 @@ fn is_decisive(finding: &Finding) -> bool {
     )
 }
 
-/// Checks whether a change only records information. Such a change neither makes the cluster
-/// unstable nor leads to further work.
+/// Checks whether a planned change only records information (a member's alarms or the primary's
+/// LSN). Such a change neither makes the cluster unstable nor leads to further work.
 fn is_informational(change: &Change) -> bool {
     matches!(change, Change::NoteHealth { .. } | Change::NotePosition { .. })
 }

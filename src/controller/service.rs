@@ -38,8 +38,8 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the Raft proposal that registers a cluster member.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Callback that names the proxies for which the primary of a cluster and epoch must still wait,
-/// given how long it has waited.
+/// Callback that names the proxies for which a primary must still wait while it drains its clients,
+/// given its cluster, its epoch and how long it has waited.
 pub type AwaitedProxies = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
 
 /// Callback that forwards an agent's request to the controller at a given address.
@@ -185,14 +185,16 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         not_leader(self.raft.known_leader())
     }
 
-    /// Checks whether this node is the leader and able to act. An unfit node may have been deposed
-    /// long ago, and an agent that kept calling it would never reach the real leader.
+    /// Checks whether this node is the Raft leader and able to act. A leader that is unable to act
+    /// may have been deposed long ago without knowing it, and an agent that kept calling it would
+    /// never reach the real leader.
     fn is_active_leader(&self) -> bool {
         self.raft.role().get().established && self.raft.is_fit() && self.raft.superseded().is_none()
     }
 
-    /// Refuses a caller that follows a higher generation of the control plane. Such a call also
-    /// stops this controller, which is superseded.
+    /// Refuses a caller that follows a higher generation of the control plane, created by a manual
+    /// recovery from a lost majority. Such a call also stops this controller, because the recovered
+    /// Raft group has replaced its own.
     fn check_generation(&self, generation: Generation) -> Result<(), RpcError> {
         self.raft.observe_generation(generation);
         match self.raft.superseded() {
@@ -387,9 +389,9 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
     }
 
-    /// Builds a poll reply. `changed` is the index of the last entry that changed what the agent
-    /// asks for. An agent that already has it gets its own index back; a reply with any other index
-    /// carries the full state.
+    /// Builds the reply to an agent's long poll. `changed` is the index of the last Raft log entry
+    /// that changed the state that the agent asks for. An agent that already has that change gets
+    /// its own index back; a reply with any other index carries the full state.
     fn poll_reply(&self, request: &PollRequest, applied: &AppliedState, changed: u64) -> PollReply {
         let mut clusters: BTreeMap<ClusterName, ClusterState> = BTreeMap::new();
         let mut presence = BTreeMap::new();
@@ -440,9 +442,10 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
     }
 
-    /// Renews leases. One read barrier serves all claims of a call and all calls waiting for one.
-    /// It starts after their arrival was recorded, and every claim is checked against the state
-    /// that it returns.
+    /// Renews the leases that an agent's request claims. One Raft read barrier (a quorum's
+    /// confirmation of leadership) serves all claims of a call and all calls waiting for one. The
+    /// barrier starts after their arrival was recorded, and every claim is checked against the
+    /// state that it returns.
     async fn renew(&self, request: RenewRequest) -> Result<RenewReply, RpcError> {
         self.check_generation(request.generation)?;
         let own = self.raft.generation();
@@ -527,8 +530,8 @@ impl Drop for PendingRenewals {
     }
 }
 
-/// Acknowledges a lease claim if the replicated state names the claim's member, guard incarnation
-/// and epoch, and the epoch is not closed.
+/// Acknowledges a primary's lease renewal if its member, guard process and epoch match the
+/// replicated state, and the epoch is not closed (ended by the control plane).
 fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
     let refused = |reason: String| Renewal::Refused { why: reason };
     let Some(cluster) = applied.state.cluster(&claim.cluster) else {

@@ -644,8 +644,8 @@ fn apply_grant(
     Ok(APPLIED)
 }
 
-/// During an in-place restore, rejects granting an epoch to anything but the restoring member's
-/// restored data.
+/// During an in-place restore, rejects making any member primary except the restoring member with
+/// its restored data.
 fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
     let Some((op, member)) = state.pending_restore() else { return Ok(()) };
     let restored = grant.member == *member
@@ -654,9 +654,10 @@ fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Reject
     if restored { Ok(()) } else { Err(Rejection::OperationUnderWay { id: op.id }) }
 }
 
-/// Drops the synchronous configurations for which a failover's sealed members (`evidence`) form no
-/// read quorum. The others stay in force: if the chosen member is lost before it becomes active,
-/// the next failover must cover them too.
+/// Drops the synchronous configurations for which the members stopped for a failover (`evidence`)
+/// form no read quorum, and so may lack acknowledged commits. The other configurations stay in
+/// force: if the chosen member is lost before it opens for writes, the next failover needs a read
+/// quorum for them too.
 fn drop_uncovered_syncs(
     state: &mut ClusterState,
     evidence: &[SealedState],
@@ -793,8 +794,8 @@ fn record_health(
 // ---- synchronous configurations ----
 
 /// Adds the synchronous configuration of a newer epoch. Drops each older configuration that is the
-/// only one of its epoch and is covered whenever the new one is. This keeps the list short however
-/// many promotions fail in a row.
+/// only one of its epoch and whose read quorum is met whenever that of the new one is. This keeps
+/// the list short however many promotions fail in a row.
 fn add_sync(state: &mut ClusterState, sync: SyncConfig) {
     let all = state.syncs.clone();
     let alone = |c: &SyncConfig| all.iter().filter(|o| o.epoch == c.epoch).count() == 1;

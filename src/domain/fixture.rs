@@ -79,7 +79,8 @@ pub fn spec(list: &str, synchronous: SynchronousMode, write_quorum: u32) -> Clus
     ClusterSpec { synchronous, write_quorum, write_quorum_min, ..ClusterSpec::new(members) }
 }
 
-/// A sealed member's evidence: it has promised `promised`, and holds WAL up to `(wal_epoch, lsn)`.
+/// Builds the failover report of a sealed member: it accepts no WAL of epochs below `promised`, and
+/// has WAL up to `(wal_epoch, lsn)`.
 pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedState {
     SealedState {
         member: m(name),
@@ -93,8 +94,8 @@ pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedStat
     }
 }
 
-/// Evidence of a sealed member that was primary in epoch `held` and has not been rewound or
-/// re-cloned since.
+/// Builds the failover report of a sealed member that was primary in epoch `held` and has not been
+/// rewound or re-cloned since.
 pub fn holder(name: &str, promised: u64, wal_epoch: u64, lsn: u64, held: u64) -> SealedState {
     SealedState { held: Epoch(held), ..sealed(name, promised, wal_epoch, lsn) }
 }
@@ -216,8 +217,8 @@ impl Bench {
         bench
     }
 
-    /// Creates a test harness in which the first member of `list` has run `initdb` and epoch 1 is
-    /// closed.
+    /// Creates a test harness in which the first member of `list` has run `initdb` (epoch 1), but
+    /// no member is primary yet.
     pub fn initial(list: &str, mode: SynchronousMode, w: u32) -> Self {
         let mut bench = Self::registered(list, mode, w);
         let first = m(list.split_whitespace().next().unwrap());
@@ -348,7 +349,8 @@ pub fn grant(bench: &Bench, to: &str, evidence: Vec<SealedState>, sync: SyncConf
     })
 }
 
-/// Builds the command that records the promotion of the current epoch's holder at LSN `start`.
+/// Builds the command that records that the member chosen as primary of the current epoch was
+/// promoted at LSN `start`.
 pub fn promotion(bench: &Bench, start: u64) -> Change {
     let state = bench.state();
     Change::RecordPromotion {

@@ -17,14 +17,14 @@ pub enum Mutant {
     NoFullWindow,
     /// Injected fault: granting an epoch replaces the synchronous configurations in force.
     GrantReplacesSyncs,
-    /// Injected fault: a sealed member's WAL record of a later epoch does not satisfy the read
-    /// quorum of an older synchronous configuration.
+    /// Injected fault: a failover ignores that a member with a WAL record of a later epoch has
+    /// every commit acknowledged under an older synchronous configuration.
     NoCoverageByRecord,
     /// Injected fault: the primary of any epoch satisfies the read quorum of every synchronous
     /// configuration.
     AnyHolderCovers,
-    /// Injected fault: a failover needs no read quorum for the weakest combination of two
-    /// synchronous configurations of an epoch.
+    /// Injected fault: a failover needs no read quorum for the weakest mixture of an old and a new
+    /// `synchronous_standby_names`, which PostgreSQL briefly uses during a change.
     NoMixture,
     /// Injected fault: WAL with an epoch that is not in the cluster's timeline history is treated
     /// as a prefix of that history.
@@ -44,26 +44,29 @@ pub enum Mutant {
     NoReadQuorum,
     /// A sealed standby may keep receiving WAL of an older epoch.
     NoSeal,
-    /// A primary opens for writes without a barrier.
+    /// Injected fault: a new primary opens for writes without a barrier (a WAL record that its
+    /// synchronous standbys must flush first).
     NoBarrier,
-    /// A change of the synchronous configuration ends without a barrier.
+    /// Injected fault: the old synchronous configuration is dropped before standbys have flushed a
+    /// barrier (a test WAL record) under the new one.
     ChangeEndsUnconfirmed,
     /// Injected fault: a synchronous configuration is dropped as soon as an epoch with another one
     /// is granted and no configuration change is in progress.
     OlderIsImplied,
-    /// Injected fault: the member that was granted a closed epoch counts as that epoch's primary in
-    /// a read quorum only if it knew of the grant.
+    /// Injected fault: in a failover's read quorum, the member that was last chosen as primary
+    /// counts as the former primary only if it had learned of that choice.
     GranteeIsNoHolder,
     /// A member is removed although it is in a synchronous configuration.
     CountingMemberLeaves,
-    /// A diverged member discards its data before the new primary is active, even if a failover
-    /// still needs it.
+    /// Injected fault: a member with diverged WAL discards its data before the new primary is open
+    /// for writes, even if a failover still needs that data.
     RewindAtOnce,
     /// Members promote without a lease.
     NoLease,
     /// A lease expiry that was determined in another Raft term is accepted.
     ExpiryOfAnyTerm,
-    /// Injected fault: proof that the old primary has stopped is accepted from any guard instance.
+    /// Injected fault: proof that the old primary has stopped is accepted from any guard process,
+    /// not only from the one that ran that primary.
     ProofOfAnyGuard,
     /// Injected fault: the Raft leader ignores lease renewals that it has not answered yet when it
     /// computes lease expiry.
@@ -72,26 +75,29 @@ pub enum Mutant {
     NoClockFactor,
     /// Injected fault: the primary does not check its lease against the clock before it acts.
     LeaseNeverEnds,
-    /// Any guard instance of a member may run an epoch that was granted to another instance.
+    /// Injected fault: any guard (fencing process) of a member may run PostgreSQL as primary, not
+    /// only the one that the epoch was granted to.
     GuardNotCompared,
     /// Injected fault: a primary opens for writes before the control plane has recorded it as
     /// active.
     OpensBeforeActive,
     /// Injected fault: a primary opens for writes with the newest synchronous configuration, not
-    /// with the one that its barrier confirmed.
+    /// with the one under which standbys flushed its barrier WAL record.
     OpensWithNewest,
     /// A member with diverged WAL streams anyway.
     FollowsDiverged,
-    /// A standby's seal for an older epoch counts for the next one.
+    /// Injected fault: a standby's seal (its promise to reject older WAL) from an earlier failover
+    /// counts for the next one.
     OldSealCounts,
-    /// An early failover checks only the newest synchronous configuration, not all that are in
-    /// force.
+    /// Injected fault: an early failover (before the old lease expires) checks only the newest
+    /// synchronous configuration, not all that are in force.
     NewestIsSilenced,
     /// An asynchronous primary is treated as unable to acknowledge commits.
     AsyncIsSilenced,
     /// A primary that no standby can connect to stays primary while it renews its lease.
     UnreachablePrimaryKept,
-    /// Every short network outage causes an early failover.
+    /// Injected fault: every short network outage causes an early failover (before the primary's
+    /// lease expires).
     NoDamping,
 
     // ---- failed promotions ----
@@ -130,7 +136,8 @@ pub enum Mutant {
     /// Injected fault: the agent counts its lease from the renewal's reply, not from before it sent
     /// the request.
     LeaseFromAnswer,
-    /// Injected fault: the agent treats learning that it was granted an epoch as a first lease.
+    /// Injected fault: the agent starts its lease when it learns that its member was chosen as
+    /// primary, without an acknowledged renewal.
     GrantIsLease,
     /// Injected fault: lease renewals do not move the guard's kernel timer, which kills PostgreSQL
     /// before the lease ends.
@@ -158,8 +165,8 @@ pub enum Mutant {
     /// Injected fault: a restarted agent takes part in a failover immediately, as if it had made no
     /// failsafe promise.
     PromiseForgotten,
-    /// Any sealed member shows that the failsafe promises have lapsed, even one that was not a
-    /// peer.
+    /// Injected fault: any member that takes part in a failover counts as proof that the failsafe
+    /// promises to the old primary have lapsed, even one that the primary never had to ask.
     AnyMemberIsPeer,
     /// Injected fault: the primary asks the cluster's initial members for failsafe promises, not
     /// the members at the time its epoch was granted.
@@ -174,7 +181,8 @@ pub enum Mutant {
     NamesAfterPromotion,
     /// A promotion takes the next free timeline, not that of its epoch, and this is not checked.
     TimelineNotEpoch,
-    /// A barrier does not wait until every walsender has the new configuration.
+    /// Injected fault: a barrier (the WAL record that confirms new synchronous standbys) does not
+    /// wait until every walsender has the new configuration.
     WalsendersNotRefreshed,
     /// The epoch that a standby followed is used in place of the epoch of its last WAL record.
     FollowedEpochCounts,

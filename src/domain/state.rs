@@ -115,10 +115,12 @@ pub struct ClusterState {
     #[serde(default)]
     pub spec_history: VecDeque<SpecRevision>,
     pub phase: ClusterPhase,
-    /// Details of the initial data, if the cluster was adopted.
+    /// Details of the initial data, if the cluster was created from an existing PostgreSQL data
+    /// directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted: Option<AdoptedData>,
-    /// Set once by `initdb` (or adoption), checked at every join.
+    /// PostgreSQL system identifier of the cluster. Set once by `initdb` (or from adopted existing
+    /// data), and checked whenever a member joins.
     #[serde(default)]
     pub system_id: Option<SystemId>,
     /// Registered members by name.
@@ -130,14 +132,15 @@ pub struct ClusterState {
     /// Removed members, which cannot register again automatically.
     #[serde(default)]
     pub removed: BTreeMap<MemberName, MemberTombstone>,
-    /// The highest epoch that was ever granted.
+    /// The highest epoch (a primary's term, equal to its timeline ID) that was ever granted.
     #[serde(default)]
     pub epoch: Epoch,
-    /// The tenure of `epoch`; `None` until the cluster has data.
+    /// Which member may be primary in `epoch`, and how far its promotion is; `None` until the
+    /// cluster has data.
     #[serde(default)]
     pub tenure: Option<Tenure>,
     /// Synchronous configurations in effect, oldest first. There are several during a change, and a
-    /// failover must cover them all.
+    /// failover must preserve the commits acknowledged under each.
     #[serde(default)]
     pub syncs: Vec<SyncConfig>,
     /// Start LSN of each epoch in the WAL of the last promoted member.
@@ -152,7 +155,7 @@ pub struct ClusterState {
     /// Scheduled operations by ID.
     #[serde(default)]
     pub scheduled: BTreeMap<u64, Operation>,
-    /// Set while automatic failover is paused: no epoch is granted or closed.
+    /// Set while automatic failover is paused: no primary is deposed, and no new one is chosen.
     #[serde(default)]
     pub paused: Option<ClusterPause>,
     /// Finished operations, oldest first, bounded by [`OPERATIONS_MAX`].
@@ -183,7 +186,8 @@ pub struct ClusterState {
     /// When `primary_end` was recorded, by the proposer's wall clock.
     #[serde(default)]
     pub primary_end_at: WallMillis,
-    /// Set after a control plane recovery, while this state is not proven to be the newest.
+    /// Set after a manual recovery of the control plane, while the recovered cluster state may
+    /// still be stale.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verification>,
     /// ID to assign to the next event in the cluster's history.
@@ -306,7 +310,7 @@ pub struct ClusterSpec {
     /// Length of the window for `crash_failovers_max`, in milliseconds.
     pub crash_window_ms: u64,
     /// Whether a primary that cannot reach a controller keeps running while every other member
-    /// promises not to take part in a grant.
+    /// promises not to take part in a failover.
     #[serde(default)]
     pub failsafe: bool,
     /// Whether the next epoch may start before the previous lease expires, once the old primary can
@@ -463,44 +467,50 @@ impl Member {
     }
 }
 
-/// The right of one member, under one guard incarnation, to be primary in one epoch.
+/// The right of one member to be primary in one epoch, tied to one run of its guard (the process
+/// that fences PostgreSQL).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
     /// The epoch in which the member may be primary. It serves as the fencing token.
     pub epoch: Epoch,
     /// The member that holds the right to be primary in this epoch.
     pub member: MemberName,
-    /// The only guard incarnation that may run this epoch.
+    /// The only run of the guard (fencing process) under which PostgreSQL may be primary in this
+    /// epoch.
     pub guard: GuardId,
     pub stage: TenureStage,
-    /// Set when the epoch is closed. No lease renewal is acknowledged after that.
+    /// Set when the control plane ends this primary's epoch. No lease renewal is acknowledged after
+    /// that.
     #[serde(default)]
     pub closed: Option<EpochClosure>,
     /// Whether the primary of this epoch proved that it stopped, so that a failover need not wait
     /// for its lease to expire.
     #[serde(default)]
     pub stopped: bool,
-    /// Whether promises from all `peers` may extend the lease while no controller answers. Copied
-    /// from the spec at the grant; a later change applies from the next grant.
+    /// Whether the primary may extend its lease while no controller answers, if all `peers` promise
+    /// not to take part in a failover. Copied from the cluster configuration when the epoch is
+    /// granted; a later change applies from the next epoch.
     #[serde(default)]
     pub failsafe: bool,
     /// The primary's failsafe peers: all other members that were registered when the epoch was
     /// granted and have not been removed since.
     #[serde(default)]
     pub peers: BTreeSet<MemberName>,
-    /// Whether the epoch was granted to uncounted data because the operator accepted data loss. The
-    /// grant makes that data authoritative.
+    /// Whether this primary was chosen although its data counts in no quorum (it may be
+    /// incomplete), because the operator accepted data loss. That makes its data authoritative.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waived: bool,
 }
 
-/// Progress of a tenure from grant to accepting writes.
+/// Progress of a member from being chosen as primary to accepting writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TenureStage {
-    /// The epoch is granted to the member, but its PostgreSQL is still a sealed standby.
+    /// The member is chosen as primary, but its PostgreSQL is still a standby that has stopped
+    /// streaming.
     Granted,
-    /// Promoted to the epoch's timeline; writes are held back until the barrier.
+    /// Promoted to the epoch's timeline. Writes are held back until the synchronous standbys have
+    /// flushed the barrier, a WAL record that proves they have all earlier WAL.
     Promoted,
     /// The promoted primary is open for writes.
     Active {
@@ -510,7 +520,7 @@ pub enum TenureStage {
     },
 }
 
-/// Reason and time of an epoch's closure.
+/// Why and when the control plane closed an epoch (stopped renewing its primary's lease).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochClosure {
     pub reason: CloseReason,
@@ -518,7 +528,7 @@ pub struct EpochClosure {
     pub at: WallMillis,
 }
 
-/// Why an epoch was closed.
+/// Why the control plane closed an epoch (stopped renewing its primary's lease).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CloseReason {
@@ -526,11 +536,11 @@ pub enum CloseReason {
     Initial,
     /// PostgreSQL crashed, and its agent proved the stop.
     Crashed,
-    /// The holder's agent abandoned the epoch because the promotion failed or PostgreSQL hung.
+    /// The primary's agent abandoned the epoch because the promotion failed or PostgreSQL hung.
     GivenUp,
     /// No lease renewal arrived within the suspicion timeout.
     LeaseLost,
-    /// A switchover stopped the holder cleanly.
+    /// A switchover stopped the primary cleanly.
     Switchover,
     /// The operator requested a failover.
     Failover,
@@ -547,7 +557,8 @@ pub struct Operation {
     /// ID of the operation, unique within the cluster.
     pub id: u64,
     pub kind: OperationKind,
-    /// Epoch in which the operation started. The operation is done once a later epoch is active.
+    /// Epoch in which the operation started. The operation is done once the primary of a later
+    /// epoch is open for writes.
     pub epoch: Epoch,
     /// User who requested the operation.
     pub by: String,
@@ -586,7 +597,8 @@ pub enum OperationKind {
     RestartPrimary { member: MemberName },
     /// Restart members one at a time, the primary last and by switchover.
     RollingRestart {
-        /// Guard incarnation that the restart terminates, for each member.
+        /// For each member, the ID of the guard process (PostgreSQL's supervisor) that the restart
+        /// terminates.
         guards: BTreeMap<MemberName, GuardId>,
         /// The member that is currently restarting.
         at: Option<MemberName>,
@@ -596,7 +608,7 @@ pub enum OperationKind {
     /// Job that restarts a standby.
     Restart {
         member: MemberName,
-        /// Guard incarnation that the restart terminates.
+        /// ID of the guard process (PostgreSQL's supervisor) that the restart terminates.
         guard: GuardId,
     },
     /// Job that reloads a member's PostgreSQL configuration.

@@ -82,8 +82,8 @@ pub(super) struct ArchiveRecord {
     /// Directory with copies of the files that the archive has permanently rejected.
     #[serde(default)]
     pub(super) refused: Option<PathBuf>,
-    /// A base backup that started before this LSN may be a member's clone rather than a real
-    /// backup.
+    /// A base backup that started before this LSN may have been taken to clone a member, so it
+    /// cannot be assumed to be the operator's backup.
     #[serde(default)]
     pub(super) copies_until: Lsn,
 }
@@ -101,7 +101,8 @@ pub(super) struct ArchiveState {
     alarms: Vec<Alarm>,
     /// Whether this member has none of the WAL that is missing from the archive.
     pub(super) lacks_hole: bool,
-    /// Whether the archive status files have not been reconciled since this standby started.
+    /// Whether this standby's `archive_status` files still have to be updated, after its start,
+    /// with what other primaries have archived.
     needs_reconcile: bool,
     /// Status of the backup process, which keeps its own WAL archive.
     pub(super) backup: Option<BackupStatus>,
@@ -345,10 +346,11 @@ impl PgDatabase {
         Ok(record)
     }
 
-    /// Queues the just-written history files of unused epochs before a promotion. Recovery finds
-    /// the newest timeline by probing consecutive numbers, so the archive must never have the new
-    /// history file alone. Nothing is synced here: the writable primary redoes whatever fails or is
-    /// lost in a crash.
+    /// Before a promotion, queues for archiving the placeholder history files just written for
+    /// skipped timelines (epochs without a primary). Recovery finds the newest timeline by probing
+    /// consecutive numbers, so the archive must never have the new timeline's history file without
+    /// them. Nothing is fsynced here: the writable primary redoes whatever fails or is lost in a
+    /// crash.
     pub(super) async fn queue_history_files(
         &self,
         session: &mut SqlSession,

@@ -139,7 +139,8 @@ struct DriverState {
     absent_addresses: Vec<String>,
     /// Whether the last PostgreSQL server started by this agent never responded.
     never_answered: bool,
-    /// Settings that are raised on the command line at start: see `start::raise_to_floor`.
+    /// Settings that are raised at start to the minimum that the data directory's WAL requires of a
+    /// standby: see `start::raise_to_floor`.
     raised: std::collections::BTreeMap<String, u64>,
     /// State of the operator's WAL archive.
     archive: archive::ArchiveState,
@@ -149,8 +150,8 @@ struct DriverState {
     addresses_resolved_at: Option<Instant>,
     /// Notices to report with the next maintenance run.
     notices: VecDeque<(NoticeCode, String)>,
-    /// Whether the data directory was marked as being on a foreign (never granted) timeline when
-    /// its rewind was requested.
+    /// Whether, when its rewind was requested, the data directory was marked as being on a foreign
+    /// timeline: one that no promotion by Quorate created.
     foreign: bool,
     /// A rewind that is prepared and only has to run, with its epoch.
     prepared_rewind: Option<(Epoch, rewind::RewindJob, rewind::PreparedRewind)>,
@@ -210,9 +211,9 @@ struct ProcessCache {
     impostors: security::cloned_standby::ImpostorState,
     /// Commits whose wait for synchronous standbys was interrupted.
     canceled_commits: monitoring::canceled_commits::CanceledCommitState,
-    /// Logins that a failover needs.
+    /// State of the periodic test logins as the internal roles that a failover needs.
     logins: security::logins::LoginState,
-    /// Cached findings of weak `synchronous_commit` settings, and when they were last checked.
+    /// Cached list of `synchronous_commit` settings below `on`, and when they were last checked.
     weakened: maintenance::WeakCommitCache,
     /// Unlogged tables, by database.
     unlogged: monitoring::unlogged::Scans,

@@ -1,4 +1,5 @@
-//! Starting, sealing, promoting and stopping the server.
+//! Starting, promoting and stopping PostgreSQL, and sealing a standby (stopping its WAL intake for
+//! a failover).
 
 pub(crate) mod process;
 pub(crate) mod promotion;

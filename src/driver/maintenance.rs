@@ -21,15 +21,15 @@ use crate::parameters::hazards;
 use crate::parameters::report::blocked_setting_alarms;
 use crate::{PgDatabase, awake};
 
-/// Interval between checks for weak `synchronous_commit` settings.
+/// Interval between checks for `synchronous_commit` settings below `on`.
 const WEAK_COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of roles and databases that get their own alarm for a weak `synchronous_commit`
-/// setting.
+/// Maximum number of roles and databases that get their own alarm for a `synchronous_commit`
+/// setting below `on`.
 const WEAK_COMMIT_ALARMS_MAX: usize = 12;
 /// Maximum number of settings, slots or configuration errors listed in one maintenance message.
 const NAMES_MAX: usize = 8;
 
-/// Cached result of the check for weak `synchronous_commit` settings.
+/// Cached result of the check for `synchronous_commit` settings below `on`.
 #[derive(Debug, Default)]
 pub(super) struct WeakCommitCache {
     checked_at: Option<Instant>,
@@ -336,8 +336,9 @@ mod tests {
 
     use super::*;
 
-    /// The driver reports alarms only through a maintenance round, and the agent clears only the
-    /// listed codes. Many alarms need a fault that no test provokes, so this searches the source.
+    /// Checks that every alarm code that the driver raises is in the list of codes that the agent
+    /// clears after a maintenance round. Many alarms need a fault that no test provokes, so this
+    /// test searches the source code.
     #[test]
     fn every_alarm_code_of_the_driver_is_listed() {
         // In two parts, so that the search does not find this line.

@@ -165,7 +165,8 @@ impl steps::Checkpoints for CheckpointSession {
     }
 }
 
-/// Implements the step driver for a member's database and the current cluster configuration.
+/// Gives the failover steps in `agent::steps` access to a member's database and the current cluster
+/// configuration.
 pub(super) struct StepDriver<'a> {
     pub database: &'a PgDatabase,
     pub spec: &'a ClusterSpec,

@@ -48,7 +48,8 @@ pub struct Settings {
     /// Directory of the member's durable record and of the password file for PostgreSQL's
     /// programs.
     pub state_dir: PathBuf,
-    /// Directory for the guard's socket, lock and record, and for the run state.
+    /// Directory for the guard's socket, lock and record, and for the file that tells a restarted
+    /// agent the role of the running PostgreSQL.
     pub guard_dir: PathBuf,
     /// Directory of PostgreSQL's programs; `None` to search for them.
     pub bin_dir: Option<PathBuf>,
@@ -155,7 +156,8 @@ impl Settings {
         self.state_dir.join("hook.pgpass")
     }
 
-    /// Returns the path of the member's durable record, which holds its epoch promises.
+    /// Returns the path of the member's durable record, which holds its promises to accept no WAL
+    /// from older epochs.
     pub(super) fn record_file(&self) -> PathBuf {
         self.state_dir.join("member.json")
     }

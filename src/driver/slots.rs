@@ -26,8 +26,9 @@ use crate::{PgDatabase, awake};
 /// Timeout for releasing a slot's `xmin`.
 const RELEASE_XMIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Chooses the action for the slot that retains WAL for the archive. `end` is the highest LSN that
-/// it can advance to. On a full disk nothing is retained.
+/// Chooses the action for the replication slot that retains WAL for the archive. `end` is the
+/// highest LSN that the slot can advance to. On a full disk the slot is dropped, so that it retains
+/// no WAL.
 fn archive_slot_action(
     slot: Option<&ReplicationSlot>,
     retention: WalRetention,
@@ -127,9 +128,9 @@ impl PgDatabase {
         }
     }
 
-    /// Maintains the archive slot. PostgreSQL retains unarchived WAL only on the primary. A standby
-    /// would remove it and have nothing to backfill after a failover, and so would a former primary
-    /// once it is a standby.
+    /// Maintains the replication slot that retains unarchived WAL. PostgreSQL itself retains such
+    /// WAL only on the primary. A standby would remove it and could not archive it after a
+    /// failover, and so would a former primary once it is a standby.
     async fn maintain_archive_slot(
         &self,
         session: &mut SqlSession,

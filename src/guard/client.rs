@@ -54,10 +54,12 @@ pub enum Error {
     /// The connection closed. It is unknown whether the guard is alive or executed the request.
     #[error("lost the connection to the guard")]
     Lost,
-    /// Another guard, or its init, is running in the run directory. Attach to it instead.
+    /// Another guard, or its init (the postmaster's parent process), is running in the run
+    /// directory. Attach to that guard instead.
     #[error("another guard is running in {}", run_dir.display())]
     AnotherGuard { run_dir: PathBuf },
-    /// The process tree of a previous guard is not proven empty. See [`prove_empty`].
+    /// The PostgreSQL processes of a previous guard are not proven to have exited. See
+    /// [`prove_empty`].
     #[error("PostgreSQL processes of a previous guard may still be running; see {}", log.display())]
     EarlierTree { log: PathBuf },
     #[error("the guard failed to start (exit code {code:?}); see {}", log.display())]
@@ -72,7 +74,8 @@ pub enum Error {
     Protocol,
     #[error("PostgreSQL processes are still running after {after:?}")]
     NotEmpty { after: Duration },
-    /// With best-effort fencing, only a running guard can report that the tree is empty.
+    /// The exit of all PostgreSQL processes cannot be verified: with best-effort fencing only the
+    /// guard can report it, and the connection to the guard is lost.
     #[error(
         "cannot verify that all PostgreSQL processes have exited: fencing is best-effort, and \
          the connection to the guard is lost"
@@ -285,9 +288,9 @@ impl GuardClient {
         self.shared.tree.subscribe()
     }
 
-    /// Waits up to `deadline` for proof that every process of the tree has exited. This queries the
-    /// kernel, so it works without the guard. The tree of a guard that has started nothing is
-    /// empty.
+    /// Waits up to `deadline` for proof that every process of the PostgreSQL process tree has
+    /// exited. This queries the kernel, so it works even if the guard has died. Succeeds at once if
+    /// the guard has started nothing.
     pub async fn wait_empty(&self, deadline: Duration) -> Result<(), Error> {
         match timeout(deadline, self.wait_empty_inner()).await {
             Ok(result) => result,

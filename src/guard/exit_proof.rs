@@ -21,15 +21,17 @@ const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// guard itself may still be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeExitProof {
-    /// No guard started a tree in this run directory, and no guard that could is alive. This trusts
-    /// the directory: it does not prove that the directory was not wiped.
+    /// No guard has started PostgreSQL in this run directory, and no guard that could start it is
+    /// alive. This relies on the directory's files: it does not prove that the directory was not
+    /// wiped.
     NeverRan,
     /// The PostgreSQL process tree was started, and all its processes have exited.
     Empty,
-    /// Every recorded process has exited, but others may remain. Either fencing was best-effort, or
-    /// the record comes from another PID namespace (a stopped container), so only the lock could be
-    /// checked. This is enough for a restart on this node, where PostgreSQL's own interlock
-    /// prevents a second postmaster. It is never enough to report a proven stop.
+    /// Every recorded process has exited, but other PostgreSQL processes may remain. Either fencing
+    /// was best-effort, or the guard's record comes from another PID namespace (a stopped
+    /// container), so only its lock file could be checked. This is enough for a restart on this
+    /// node, where PostgreSQL's own interlock prevents a second postmaster. It is never enough to
+    /// report that PostgreSQL is proven to have stopped.
     Assumed,
 }
 

@@ -39,7 +39,7 @@ pub struct ProcessTree {
     fence: Option<(Cgroup, CgroupWatcher)>,
 }
 
-/// A forked init that is waiting for the `GO` message.
+/// A forked init process that waits for the guard's `GO` message before it starts the postmaster.
 struct PendingInit {
     pid: i32,
     pidfd: OwnedFd,
@@ -158,8 +158,8 @@ fn fork_fenced(
     Err(GuardRefusal::NoFencing { pid_namespace, user_namespace, cgroup })
 }
 
-/// Returns the `errno` if the error means that the system does not permit such a namespace. Any
-/// other error is a refusal.
+/// Returns the `errno` if the error means that the system does not permit creating the requested
+/// namespace. Any other error fails the start request.
 fn namespace_denied_errno(e: &io::Error) -> Result<i32, GuardRefusal> {
     match sys::errno_of(e) {
         errno @ (libc::EPERM | libc::ENOSPC | libc::EINVAL | libc::EUSERS) => Ok(errno),

@@ -83,7 +83,8 @@ pub enum GuardRefusal {
     /// The guard has not started a process tree, or the postmaster is not running.
     #[error("the postmaster is not running under this guard")]
     NotRunning,
-    /// The PostgreSQL process tree has exited permanently, so no lease can depend on it.
+    /// The guard's PostgreSQL processes have exited and it cannot start others, so it cannot serve
+    /// a lease any more.
     #[error("the guard's PostgreSQL processes have exited")]
     TreeEnded,
     /// The guard refuses to exit while any of its PostgreSQL processes is running.

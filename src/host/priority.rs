@@ -46,8 +46,8 @@ pub fn raise_session(nice: i32) {
     }
 }
 
-/// Moves a child process out of the prioritized session and its process group. Safe to call between
-/// fork and exec.
+/// Calls `setsid` in a child process, so that it leaves its parent's process group and session,
+/// whose CPU priority is raised. Safe to call between fork and exec.
 ///
 /// # Errors
 /// Fails if the process is already a process group leader.

@@ -19,7 +19,7 @@ use crate::snapshot::{
 /// The state of the cluster member that a test fixture simulates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemberCase {
-    /// The primary of an active epoch.
+    /// The current primary, which accepts writes.
     Primary,
     /// Promoted, but not accepting writes yet.
     Promoted,

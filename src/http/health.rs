@@ -1,8 +1,8 @@
 //! Health check endpoints for load balancers, where the status code is the result.
 //!
 //! Load balancers route clients to nodes that return 200, so each path has the same meaning as in
-//! Patroni. Differences are on the safe side: a member counts as primary only while its epoch is
-//! active and its lease is valid.
+//! Patroni. Differences are on the safe side: a member counts as primary only while it accepts
+//! writes and its lease is valid.
 
 use quorate_domain::status::local_member::LocalMember;
 use serde_json::Value;

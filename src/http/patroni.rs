@@ -86,7 +86,7 @@ impl PatroniState {
 /// A member's role, in Patroni's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PatroniRole {
-    /// The member's epoch is active and its lease is valid.
+    /// The member is the primary: it accepts writes and its lease is valid.
     Primary,
     Replica,
     /// Promoted, but not accepting writes yet.

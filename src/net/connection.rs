@@ -36,7 +36,7 @@ impl PeerConnection {
         }
     }
 
-    /// Attaches a guard that tracks this plaintext connection while it is open.
+    /// Attaches a drop guard that tracks this plaintext connection while it is open.
     pub(super) fn with_plaintext_guard(self, guard: PlaintextGuard) -> Self {
         Self { _plaintext_guard: Some(guard), ..self }
     }

@@ -324,8 +324,9 @@ impl ResolvesClientCert for CertResolver {
     }
 }
 
-/// Starts a client configuration that trusts nodes certified by `roots`. With `allow_cross_signed`,
-/// it also trusts nodes with a later secret through a cross-signed certificate.
+/// Starts a TLS client configuration that trusts nodes certified by the CAs in `roots`. With
+/// `allow_cross_signed`, it also trusts nodes whose CA comes from a newer shared secret and is
+/// cross-signed by one of `roots`.
 fn client_config_builder(
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
@@ -415,7 +416,8 @@ struct NodeCertVerifier {
 const ID_CHARS: usize = 16;
 
 impl NodeCertVerifier {
-    /// Checks whether the certificate belongs to this control plane but to a different secret.
+    /// Checks whether the certificate was issued for this control plane, but by a CA derived from a
+    /// different shared secret.
     fn has_other_secret(&self, certificate: &CertificateDer<'_>) -> bool {
         let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else { return false };
         let plane =

@@ -79,7 +79,8 @@ pub(super) async fn start(
     })
 }
 
-/// Creates the database driver and the keyring of each configured member.
+/// Creates the database driver of each configured member, and its keyring (the credentials derived
+/// from the shared secret).
 async fn open_members(
     config: &Config,
     secrets: &NodeSecrets,

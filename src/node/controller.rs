@@ -73,7 +73,7 @@ pub(super) struct ControllerRunner {
     pub(super) service_slots: ControllerSlots,
     pub(super) shutting_down: watch::Receiver<bool>,
     pub(super) controller_cache: ControllerCache,
-    /// Reports that this node has received from proxies.
+    /// The status reports that proxies have sent to this node.
     pub(super) proxies: Arc<ProxyRegistry>,
 }
 

@@ -72,7 +72,8 @@ impl Error {
     }
 
     /// Checks whether this error means that the Raft store can never participate in the group
-    /// again, because the operator retired it or a newer generation of the control plane exists.
+    /// again: the operator retired it, or recovered the control plane from a lost majority as a new
+    /// Raft group (a newer generation).
     pub(super) fn is_permanent(&self) -> bool {
         use quorate_raft::{FatalReason, IdentityError, StartError};
         matches!(

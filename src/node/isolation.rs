@@ -1,9 +1,10 @@
-//! Detects that a primary on this node is cut off, and reports it to the node's proxies and health
-//! checks.
+//! Detects that a primary on this node is cut off from the network, and reports it to the node's
+//! proxies and health checks.
 //!
-//! With early failover another member can be promoted while this primary's lease still runs. The
-//! primary sees the same signs at about the same time as the others: its renewal is overdue, and
-//! too few synchronous standbys are reachable. Nothing here affects leases or who may be primary.
+//! With early failover, another member can be promoted before this primary's lease has expired. The
+//! primary notices the partition at about the same time as the other members: its lease renewal is
+//! overdue, and too few synchronous standbys are reachable. Nothing here affects leases or who may
+//! be primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -36,8 +37,9 @@ const RENEWAL_GRACE: Duration = Duration::from_millis(25);
 /// Interval between checks for network isolation while a primary's lease renewal is overdue or it
 /// has no lease yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a newly started daemon checks for network isolation at [`POLL_INTERVAL`]. It may take
-/// over a running primary, and cannot detect a partition before it has reached the standbys once.
+/// How long a newly started daemon checks for network isolation at [`POLL_INTERVAL`]. The daemon
+/// may inherit a running primary from its predecessor, and cannot detect a partition before it has
+/// reached the standbys once.
 const STARTUP_PERIOD: Duration = Duration::from_secs(5);
 /// Longest interval between checks of whether a local primary is cut off from the network.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +63,7 @@ struct LeasedPrimary {
     cluster: ClusterName,
     lease: HolderLease,
     timing: LeaseTiming,
-    /// Whether the primary can be replaced before its lease expires.
+    /// Whether early failover may promote another member before this primary's lease expires.
     is_replaceable: bool,
     /// Number of standbys that must acknowledge a commit.
     write_quorum: usize,
@@ -326,8 +328,8 @@ async fn report(mut proxy: UnixStream, mut primaries: watch::Receiver<Primaries>
     }
 }
 
-/// Makes cut-off primaries fail the health checks of a primary, as they will once their lease has
-/// ended.
+/// Hides the leases of primaries that are cut off from the network, so that they already fail the
+/// HTTP health checks for a primary, as they will once their lease has expired.
 pub(super) fn hide_leases(members: &mut Arc<Vec<LocalMember>>, primaries: &Primaries) {
     for (cluster, _) in
         primaries.iter().filter(|(_, (_, status))| *status == IsolationStatus::CutOff)

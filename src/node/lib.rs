@@ -146,7 +146,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     outcome
 }
 
-/// Builds the identity of a node that has only this secret.
+/// Builds the credentials with which a node authenticates to other nodes, from a single shared
+/// secret.
 ///
 /// # Errors
 /// Fails if a name is not valid in gRPC metadata or in a certificate.

@@ -269,7 +269,8 @@ fn agent_view(
     AgentView { snapshot, received_at, has_primary: (agent.has_primary)(), members }
 }
 
-/// Builds the replicated state and its index from the agent's snapshot.
+/// Builds the replicated state and its Raft log index from the snapshot that this node's agent has
+/// of that state.
 fn state_from_snapshot(snapshot: &AgentSnapshot, before: &NodeView) -> (u64, Arc<ControlState>) {
     let known =
         before.agent.as_ref().map(|agent| (agent.snapshot.generation, agent.snapshot.index));

@@ -48,11 +48,12 @@ pub mod text {
     enum_text! {
         /// Writes a [`v1::ClusterPhase`].
         cluster_phase: ClusterPhase, "CLUSTER_PHASE_";
-        /// Writes a [`v1::TenureStage`].
+        /// Serializes a [`v1::TenureStage`], the stage of a primary's term of office, as text.
         tenure_stage: TenureStage, "TENURE_STAGE_";
-        /// Writes a [`v1::Failsafe`].
+        /// Serializes a [`v1::Failsafe`] as text. The failsafe option keeps a primary running while
+        /// no controller responds.
         failsafe: Failsafe, "FAILSAFE_";
-        /// Writes a [`v1::CloseReason`].
+        /// Serializes a [`v1::CloseReason`], the reason why a primary's term was ended, as text.
         close_reason: CloseReason, "CLOSE_REASON_";
         /// Writes a [`v1::MemberRole`].
         member_role: MemberRole, "MEMBER_ROLE_";

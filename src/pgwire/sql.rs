@@ -164,7 +164,8 @@ impl<'a> Iterator for Lexer<'a> {
     }
 }
 
-/// Returns one lexer for each value of `standard_conforming_strings` that could make a difference.
+/// Returns a lexer for `text` with `standard_conforming_strings` on and, if the text contains a
+/// backslash, a second one with it off.
 pub fn lexers(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
     let count = if text.contains(&b'\\') { 2 } else { 1 };
     [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))

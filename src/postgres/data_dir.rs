@@ -1,4 +1,5 @@
-//! The data directory on disk: its layout, replacement and adoption.
+//! The data directory on disk: its layout, its replacement, and the adoption of one that Quorate
+//! did not create.
 
 pub mod adopt;
 pub mod copy_cleanup;

@@ -1,7 +1,8 @@
 //! WAL segment file names, and the timeline on which an LSN was written.
 //!
-//! File names follow the PostgreSQL manual, section 30.6. The timeline lookup determines a sealed
-//! standby's *last WAL epoch* from the files in `pg_wal`.
+//! File names follow the PostgreSQL manual, section 30.6. The timeline lookup uses the files in
+//! `pg_wal` to find the timeline that wrote a standby's last WAL (its *last WAL epoch*), once the
+//! standby has stopped receiving WAL.
 
 pub mod archive_status;
 pub mod replay_progress;

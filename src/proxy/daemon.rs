@@ -58,7 +58,8 @@ pub enum Error {
     /// The API token or the CA certificate is invalid.
     #[error("invalid API token or CA certificate: {0}")]
     Credentials(String),
-    /// A reload would replace a proxy that has routes with one that has none.
+    /// The proxy process started by a reload could not get routes (server addresses) from the Raft
+    /// leader, so it must not replace the running proxy, which has them.
     #[error(
         "could not get routes from a Raft leader at `endpoints`. Hint: correct the option, or \
          reload when the control plane is reachable"
@@ -83,7 +84,8 @@ pub struct ProxyProcessConfig {
     /// Files with the TLS certificate that the proxy presents to clients, and with its private key.
     certificate: Option<TlsFiles>,
     authority: Option<CaSource>,
-    /// PID file of the process that owns the ports, if handover uses one.
+    /// PID file of the proxy process that currently listens on the ports, if one is used to hand
+    /// them over to a new process.
     pid_file: Option<PathBuf>,
 }
 

@@ -120,7 +120,8 @@ impl MessageStream {
         let _ = timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
     }
 
-    /// Waits until a peer that is itself waiting for a response closes the connection.
+    /// Waits until the peer closes the connection. Meant for a peer that is awaiting our response
+    /// and so sends nothing.
     pub(crate) async fn wait_for_close(&mut self) {
         self.stream.wait_for_close().await;
     }

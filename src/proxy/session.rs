@@ -43,7 +43,7 @@ use crate::stats::increment;
 const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Delay before retrying an unavailable server.
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum wait for the routes to show a promotion.
+/// Maximum wait for the proxy's routing table to list a newly promoted server as the primary.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the proxy queries a session's state after a statement that may have changed it,
 /// because more changes may follow.
@@ -129,7 +129,7 @@ pub(crate) struct MigrationState {
 pub(crate) struct ChosenBackend {
     pub(crate) name: String,
     pub(crate) address: String,
-    /// The server's epoch, if it is the primary.
+    /// The server's epoch (its term number as primary); `None` for a standby.
     pub(crate) epoch: Option<u64>,
     pub(crate) _load: Option<LoadGuard>,
 }
@@ -354,7 +354,8 @@ pub(crate) fn no_server_error(port: &ProxyPort, last_error: Option<String>) -> E
     ErrorResponse::no_server(text)
 }
 
-/// Waits until `epoch` has ended. Never returns for a standby, which has no epoch.
+/// Waits until the primary's term of office, `epoch`, has ended. Never returns if `epoch` is
+/// `None`, as for a session on a standby.
 pub(crate) async fn wait_for_epoch_end(cluster: &ClusterHandle, epoch: Option<u64>) {
     match epoch {
         Some(epoch) => cluster.wait_for_epoch_end(epoch).await,
@@ -456,8 +457,8 @@ async fn complete_startup(
     Ok(Established { server, registration: open, backend: target, cancel_key: key, keys })
 }
 
-/// Waits for the routes to show `address` as primary and returns its epoch, if the primary may
-/// serve reads.
+/// Waits for the routing table to list `address` as the primary, and returns its epoch (term
+/// number). Returns `None` on timeout, or if the primary may not serve read-only clients.
 async fn wait_for_promotion(port: &ProxyPort, address: &str) -> Option<u64> {
     if port.cluster.settings.primary_reads == PrimaryReads::Never {
         return None;

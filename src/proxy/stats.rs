@@ -46,8 +46,8 @@ pub struct ClusterStats {
     pub counters: SessionCounters,
     /// Time that open transactions get to finish before a switchover.
     pub drain_timeout: Duration,
-    /// Epoch of the primary that is being switched over. Set once no session needs that primary or
-    /// the drain timeout has expired.
+    /// Epoch (term number) of the old primary in a switchover, set once the proxy has drained it:
+    /// no session needs that primary any more, or the drain timeout has expired.
     pub drained_epoch: Option<u64>,
 }
 
@@ -183,8 +183,8 @@ impl SessionStatus {
     }
 
     /// Records whether the session could lose work if the primary stopped now. A session sets this
-    /// before it checks the switchover gate, and the gate is closed before this is read, so at
-    /// least one side sees the other.
+    /// flag before it checks whether a switchover has paused new transactions, and a switchover
+    /// pauses them before it reads the flag, so at least one side sees the other.
     pub(crate) fn needs_primary(&self, needs: bool) {
         self.needs_primary.store(needs, Ordering::SeqCst);
     }

@@ -97,7 +97,7 @@ pub(crate) trait PeerTrust {
     }
 }
 
-/// The peer is on the same host, so it is trusted.
+/// The peer of a Unix socket is on the same host, so it may be sent login secrets.
 impl PeerTrust for UnixStream {}
 
 impl PeerTrust for Stream {

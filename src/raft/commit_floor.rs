@@ -26,7 +26,8 @@ const STARTUP_DELAY_MAX: Duration = Duration::from_millis(300);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether a test has enabled a deliberate bug (mutant) that loses Raft votes or entries. The
-/// protection against reverted stores would hide such a bug.
+/// election checks that protect against a store restored from an old snapshot would hide such a
+/// bug.
 pub(super) fn is_testing_durability() -> bool {
     use Mutant::{AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced};
     [AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced].into_iter().any(without)

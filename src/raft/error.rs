@@ -45,9 +45,11 @@ pub enum FatalReason {
          superseded: it can no longer vote or become the Raft leader"
     )]
     Superseded {
-        /// The control plane generation that this controller belongs to.
+        /// The control plane generation that this controller belongs to. Each recovery from a lost
+        /// majority starts a higher one.
         own: Generation,
-        /// The newer control plane generation that superseded this controller's.
+        /// The higher generation of a recovered control plane that has replaced this controller's
+        /// Raft group.
         by: Generation,
     },
 }

@@ -78,8 +78,8 @@ pub(super) enum FormationDecision {
     Wait(Vec<u64>),
 }
 
-/// Returns the newest control plane generation among the peers that already belong to a Raft group,
-/// or the first generation if none does.
+/// Returns the highest control plane generation (raised by each recovery from a lost majority)
+/// among the peers that already belong to a Raft group, or the first generation if none does.
 pub(super) fn newest_generation(replies: &BTreeMap<u64, HelloReply>) -> Generation {
     let groups = replies.values().filter(|a| a.established).map(|a| a.generation);
     groups.max().unwrap_or(Generation::FIRST)
@@ -128,8 +128,10 @@ pub(super) fn decide(
     })
 }
 
-/// Updates the members to ask from the replies of established peers: a current member may have
-/// counted this node's vote, and a removed one need not respond. Returns whether the set changed.
+/// Updates which controllers to poll before this node creates or joins the Raft group, from the
+/// replies of peers that are already in it. Adds current members, which may have counted this
+/// node's vote before, and drops removed ones, which need not respond. Returns whether the set
+/// changed.
 pub(super) fn update_members(
     members: &mut BTreeMap<u64, Peer>,
     replies: &BTreeMap<u64, HelloReply>,

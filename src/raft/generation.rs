@@ -1,6 +1,6 @@
-//! Tracks this controller's control plane generation, and stops it permanently once a higher one
-//! exists.
+//! Stops this controller permanently once a recovered control plane has replaced its Raft group.
 //!
+//! Each recovery from a lost majority gives the control plane a higher generation number.
 //! [`GenerationTracker`] is checked against every message. After a higher generation has been seen,
 //! the node answers, proposes and acknowledges nothing. That fact is written to disk before the
 //! Raft core is shut down.
@@ -24,7 +24,8 @@ struct GenerationState {
     highest_seen: watch::Sender<Generation>,
 }
 
-/// A controller's own generation and the highest one it has seen. Clones share it.
+/// A controller's own control plane generation (raised by each recovery from a lost majority), and
+/// the highest one it has seen. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct GenerationTracker(Arc<GenerationState>);
 
@@ -40,20 +41,22 @@ impl GenerationTracker {
         Generation(self.0.own.load(Ordering::Acquire))
     }
 
-    /// Sets the generation after the group was created or joined. It is already on disk.
+    /// Sets this controller's control plane generation in memory, after it has created or joined a
+    /// Raft group. The value is already on disk.
     pub(super) fn set_own(&self, generation: Generation) {
         self.0.own.store(generation.0, Ordering::Release);
     }
 
-    /// Returns the control plane generation that supersedes this controller's, if one has been
-    /// seen.
+    /// Returns the higher generation of a recovered control plane that has replaced this
+    /// controller's Raft group, if one has been seen.
     pub(super) fn superseded(&self) -> Option<Generation> {
         let seen = self.0.highest_seen.get();
         let own = self.own();
         (own != Generation::NONE && seen > own).then_some(seen)
     }
 
-    /// Records another node's generation. A higher one stops this controller.
+    /// Records the control plane generation that another node reports. A higher one means that a
+    /// recovered control plane has replaced this Raft group, so this controller stops.
     pub(super) fn observe(&self, generation: Generation) {
         if self.own() == Generation::NONE || generation <= self.own() {
             return;
@@ -72,7 +75,8 @@ impl GenerationTracker {
         }
     }
 
-    /// Checks that a message of this generation belongs to this group.
+    /// Checks that a message's control plane generation matches this controller's, so that Raft
+    /// groups from before and after a recovery do not mix.
     pub(super) fn check(&self, theirs: Generation) -> Result<(), PeerRefusal> {
         let own = self.own();
         if own == Generation::NONE || (theirs == own && self.superseded().is_none()) {
@@ -83,8 +87,8 @@ impl GenerationTracker {
     }
 }
 
-/// Waits for a higher generation, records it durably, and shuts the core down. Also returns when
-/// the core stops.
+/// Waits until a recovered control plane with a higher generation is seen, records that durably,
+/// and shuts the Raft core down. Also returns when the core stops.
 pub(super) async fn stop_when_superseded<RT: AsyncRuntime>(
     tracker: GenerationTracker,
     identity: Arc<IdentityManager>,

@@ -112,19 +112,21 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         self.0.node_id
     }
 
-    /// Returns this node's control plane generation.
+    /// Returns this node's control plane generation, a number that each recovery from a lost
+    /// majority raises.
     pub fn generation(&self) -> Generation {
         self.0.generation.own()
     }
 
-    /// Records another node's generation. A higher one stops this node immediately and permanently:
-    /// it proposes and acknowledges nothing more.
+    /// Records the control plane generation that another node reports. A higher one means that a
+    /// recovered control plane has replaced this Raft group. This node then stops immediately and
+    /// permanently: it proposes and acknowledges nothing more.
     pub fn observe_generation(&self, generation: Generation) {
         self.0.generation.observe(generation);
     }
 
-    /// Returns the reason for stopping this node if a higher control plane generation has been
-    /// seen.
+    /// Returns the reason for stopping this node if it has seen a recovered control plane with a
+    /// higher generation, which replaces its Raft group.
     pub fn superseded(&self) -> Option<FatalReason> {
         let by = self.0.generation.superseded()?;
         Some(FatalReason::Superseded { own: self.generation(), by })
@@ -149,7 +151,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         self.propose_any(Proposal::Nodes(command), deadline).await
     }
 
-    /// Raises the feature level permanently. Every controller and agent must support the new level.
+    /// Permanently raises the feature level, the number that enables newer features after a rolling
+    /// upgrade. Every controller and agent must support the new level.
     pub async fn raise_level(
         &self,
         to: FeatureLevel,
@@ -358,13 +361,15 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         replies.into_iter().map(|(id, reply)| (id, reply.version)).collect()
     }
 
-    /// Returns the highest feature level that this version supports.
+    /// Returns the highest feature level (the compatibility number for rolling upgrades) that this
+    /// version supports.
     pub fn level(&self) -> FeatureLevel {
         self.0.level
     }
 
-    /// Returns the feature levels of the other members, and of the optional extra peer, that
-    /// respond within a second.
+    /// Returns the highest feature level (the compatibility number for rolling upgrades) that each
+    /// other Raft member, and `extra_peer` if given, supports. Omits those that do not respond
+    /// within a second.
     pub async fn peer_levels(
         &self,
         extra_peer: Option<(u64, Peer)>,

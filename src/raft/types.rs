@@ -118,7 +118,8 @@ pub enum Proposal {
     Cluster(Command),
     /// Changes the nodes of the control plane.
     Nodes(NodesCommand),
-    /// Raises the feature level. Never sent to versions that predate feature levels.
+    /// Raises the feature level, which enables newer features after a rolling upgrade. Never sent
+    /// to versions that predate feature levels.
     Level(RaiseLevelCommand),
     /// Changes access control. Requires feature level 1.
     Access(AccessCommand),
@@ -166,7 +167,7 @@ impl Proposal {
         state.cluster(&command.cluster).map(|cluster| cluster.next_event)
     }
 
-    /// Attributes the events from ID `from` onward to `caller`.
+    /// Records `caller` as the originator of a cluster's history events from ID `from` onward.
     fn attribute_events(&self, state: &mut ControlState, from: Option<u64>, caller: &Caller) {
         let (Self::Cluster(command), Some(from)) = (self, from) else { return };
         let Some(cluster) = state.clusters.get_mut(&command.cluster) else { return };

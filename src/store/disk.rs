@@ -78,8 +78,9 @@ impl StoreDisk {
         Ok(StoreSpace { space, reserved })
     }
 
-    /// Measures free space, and releases the reserve if the disk is almost full. Only for a disk on
-    /// which nothing else grows, because that would consume the space first.
+    /// Measures free space on the Raft store's disk, and deletes the reserve file if the disk is
+    /// almost full. Use it only if nothing else on the disk grows, because other files would
+    /// consume the freed space first.
     ///
     /// # Errors
     /// A file system call failed.

@@ -23,8 +23,9 @@ pub use lock::{LockError, lock};
 use quorate_domain::state::generation::Generation;
 use quorate_types::WallMillis;
 
-/// Returns the generation after `last`: the time in seconds, but at least `last + 1`. Using the
-/// time gives two accidental recoveries different numbers, and the later one wins.
+/// Returns the generation number for a recovered control plane: the Unix time in seconds, but at
+/// least `last + 1`. If the control plane is accidentally recovered twice, the two get different
+/// numbers, and the later one replaces the earlier.
 pub fn generation_after(last: Generation, at: WallMillis) -> Generation {
     Generation(at.0 / 1000).max(last.next())
 }

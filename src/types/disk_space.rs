@@ -95,8 +95,9 @@ impl DiskSpace {
         }
     }
 
-    /// Checks whether WAL must be moved off this dedicated disk for a rewind, which adds as much
-    /// WAL again as is written before the next checkpoint.
+    /// Checks whether this dedicated WAL disk is too full for a rewind, so that its WAL must first
+    /// be moved to the data disk. A rewind needs extra space for as much WAL as is written before
+    /// the next checkpoint.
     pub fn is_short_for_wal(&self) -> bool {
         self.free_bytes < self.critical_bytes() + 2 * CRITICAL_BYTES_MIN
     }

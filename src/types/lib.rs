@@ -164,8 +164,9 @@ pub struct Tags {
 /// ID of a controller in the Raft group. Never reused for another store.
 pub type NodeId = u64;
 
-/// The fencing token of a cluster's primary. It increases by one with every grant and equals the ID
-/// of the timeline that this primary writes. It is unrelated to the Raft term.
+/// The number of one primary's term, used as a fencing token. It increases by one each time a
+/// member is given the right to be primary, and equals the ID of the timeline that this primary
+/// writes. It is unrelated to the Raft term.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -281,8 +282,9 @@ impl<'de> Deserialize<'de> for SystemId {
     }
 }
 
-/// ID of one run of a member's guard process, and thus of one PostgreSQL process tree: 32 random
-/// hexadecimal digits, generated when the guard starts. A lease belongs to a (member, guard) pair.
+/// ID of one run of a member's guard (the process that kills PostgreSQL when its lease expires),
+/// and thus of one PostgreSQL process tree: 32 random hexadecimal digits, generated when the guard
+/// starts. A lease belongs to a (member, guard) pair.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct GuardId(String);

@@ -76,8 +76,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the default options with a long lease, for tests whose subject is not the lease. With
-    /// the default one, a stall of two seconds causes a failover.
+    /// Returns the default options with a long lease, for tests whose subject is not the lease.
+    /// With the default one, a stall of two seconds causes a failover.
     pub fn long_lease() -> Self {
         Self { timing: restart_timing(), ..Self::default() }
     }

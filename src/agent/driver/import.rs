@@ -17,7 +17,8 @@ pub trait DataImport: Send + Sync + 'static {
         async { Err(Error::Host("adoption is not supported".to_owned())) }
     }
 
-    /// Saves the original configuration of adopted data, once, before Quorate's is written.
+    /// Saves the original PostgreSQL configuration files of a data directory that Quorate takes
+    /// over, once, before Quorate writes its own.
     fn save_original_config(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }

@@ -86,8 +86,8 @@ pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
 
 /// Keeps the slots, settings and WAL archive of a running server in order.
 pub trait Maintenance: Send + Sync + 'static {
-    /// Runs one maintenance round, which covers slots, manually changed settings, weak
-    /// `synchronous_commit` values and impostors.
+    /// Runs one maintenance round, which covers replication slots, manually changed settings, weak
+    /// `synchronous_commit` values and clients that impersonate a synchronous standby.
     fn maintain(
         &self,
         input: &MaintenanceInput,
@@ -111,8 +111,8 @@ pub trait Maintenance: Send + Sync + 'static {
 
     /// Maintains the operator's WAL archive, if there is one. `is_primary` is whether the member is
     /// the writable primary of the newest committed epoch. If so, it queues the files that earlier
-    /// primaries did not archive. `reported` is the progress that other members report, and `level`
-    /// is the feature level in use.
+    /// primaries did not archive. `reported` is the archiving progress that other members report,
+    /// and `level` says which features all nodes support.
     fn maintain_archive(
         &self,
         epoch: Epoch,

@@ -114,7 +114,8 @@ pub trait Monitoring: Send + Sync + 'static {
         ServerDetails::default()
     }
 
-    /// Returns the problems that the standby cluster process reports about following its source.
+    /// Returns the problems that a member of a standby cluster has in replicating from the primary
+    /// cluster, as reported by the process that runs it.
     fn standby_cluster_problems(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
         async { Ok(Vec::new()) }
     }

@@ -25,8 +25,9 @@ pub type StillRequested = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Operations on a primary, from its promotion to its shutdown.
 pub trait PrimaryRole: Send + Sync + 'static {
-    /// Promotes the running sealed standby to the timeline of `epoch`. `sync` and the hold on
-    /// writes take effect before the promotion. Returns the start LSN of each epoch.
+    /// Promotes the running standby, which has stopped receiving WAL (is sealed), to the timeline
+    /// of `epoch`. The synchronous replication configuration `sync` and a block on client writes
+    /// take effect before the promotion. Returns the start LSN of each epoch.
     fn promote(
         &self,
         epoch: Epoch,

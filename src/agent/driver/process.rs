@@ -19,7 +19,7 @@ use crate::hooks::{Hooks, NoHooks};
 pub enum StartMode {
     /// Start PostgreSQL as a sealed standby, which receives no WAL from any source.
     Sealed {
-        /// The epoch that the member has promised: it accepts no WAL from older epochs.
+        /// The epoch (timeline ID) below which this standby has promised to accept no more WAL.
         promise: Epoch,
     },
     /// Start PostgreSQL as a standby that follows a primary.
@@ -43,8 +43,8 @@ pub enum ProcessTree {
 /// Strength of the evidence that all processes of a tree have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitProof {
-    /// The kernel confirmed that all PostgreSQL processes have exited. Sufficient for reporting
-    /// that a primary's epoch is over.
+    /// The kernel confirmed that all PostgreSQL processes have exited. Sufficient for reporting to
+    /// the control plane that a primary has stopped for good.
     Proven,
     /// The exit of all PostgreSQL processes is very likely but unprovable: fencing was best-effort,
     /// or they ran in a PID namespace that is gone. Sufficient only for restarting on this host.
@@ -95,9 +95,9 @@ pub trait ProcessControl: Send + Sync + 'static {
     /// Subscribes to the state of PostgreSQL's process tree.
     fn tree(&self) -> watch::Receiver<ProcessTree>;
 
-    /// Extends the kernel's kill deadline for the running tree, if it belongs to `guard`. A lease
-    /// never arms another guard instance. Every renewal calls this, so it waits for nothing but the
-    /// guard.
+    /// Postpones the time at which the kernel kills PostgreSQL's process tree, if the tree runs
+    /// under the guard process instance `guard`. A lease never applies to another instance. Every
+    /// lease renewal calls this, so it waits for nothing but the guard.
     fn arm(&self, guard: &GuardId, kill_at: BootTime) -> impl Future<Output = Result<()>> + Send;
 
     /// Kills the process tree at once. Does nothing if none is running.

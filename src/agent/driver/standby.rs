@@ -59,8 +59,8 @@ pub trait StandbyRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<SealedWalEnd>> + Send;
 
-    /// Makes a sealed standby with a known end LSN poll for WAL less often. It can still be
-    /// switched to any role.
+    /// Makes a sealed standby (one cut off from all WAL sources) whose end LSN is known poll for
+    /// WAL less often. It can still be switched to any role.
     fn idle_sealed(
         &self,
         promise: Epoch,
@@ -70,9 +70,10 @@ pub trait StandbyRole: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Checks that `standby` is a valid source of WAL or of a clone for this duty. It must be a
-    /// standby of the cluster that has promised and follows the duty's epoch, is streaming, and
-    /// lags no more than a synchronous standby may. The error gives the reason if not.
+    /// Checks that `standby` is a valid source of WAL or of a clone for this member. It must be a
+    /// standby of the cluster that follows the epoch in `duty` and has promised to reject WAL of
+    /// older epochs, is streaming, and lags no more than a synchronous standby may. The error gives
+    /// the reason if not.
     fn check_standby(
         &self,
         duty: &StandbyDuty,
@@ -83,8 +84,8 @@ pub trait StandbyRole: Send + Sync + 'static {
         async { Err(Error::NotReady("querying a standby is not supported".to_owned())) }
     }
 
-    /// Makes the running standby follow the duty's upstream, which was checked before, or else the
-    /// primary.
+    /// Makes the running standby stream from its assigned cascading upstream, which the caller has
+    /// checked, or else from the primary.
     fn follow(
         &self,
         duty: &StandbyDuty,
@@ -112,15 +113,15 @@ pub trait StandbyRole: Send + Sync + 'static {
         async { Ok(None) }
     }
 
-    /// Rewinds the stopped data directory to the primary's lineage.
+    /// Rewinds the stopped data directory onto the primary's timeline history, with `pg_rewind`.
     fn rewind(
         &self,
         duty: &StandbyDuty,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<RewindOutcome>> + Send;
 
-    /// Sets the old data directory aside and takes a base backup from the first source in the
-    /// standby's duty, which was checked before, or else from the primary.
+    /// Sets the old data directory aside and takes a base backup from the first standby assigned as
+    /// a clone source, which the caller has checked, or else from the primary.
     fn clone_from(
         &self,
         duty: &StandbyDuty,

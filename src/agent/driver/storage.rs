@@ -32,7 +32,7 @@ pub struct RunState {
 pub enum RunRole {
     /// A sealed standby, which receives no WAL from any source.
     Sealed {
-        /// The epoch that the member has promised: it accepts no WAL from older epochs.
+        /// The epoch (timeline ID) below which this standby has promised to accept no more WAL.
         promise: Epoch,
     },
     /// A standby that follows a primary.
@@ -101,8 +101,9 @@ pub trait DataStorage: Send + Sync + 'static {
     /// Determines the current state of the member's data directory.
     fn inspect(&self) -> impl Future<Output = Result<DataDirState>> + Send;
 
-    /// Returns the actual or future location of the data directory, and whether it has any content.
-    /// The default assumes that it has, which leaves [`DataStorage::inspect`] as the only evidence.
+    /// Returns the identity of the volume that holds or will hold the data directory, and whether
+    /// the directory has any content. The default implementation says that it has, so that only
+    /// [`DataStorage::inspect`] can find it empty.
     fn data_location(&self) -> impl Future<Output = Result<(VolumeIdentity, bool)>> + Send {
         async { Ok((VolumeIdentity::default(), true)) }
     }
@@ -112,8 +113,8 @@ pub trait DataStorage: Send + Sync + 'static {
         async { Ok(Vec::new()) }
     }
 
-    /// Creates a synced data directory with `initdb`, with the internal roles, ready to start
-    /// sealed.
+    /// Creates a data directory with `initdb`, adds Quorate's internal roles, and syncs it to disk,
+    /// ready to start as a standby that receives no WAL (sealed).
     fn initialize(&self, spec: &ClusterSpec) -> impl Future<Output = Result<SystemId>> + Send;
 
     /// Reads the control data of the stopped data directory. Unknown fields have their defaults.

@@ -101,8 +101,8 @@ impl FollowProgress {
         Some(self.address.clone())
     }
 
-    /// Checks whether following has only just started, so that the standby reconnects without
-    /// delay.
+    /// Checks whether the standby has only just started to follow its upstream, and should
+    /// therefore retry failed connections without delay.
     pub fn is_eager(&self, now: MonotonicTime) -> bool {
         now.saturating_sub(self.started) < EAGER_PERIOD
     }

@@ -62,8 +62,9 @@ impl From<Error> for driver::Error {
     }
 }
 
-/// Promotes the running sealed standby to the timeline of `epoch`. `sync` and the hold on writes
-/// take effect before the promotion. Returns the start LSN of each epoch.
+/// Promotes the running standby, which has stopped receiving WAL (is sealed), to the timeline of
+/// `epoch`. The synchronous replication configuration `sync` and a block on client writes take
+/// effect before the promotion. Returns the start LSN of each epoch.
 pub async fn promote<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
@@ -124,9 +125,9 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<
     }
 }
 
-/// Promotes the sealed standby to exactly the timeline of `epoch`. A repeated call after success
-/// only returns the lineage. Terminates all sessions older than the promotion except the agent's.
-/// The caller must apply a timeout.
+/// Promotes the sealed standby (one that receives no more WAL) to exactly the timeline of `epoch`.
+/// A repeated call after success only returns the timeline history. Terminates all sessions older
+/// than the promotion except the agent's. The caller must apply a timeout.
 pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     server: &mut S,
     epoch: Epoch,

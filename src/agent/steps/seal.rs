@@ -34,9 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Number of the startup process's WAL retry intervals for which replay must be idle before a
 /// standby counts as sealed.
 const IDLE_RETRY_INTERVALS: u32 = 2;
-/// First major version whose startup process is known to handle signals between its wait and the
-/// start of the next walreceiver (`WaitForWALToBecomeAvailable`). The fast path of a seal depends
-/// on that.
+/// First PostgreSQL major version whose startup process is known to handle signals between its wait
+/// and the start of the next walreceiver (`WaitForWALToBecomeAvailable`). The fast way of
+/// confirming that a standby receives no more WAL (is sealed) depends on that.
 const FAST_PATH_MAJOR_MIN: u32 = 15;
 /// Minimum number of status samples that must show the startup process waiting, while replay is
 /// idle, before a standby counts as sealed.

@@ -93,9 +93,9 @@ pub async fn check_standby(
     Ok(())
 }
 
-/// Checks that a standby has promised the duty's epoch and streams in it. Such a standby never
-/// accepts WAL of an older epoch again, and its WAL belongs to the duty's lineage. Returns the end
-/// LSN of its WAL.
+/// Checks that another standby streams in the epoch that this member must follow (in `duty`), and
+/// has promised never to accept WAL of an older epoch again. Its WAL then belongs to the primary's
+/// timeline history. Returns the end LSN of its WAL.
 pub async fn check_promise(
     querier: &impl RemoteQuery,
     duty: &StandbyDuty,

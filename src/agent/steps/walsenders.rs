@@ -9,7 +9,8 @@ use super::barrier::StaleWalsenders;
 use super::{Driver, Result};
 use crate::driver::Error;
 
-/// Reason for reconfirming the synchronous configuration after a manual change.
+/// Message that explains why the synchronous replication configuration is confirmed again:
+/// `synchronous_standby_names` was changed manually.
 pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed manually; restoring it";
 
 /// A `synchronous_standby_names` value that all walsenders under one guard process use.
@@ -34,8 +35,9 @@ pub struct WalsenderState {
 }
 
 impl WalsenderState {
-    /// Records an external change of the synchronous standbys. Walsenders may have loaded it, so
-    /// all are restarted and a barrier follows.
+    /// Records that `synchronous_standby_names` was changed outside Quorate. Walsenders may have
+    /// loaded that value, so all are restarted, and the standbys must then acknowledge a new WAL
+    /// record (a barrier).
     pub fn invalidate(&mut self, reason: &str) {
         *self = Self { invalid_reason: Some(reason.to_owned()), ..Self::default() };
     }
@@ -71,8 +73,9 @@ impl WalsenderState {
     }
 }
 
-/// Fails unless all walsenders are known to use `wanted`. The synchronous configuration is never
-/// repaired as a side effect, because a barrier must follow.
+/// Fails unless all walsenders are known to use the `synchronous_standby_names` value `wanted`. The
+/// setting is never repaired as a side effect, because the standbys must acknowledge a new WAL
+/// record (a barrier) after each change.
 pub(super) fn ensure_config_applied(driver: &impl Driver, wanted: &WalsenderConfig) -> Result<()> {
     match driver.walsenders(|state| state.is_applied(wanted)) {
         true => Ok(()),

@@ -1,5 +1,5 @@
-//! Adoption of an existing data directory: inspects it until the operator adopts the cluster, then
-//! prepares it.
+//! Adoption, in which Quorate takes over a data directory that it did not create: inspects the
+//! directory until the operator adopts the cluster, then prepares it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,9 +139,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(StepDelay::For(INSPECT_INTERVAL))
     }
 
-    /// Resets the member for an adopted cluster before any other action. Earlier promises and held
-    /// epochs belong to another incarnation, which uses the same epoch numbers. Local data is
-    /// reused only if it is a prefix of the adopted WAL; otherwise it is re-cloned.
+    /// Resets the member, before any other action, after the cluster has taken over (adopted) an
+    /// existing data directory. The epochs in the member's record belong to the cluster's previous
+    /// incarnation, which uses the same epoch numbers. Local data is reused only if its WAL is a
+    /// prefix of the adopted directory's WAL; otherwise it is re-cloned.
     pub(super) async fn enter_incarnation(&mut self, state: &ClusterState) -> Option<StepDelay> {
         let adopted = {
             let inner = self.shared.lock();
@@ -216,7 +217,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Checks whether the local standby's WAL is a prefix of the adopted WAL.
+    /// Checks whether the local standby's WAL is a prefix of the WAL of the data directory that the
+    /// cluster took over (adopted).
     async fn is_prefix_of(&mut self, adopted: &AdoptedData) -> Result<bool, Error> {
         let database = self.shared.database.clone();
         let own = self
@@ -233,8 +235,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(!self.with_timeout("inspecting the WAL", LONG_OP_TIMEOUT, work).await?)
     }
 
-    /// Checks, from the record and the data directory, whether the data was adopted before an agent
-    /// restart.
+    /// Checks, from the member record and the data directory, whether Quorate had already taken
+    /// over (adopted) this directory before the agent restarted.
     async fn is_already_adopted(&self, state: &ClusterState) -> bool {
         let Some(adopted) = &state.adopted else { return false };
         if !self.shared.lock().record.has_adopted(adopted) {

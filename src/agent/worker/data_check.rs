@@ -25,8 +25,8 @@ use tracing::{info, warn};
 use super::{SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error};
 
-/// Head start for promotion that members with trusted data get over the others after the operator
-/// accepts data loss.
+/// Head start for promotion after the operator accepts data loss: members whose data may be
+/// incomplete wait this long, so that members with trusted data come first.
 const TRUSTED_FIRST_DELAY: Duration = Duration::from_secs(10);
 /// Key under which an unavailable data directory is listed among the member's reported problems.
 const PROBLEM_KEY: &str = "sight";
@@ -357,9 +357,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.update_record(|r| r.offered = true).await
     }
 
-    /// Marks the data as trusted after the operator accepts data loss, if a controller may run an
-    /// older version that grants no epoch to untrusted data. Members with trusted data, or the
-    /// named target, come first.
+    /// Marks the member's possibly incomplete data as trusted after the operator accepts data loss,
+    /// if a controller may run an older version that never promotes a member with untrusted data.
+    /// Members whose data is already trusted, or the named failover target, get priority.
     async fn trust_after_accepted_loss(&mut self, failover: &Operation) -> Result<(), Error> {
         if self.snapshots.borrow().level >= FeatureLevel::SECOND {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Tracks the control plane generation that the member accepts.
+//! Tracks the control plane generation that the member accepts. The generation increases with each
+//! recovery from quorum loss.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::state::alarm::NoticeCode;
@@ -11,9 +12,9 @@ use super::Worker;
 use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Checks whether the member accepts state from this control plane generation. A higher
-    /// generation is persisted before it is acted on, and lower generations are ignored from then
-    /// on.
+    /// Checks whether the member accepts state from this control plane generation, a number that
+    /// increases with each recovery from quorum loss. A higher generation is persisted before it is
+    /// acted on, and lower generations are ignored from then on.
     pub(super) async fn accept_generation(&mut self, generation: Generation) -> bool {
         let accepted = self.shared.lock().record.generation;
         if generation < accepted {

@@ -128,8 +128,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Keeps the WAL receiver's last LSN when a seal fails, because a restart of PostgreSQL forgets
-    /// it.
+    /// Saves the WAL receiver's last LSN when stopping (sealing) the standby's replication fails,
+    /// because a restart of PostgreSQL forgets that LSN.
     pub(super) fn note_flushed_before_restart(&self) {
         let inner = &mut *self.shared.lock();
         if let (Some(durable), Some(ServerStatus::Standby { replay, flushed, .. })) =
@@ -150,8 +150,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         marks.into_iter().flatten().find(|mark| has_regressed(*mark, wal_epoch, lsn))
     }
 
-    /// Compares a sealed standby's end of WAL with the highest LSN that the leader saw it flush,
-    /// which can arrive after the seal.
+    /// Checks whether a standby that has stopped receiving WAL (is sealed) has lost WAL, by
+    /// comparing its end of WAL with the highest LSN that the leader saw it flush. The agent may
+    /// learn that LSN only after the seal.
     async fn recheck_sealed(&mut self) -> Result<(), Error> {
         let (wal_epoch, lsn) = {
             let inner = self.shared.lock();
@@ -170,9 +171,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Checks that a newly sealed member can replay all WAL that it has ever flushed. If it cannot,
-    /// commits that it has acknowledged may be missing, so it counts in no quorum, like a copy,
-    /// until it has caught up.
+    /// Checks that a standby that has just stopped receiving WAL (was sealed) can replay all WAL
+    /// that it has ever flushed. If it cannot, commits that it has acknowledged may be missing, so,
+    /// like a fresh clone, it counts in no failover quorum until it has caught up.
     pub(super) async fn check_durable_lsn(&mut self, position: &SealedWalEnd) -> Result<(), Error> {
         let SealedWalEnd { wal_epoch, lsn, .. } = *position;
         let recorded = {

@@ -182,7 +182,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Reports what the shutdown is waiting for. The shutdown's time limit starts after that wait.
+    /// Reports to the leader what a primary's pending shutdown is waiting for, and whether that
+    /// work is progressing. The shutdown's time limit starts after that wait.
     pub(super) fn report_shutdown_wait(&self, unready: Option<PendingShutdown>) {
         let progressing = unready.as_ref().is_some_and(|unready| unready.is_progressing);
         let changed = {

@@ -22,12 +22,14 @@ use crate::state_poll::AgentSnapshot;
 pub(super) enum Precondition<'a> {
     /// The member's data directory cannot be trusted, for the given reason.
     Distrusted(String),
-    /// No cluster state of the accepted control plane generation is available. PostgreSQL keeps
-    /// running while its lease lasts.
+    /// No cluster state is available from the control plane generation that the member accepts
+    /// (each recovery from quorum loss starts a new generation). PostgreSQL keeps running while its
+    /// lease lasts.
     NoState,
     /// The member is not in the cluster, for the given reason, and must stop.
     Leave(String),
-    /// The running server belongs to an older cluster incarnation. It must stop and be reset.
+    /// The running server dates from before the cluster took over (adopted) its current data. It
+    /// must stop, and the member must be reset.
     Reset,
     /// All checks passed: reconcile toward this desired state.
     Reconcile(&'a ClusterState, DesiredState),
@@ -76,7 +78,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
     }
 }
 
-/// Returns the cluster incarnation that the member has yet to enter, if any.
+/// Returns the data that the cluster has taken over (adopted), if this member has not yet been
+/// reset for that adoption.
 pub(super) fn pending_incarnation<'a>(
     state: &'a ClusterState,
     member: &MemberName,

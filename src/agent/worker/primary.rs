@@ -1,4 +1,5 @@
-//! Actions of a primary: accepting an epoch, promotion, the barrier and opening for writes.
+//! Actions of a primary: accepting its epoch, promotion, waiting for standbys to acknowledge WAL
+//! (the barrier), and opening for writes.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::member_record::DataMark;
@@ -99,7 +100,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Enables writes with the configuration `sync`, which a barrier has confirmed.
+    /// Enables writes on the primary with the synchronous replication configuration `sync`, under
+    /// which the standbys have already acknowledged a WAL record (the barrier).
     pub(super) async fn open_writes(
         &mut self,
         epoch: Epoch,

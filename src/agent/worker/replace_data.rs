@@ -46,7 +46,7 @@ enum CopySource {
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Completes when the desired state no longer includes `duty`.
+    /// Completes when the member's desired state is no longer the standby assignment `duty`.
     pub(super) async fn await_duty_change(
         mut snapshots: watch::Receiver<Arc<AgentSnapshot>>,
         (member, node): (crate::ManagedMember, NodeName),
@@ -192,8 +192,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         None
     }
 
-    /// Returns the `hactl reinit` operation that is the only reason for this copy: without it, the
-    /// member could stream with its existing data.
+    /// Returns the ID of the `hactl reinit` operation if it is the only reason for this re-clone:
+    /// without it, the member could stream with its existing data.
     fn optional_copy(&self, duty: &StandbyDuty) -> Option<u64> {
         // An older leader would report an abandoned operation as completed.
         let is_understood = self.snapshots.borrow().level >= FeatureLevel::THIRD;

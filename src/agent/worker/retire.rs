@@ -34,8 +34,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Resets the record after the cluster was removed and recreated. Promises made to the old
-    /// cluster are void once its data is gone.
+    /// Resets the member record after the cluster was removed and recreated. The member's promises
+    /// to reject WAL of older epochs are void once the old cluster's data is gone.
     pub(super) async fn reset_stale_record(&mut self, state: &ClusterState) {
         let stale = {
             let inner = self.shared.lock();

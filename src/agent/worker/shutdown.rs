@@ -1,4 +1,5 @@
-//! Ends an epoch, stops the process tree, and shuts the member down.
+//! Ends a member's term (epoch) as primary, stops PostgreSQL's process tree, and shuts the member
+//! down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,8 +86,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.shared.lock().begin_exit(crashed, now);
     }
 
-    /// Ends an epoch: stops lease renewals, kills the process tree, then proves and persists its
-    /// exit. The end is reported only after that.
+    /// Ends this member's term (epoch) as primary: stops lease renewals, kills PostgreSQL's process
+    /// tree, then confirms and persists its exit. The end is reported to the leader only after
+    /// that.
     pub(super) async fn end_epoch(&mut self, epoch: Epoch, why: EndReason) -> StepDelay {
         warn!(member = %self.shared.member.name, %epoch, ?why, "demoting the primary");
         self.mark_stopping(why == EndReason::Hung);

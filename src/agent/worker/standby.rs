@@ -25,7 +25,8 @@ use crate::scoped_state::PostmasterState;
 pub(super) struct StreamOptions {
     /// Configured WAL replay delay of the standby, in milliseconds.
     delay_ms: u64,
-    /// Whether the standby streams under its private `application_name` instead of its public one.
+    /// Whether the standby streams under an unguessable (private) `application_name` instead of its
+    /// member name.
     private: bool,
 }
 
@@ -83,8 +84,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Clears the initialization mark if `initdb` left nothing, so that data appearing later is not
-    /// mistaken for its output.
+    /// Clears the member record's mark that `initdb` is in progress if a failed `initdb` left the
+    /// directory empty, so that data appearing later is not mistaken for its output.
     async fn clean_up_failed_initdb(&self) {
         let inspected = self.shared.database.inspect();
         let left =
@@ -253,7 +254,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Reduces WAL polling of a sealed standby that has been idle for a while.
+    /// Reduces WAL polling of a sealed standby (one cut off from all WAL sources) that has been
+    /// idle for a while.
     pub(super) async fn idle_sealed_standby(&mut self, state: &ClusterState) {
         let promise = match &self.shared.lock().process {
             ProcessState::Sealed { promise, position: Some(_) } => *promise,
@@ -274,8 +276,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Applies the duty's replay delay and replication name to the running standby. Neither changes
-    /// its upstream.
+    /// Applies the desired replay delay and `application_name` to the running standby. Neither
+    /// changes its upstream.
     pub(super) async fn apply_stream_options(&mut self, duty: &StandbyDuty, state: &ClusterState) {
         let desired = StreamOptions::from_duty(duty);
         // Clear the value, so that the mismatch does not interrupt this very change.
@@ -349,8 +351,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.persist_run_state(RunRole::Following { epoch, address }).await
     }
 
-    /// Queries the duty's upstream, if any, right before following it. WAL is accepted only from a
-    /// standby that has itself promised the epoch.
+    /// Queries the assigned cascading upstream, if any, right before streaming from it. WAL is
+    /// accepted only from a standby that has itself promised to reject WAL from before the current
+    /// epoch.
     async fn is_upstream_usable(&self, duty: &StandbyDuty, state: &ClusterState) -> bool {
         let Some(upstream) = &duty.upstream else { return true };
         let work = self.shared.database.check_standby(duty, upstream, &state.spec);
@@ -369,8 +372,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         false
     }
 
-    /// Returns the epoch in which this directory last ran as a primary if the member never held
-    /// that epoch, which means that it was promoted externally while no agent was watching.
+    /// Returns the epoch (timeline) in which this data directory last ran as a primary, if the
+    /// control plane never gave that epoch to the member. That means that it was promoted
+    /// externally while no agent was watching.
     async fn externally_promoted_epoch(&self) -> Result<Option<Epoch>, Error> {
         let record = self.shared.lock().record.clone();
         if record.data != DataMark::Intact {
@@ -382,9 +386,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(control_info.primary_epoch.filter(|led| record.was_promoted_externally(*led)))
     }
 
-    /// Marks the data as untrusted after an external promotion or a mismatch with the record. It
-    /// must not count in a quorum or be followed: the server is stopped, and rewound once there is
-    /// a primary.
+    /// Marks the data directory as untrusted after a promotion outside Quorate or a mismatch with
+    /// the member record. It must not count in a failover quorum or serve as a replication source:
+    /// the server is stopped, and rewound once there is a primary.
     pub(super) async fn distrust_data(&mut self, reason: &str) -> Result<(), Error> {
         let member = &self.shared.member.name;
         error!(

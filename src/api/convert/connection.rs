@@ -4,7 +4,7 @@ use quorate_domain::ClusterState;
 use quorate_pb::v1;
 
 /// Returns every member's address for client connections: the primary's first, then by name. While
-/// there is no primary, the member that holds or held the newest epoch comes first. A member whose
+/// there is no primary, the member most recently chosen as primary comes first. A member whose
 /// address is not `host:port` is left out.
 pub fn hosts(state: &ClusterState) -> Vec<v1::Host> {
     let primary = state.active_primary();

@@ -34,7 +34,8 @@ pub(super) fn close_reason(reason: CloseReason) -> v1::CloseReason {
     }
 }
 
-/// Describes why a primary's epoch was closed, as a clause for use in a sentence.
+/// Describes why the control plane ended a primary's term (closed its epoch), as a clause for use
+/// in a sentence.
 pub(super) fn close_text(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Initial => "initial timeline, which has no primary",

@@ -410,8 +410,8 @@ fn role_from_condition(condition: &MemberCondition) -> MemberRole {
     }
 }
 
-/// Returns the role in the last report of an unreachable member. Later committed state does not
-/// apply to that moment.
+/// Returns the role that an unreachable member had in its last report. The current committed state
+/// is not consulted, because it may be newer than that report.
 fn last_role(condition: &MemberCondition) -> MemberRole {
     match condition {
         MemberCondition::Primary(PrimaryView {

@@ -69,7 +69,8 @@ fn primary_activity(observed: &ClusterView, primary: &str) -> Option<v1::Primary
     })
 }
 
-/// Counts each proxy's clients per cluster. A draining process is added to its successor.
+/// Counts each proxy's clients per cluster. Processes with the same proxy name, such as a draining
+/// one and its replacement, are added up.
 fn proxies_by_cluster(proxies: &[v1::Proxy]) -> BTreeMap<String, Vec<v1::ProxyActivity>> {
     let mut sums: BTreeMap<(&str, &str), u32> = BTreeMap::new();
     for proxy in proxies {

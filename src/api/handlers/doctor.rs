@@ -106,7 +106,7 @@ impl DoctorSnapshot {
         doctor::check_controllers(&self.voters).iter().map(|d| diagnosis("", d)).collect()
     }
 
-    /// Returns the planner's findings for a cluster from its last pass.
+    /// Returns the problems that the leader's planning loop found for a cluster in its last pass.
     pub(crate) fn findings(&self, name: &ClusterName) -> &[Finding] {
         self.view.clusters.get(name).map(|c| c.findings.as_slice()).unwrap_or_default()
     }

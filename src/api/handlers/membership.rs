@@ -25,8 +25,9 @@ fn observations(view: &NodeView, cluster: &ClusterName) -> Observations {
     view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
 }
 
-/// Returns a warning if `configured` rules would be matched before `imported` rules that they do not
-/// precede on the adopted server. The text is an entry of `left_out`, which every `hactl` prints.
+/// Returns a warning if `configured` rules would be matched before `imported` rules that they do
+/// not precede on the adopted server. The text is an entry of `left_out`, which every `hactl`
+/// prints.
 fn hba_precedence_warning(
     cluster: &ClusterName,
     configured: &[String],
@@ -67,7 +68,8 @@ fn simulate(state: &ControlState, command: &Command) -> Result<(), Rejection> {
     }
 }
 
-/// Returns the steps that adoption takes to disable autostart on each host that has data.
+/// Returns, for each member with existing data, the steps that disable the automatic start of its
+/// PostgreSQL when Quorate takes over (adopts) the cluster.
 fn autostart_steps(observations: &Observations) -> Vec<String> {
     let member_steps =
         |(member, observed): (&MemberName, &ReceivedReport)| match &observed.report.condition {

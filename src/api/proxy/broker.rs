@@ -150,8 +150,8 @@ impl CommandBroker {
 }
 
 impl PendingResult {
-    /// Appends the rows of one part of a proxy's result, up to the size limit. `matched` and
-    /// `remaining` still count the dropped rows.
+    /// Appends the rows of one part of a proxy's command result, and drops those beyond the size
+    /// limit. The result's `matched` and `remaining` counters still include the dropped rows.
     fn append(&mut self, mut part: v1::ProxyResult) {
         let bytes_left = &mut self.bytes_left;
         let mut fits = |bytes: usize| {

@@ -1,4 +1,5 @@
-//! Deduplication index: the parts stored by the last backup and by any interrupted backup after it.
+//! Deduplication index: the file parts (runs of up to 256 blocks) stored by the last backup and by
+//! any interrupted backup after it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,9 +13,11 @@ use super::manifest::{BackupList, EntryKind, FilePath, FileStamp, Manifest, Pack
 use super::pack::{self, PackContents};
 use crate::{Cipher, Error, Repositories};
 
-/// Number of packs of an interrupted backup that are read concurrently.
+/// Number of packs (repository objects with data blocks) of an interrupted backup that are read
+/// concurrently.
 const READ_CONCURRENCY: usize = 8;
-/// Number of pack tables of contents kept in memory.
+/// Number of packs (repository objects with data blocks) whose tables of contents are cached in
+/// memory.
 const PACK_CACHE_SIZE: usize = 12;
 
 /// Locations of the file parts that the repositories already have.
@@ -37,7 +40,8 @@ pub struct PackTable {
 }
 
 impl PackTable {
-    /// Returns a pack's index in the pack table, adding the pack with length 0 if it is new.
+    /// Returns the index of a pack (a repository object with data blocks) in the table of known
+    /// packs, adding it with length 0 if it is new.
     pub fn index_of(&mut self, id: &str) -> u32 {
         if let Some(number) = self.numbers.get(id) {
             return *number;
@@ -48,7 +52,8 @@ impl PackTable {
         number
     }
 
-    /// Records the length, table of contents offset and dependencies of the first pack in `packs`.
+    /// Records the size and table of contents offset of the pack (repository object with data
+    /// blocks) named first in `packs`. The other entries are the packs that it refers to.
     pub fn record(&mut self, packs: &[String], bytes: u64, contents: Option<u64>) {
         let needs: Vec<u32> = packs.iter().map(|id| self.index_of(id)).collect();
         if let [own, others @ ..] = &needs[..] {
@@ -111,8 +116,8 @@ impl DedupIndex {
         Ok((dedup, packs))
     }
 
-    /// Adds a backup's file parts to the deduplication index, except those that need a missing
-    /// pack.
+    /// Adds a backup's file parts to the deduplication index, except those that need a pack (a
+    /// repository object with data blocks) that is missing.
     fn add_manifest(
         &mut self,
         manifest: Manifest,
@@ -147,7 +152,8 @@ impl DedupIndex {
         self.files.sort();
     }
 
-    /// Adds the file parts stored in a pack to the deduplication index.
+    /// Adds the file parts stored in one pack (a repository object with data blocks) to the
+    /// deduplication index.
     fn add_pack(&mut self, contents: &PackContents, pack: u32) {
         for nth in 0..contents.len() {
             let Ok(part) = contents.part(nth) else { continue };
@@ -182,12 +188,14 @@ impl DedupIndex {
     }
 }
 
-/// Cache of the most recently loaded pack tables of contents.
+/// Cache of the most recently loaded tables of contents of packs (repository objects with data
+/// blocks).
 #[derive(Default)]
 pub struct PackCache(Mutex<Vec<(String, Arc<PackContents>)>>);
 
 impl PackCache {
-    /// Returns a pack's table of contents, loading it if needed.
+    /// Returns the table of contents of a pack (a repository object with data blocks), loading it
+    /// if it is not cached.
     pub async fn get(
         &self,
         repositories: &Repositories,

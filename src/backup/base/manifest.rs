@@ -135,16 +135,18 @@ pub struct Pack {
     pub id: String,
     /// Size of the pack in the repository, in bytes.
     pub bytes: u64,
-    /// Offset of the pack's table of contents, if the backup needs that table.
+    /// Byte offset of the table of contents in this pack (a repository object with data blocks), if
+    /// the backup needs that table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<u64>,
-    /// The packs that this pack's block lists refer to, by index in the manifest.
+    /// The other packs (repository objects with data blocks) that hold blocks of the file parts
+    /// listed in this pack, by index in the manifest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<u32>,
 }
 
-/// Where a backed-up file part's block list is stored: the index of its pack, and the part's index
-/// within that pack.
+/// Where a backed-up file part's block list is stored: the index of its pack (a repository object
+/// with data blocks), and the part's index within that pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PackSlot(pub u32, pub u32);
 
@@ -202,7 +204,7 @@ pub struct Manifest {
     pub list: FileList,
 }
 
-/// The files and packs of a backup.
+/// The files of a backup, and the packs (repository objects) that hold their data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
     /// The content of `backup_label`.
@@ -211,7 +213,7 @@ pub struct FileList {
     pub mode: u32,
     /// Original tablespace locations, by OID.
     pub tablespaces: BTreeMap<u32, FilePath>,
-    /// All packs that the backup needs.
+    /// All packs (repository objects with data blocks) that the backup needs.
     pub packs: Vec<Pack>,
     /// All entries of the data directory, each directory before its contents.
     pub entries: Vec<ManifestEntry>,
@@ -259,7 +261,8 @@ impl Manifest {
     }
 }
 
-/// Reads a backup's summary and the fields of its file list that `L` declares.
+/// Reads a backup's summary and file list from its manifest. Only the fields that the type `L`
+/// declares are deserialized from the file list.
 async fn read<L: DeserializeOwned>(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -279,7 +282,8 @@ fn decrypt_manifest<L: DeserializeOwned>(
     Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
 }
 
-/// Decrypts and authenticates a whole backup manifest, and returns the packs that the backup needs.
+/// Decrypts and authenticates a whole backup manifest, and returns the packs (repository objects
+/// with data blocks) that the backup needs.
 pub(crate) fn decrypt_pack_list(
     cipher: &Cipher,
     id: &str,
@@ -288,8 +292,8 @@ pub(crate) fn decrypt_pack_list(
     decrypt_manifest(cipher, id, object).map(|(_, PackList { packs })| packs)
 }
 
-/// A manifest's list of packs, parsed without the file entries, which make up nearly all of the
-/// manifest.
+/// A backup manifest's list of packs (repository objects with data blocks), parsed without the file
+/// entries, which make up nearly all of the manifest.
 #[derive(Deserialize)]
 struct PackList {
     packs: Vec<Pack>,

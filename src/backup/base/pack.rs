@@ -15,29 +15,30 @@ use crate::{Cipher, Error, Repositories};
 
 /// Size in bytes at which a pack of backup blocks is closed and uploaded.
 const PACK_BYTES: usize = 6 << 20;
-/// Amount of file data at which a pack is closed. Data that is in no pack yet is processed again
-/// after an interruption.
+/// Amount of file data at which a pack (a repository object with data blocks) is completed and
+/// uploaded. Data that is in no pack yet is processed again after an interrupted backup.
 const PLAIN_BYTES: usize = 64 << 20;
-/// Total size of its block lists at which a pack is closed. The lists are kept in memory for
-/// comparison.
+/// Total size of its block lists at which a pack (a repository object with data blocks) is
+/// completed and uploaded. The lists are kept in memory for deduplication.
 const LISTS_BYTES: usize = 1 << 20;
-/// Maximum size of a pack's table of contents.
+/// Maximum size of the table of contents of a pack (a repository object with data blocks).
 const CONTENTS_BYTES_MAX: usize = 8 << 20;
 /// Size of a pack's trailer, which holds the offset of the pack's table of contents.
 const TRAILER_BYTES: usize = 8;
 
-/// Returns the object name of a pack.
+/// Returns the name under which a pack of backup blocks is stored in the repository.
 pub fn name(id: &str) -> String {
     format!("pack/{id}")
 }
 
-/// Returns the name under which a frame (a group of blocks) is encrypted. It consists of the pack
-/// ID and the frame's offset.
+/// Returns the name to which the encryption of a frame (a group of blocks) is bound. It consists of
+/// the ID of the pack, the repository object that holds the frame, and the frame's offset in it.
 fn frame_name(id: &str, at: u32) -> String {
     format!("pack/{id}@{at}")
 }
 
-/// Returns the name under which a pack's table of contents is encrypted.
+/// Returns the name to which the encryption of a backup pack's table of contents is bound, so that
+/// it decrypts under no other name.
 fn contents_name(id: &str) -> String {
     format!("pack/{id}@contents")
 }
@@ -46,7 +47,8 @@ fn contents_name(id: &str) -> String {
 pub struct PackWriter<'a> {
     cipher: &'a Cipher,
     bytes: Vec<u8>,
-    /// IDs of the pack being built and then of all other packs that its block lists refer to.
+    /// IDs of the pack (repository object with data blocks) being built, and then of all other
+    /// packs that hold unchanged blocks of its file parts.
     packs: Vec<String>,
     lists: Vec<u8>,
     lengths: Vec<usize>,
@@ -56,7 +58,8 @@ pub struct PackWriter<'a> {
 
 /// A complete pack of backup blocks, ready for upload.
 pub struct FinishedPack {
-    /// IDs of the packs that this pack's block lists refer to, starting with its own.
+    /// IDs of the packs (repository objects with data blocks) that hold the blocks of this pack's
+    /// file parts, starting with its own.
     pub packs: Vec<String>,
     /// Byte offset of the table of contents within the pack.
     pub contents: u64,
@@ -82,7 +85,8 @@ impl<'a> PackWriter<'a> {
         }
     }
 
-    /// Returns the index by which this pack's block lists refer to another pack.
+    /// Returns the index by which the pack (repository object) being built refers to another pack
+    /// that holds unchanged blocks.
     pub fn pack_index(&mut self, id: &str) -> u32 {
         let existing = self.packs.iter().position(|existing| existing == id);
         let number = existing.unwrap_or_else(|| {
@@ -92,7 +96,8 @@ impl<'a> PackWriter<'a> {
         u32::try_from(number).expect("a pack refers to few others")
     }
 
-    /// Adds a part's block list and returns its index in this pack.
+    /// Adds the block list of a file part to the pack (repository object) being built, and returns
+    /// the part's index in that pack.
     pub fn add(&mut self, part: &FilePart) -> u32 {
         let before = self.lists.len();
         part.write(&mut self.lists);
@@ -105,7 +110,8 @@ impl<'a> PackWriter<'a> {
         self.lengths.is_empty()
     }
 
-    /// Checks whether the pack has reached one of its size limits.
+    /// Checks whether the pack (repository object) being built has reached one of its size limits
+    /// and should be uploaded.
     pub fn is_full(&self) -> bool {
         self.bytes.len() >= PACK_BYTES
             || self.lists.len() >= LISTS_BYTES
@@ -132,9 +138,11 @@ impl<'a> PackWriter<'a> {
     }
 }
 
-/// A pack's table of contents.
+/// The table of contents of a pack (a repository object with data blocks): its file parts and where
+/// their blocks are stored.
 pub struct PackContents {
-    /// IDs of the packs that this pack's block lists refer to, starting with its own.
+    /// IDs of the packs (repository objects with data blocks) that hold the blocks of this pack's
+    /// file parts, starting with its own.
     pub packs: Vec<String>,
     plain: Vec<u8>,
     lists: Vec<Range<usize>>,
@@ -179,8 +187,8 @@ fn damaged(id: &str, reason: &str) -> Error {
     Error::Damaged { name: name(id), reason: reason.to_owned() }
 }
 
-/// Lists all packs with their sizes. An unreachable repository is skipped: data that only it has is
-/// uploaded again.
+/// Lists all packs (repository objects with data blocks) with their sizes. An unreachable
+/// repository is skipped: data that only it has is uploaded again.
 pub async fn list(repositories: &Repositories) -> Result<BTreeMap<String, u64>, Error> {
     let found = match repositories.list("pack", "").await {
         Ok(found) => found,
@@ -194,7 +202,8 @@ pub async fn list(repositories: &Repositories) -> Result<BTreeMap<String, u64>, 
     Ok(found.into_iter().map(|object| (id(&object.name), object.bytes)).collect())
 }
 
-/// Reads a byte range of a pack that must exist, and decodes it with the closure.
+/// Reads a byte range of a pack (a repository object with data blocks) that must exist, and decodes
+/// it with the closure.
 pub async fn read<T>(
     repositories: &Repositories,
     id: &str,

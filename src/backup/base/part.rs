@@ -34,17 +34,19 @@ pub fn id(block: &[u8]) -> BlockId {
 /// together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frame {
-    /// The pack that holds the frame, as an index into the pack list of the referring table of
-    /// contents.
+    /// The pack (repository object) that holds this group of blocks, as an index into the list of
+    /// pack IDs in the table of contents that refers to it.
     pub pack: u32,
-    /// Byte offset of the frame in its pack.
+    /// Byte offset of this frame (a compressed group of blocks) in its pack, the repository object
+    /// that holds it.
     pub offset: u32,
-    /// Stored length of the frame in its pack, in bytes.
+    /// Stored length in bytes of this frame (a compressed and encrypted group of blocks).
     pub bytes: u32,
 }
 
 impl Frame {
-    /// Returns the frame's byte range in its pack.
+    /// Returns the byte range of this frame (a compressed group of blocks) in its pack, the
+    /// repository object that holds it.
     pub fn range(self) -> std::ops::Range<u64> {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
     }
@@ -58,7 +60,8 @@ pub struct Block {
     /// Location of the frame, the compressed and encrypted group of blocks, that contains this
     /// block.
     pub frame: Frame,
-    /// Index of the block within its frame.
+    /// Index of the block within its frame, the group of blocks that are compressed and encrypted
+    /// together.
     pub nth: u32,
 }
 

@@ -1,4 +1,5 @@
-//! Variable-length integer encoding (LEB128) for packs.
+//! Variable-length integer encoding (LEB128) for packs, the repository objects that hold backup
+//! data.
 
 /// Appends a varint: seven bits per byte, least significant first.
 pub fn put_varint(to: &mut Vec<u8>, mut number: u64) {

@@ -23,8 +23,9 @@ use super::{Error, pack};
 use crate::member::files;
 use crate::{Cipher, Repositories};
 
-/// Maximum number of packs that a block list may refer to. Beyond it all blocks are stored again,
-/// because a restore would need too many requests.
+/// Maximum number of packs (repository objects) over which the blocks of one file part may be
+/// spread. Beyond it all its blocks are stored again, because a restore would need too many
+/// requests.
 const PACKS_MAX: usize = 32;
 /// Maximum number of damaged pages that are reported and reread.
 pub const CHECKSUM_FAILURES_MAX: usize = 20;
@@ -97,7 +98,8 @@ impl<'a> PackUploader<'a> {
         Ok(())
     }
 
-    /// Starts uploading the current pack and begins the next one.
+    /// Starts uploading the current pack (a repository object with data blocks) and begins filling
+    /// the next one.
     fn upload(&mut self) -> Result<(), Error> {
         self.await_uploads(0)?;
         let (next, number) = Self::new_pack(self.run);
@@ -159,8 +161,8 @@ impl<'a> PackUploader<'a> {
 }
 
 impl BackupRun {
-    /// Loads the block list of a stored part and the packs that it refers to. Returns `None` if it
-    /// cannot be read.
+    /// Loads the block list of a file part that is already backed up, and the IDs of the packs
+    /// (repository objects) that hold its blocks. Returns `None` if it cannot be read.
     fn load_block_list(&self, slot: PackSlot) -> Option<(PackSlot, Vec<String>, FilePart)> {
         let pack = self.packs.lock_unpoisoned().all[slot.0 as usize].clone();
         let contents =

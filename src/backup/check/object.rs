@@ -12,8 +12,8 @@ use crate::repositories::OpenRepository;
 use crate::wal::{self, WalChunk};
 use crate::{Cipher, Error};
 
-/// Maximum content size of a control object (metadata in a backup repository). Retention marks are
-/// the largest.
+/// Maximum content size of a control object (metadata in a backup repository). The largest are
+/// retention's lists of objects marked for expiry.
 const CONTROL_BYTES_MAX: usize = 256 << 20;
 /// Size of a pack's trailer, which holds the offset of the pack's table of contents.
 const TRAILER_BYTES: usize = 8;
@@ -25,7 +25,8 @@ pub(crate) enum ValidObject {
         uploaded: WallMillis,
         segment_bytes: Option<u64>,
     },
-    /// A manifest, with the names of the packs that it needs.
+    /// A backup manifest, with the names of the packs (repository objects with data blocks) that
+    /// the backup needs.
     Manifest(Vec<String>),
     Other,
 }
@@ -72,7 +73,7 @@ pub(crate) fn validate(
     }
 }
 
-/// Folders of control objects that are encrypted under their own names.
+/// Repository folders of metadata objects whose encryption is bound to the object's own name.
 pub(super) const ENCRYPTED_FOLDERS: [&str; 4] = ["config", "hold", "mark", "trial"];
 
 fn is_encrypted(folder: &str) -> bool {
@@ -98,8 +99,8 @@ fn table_of_contents(
     Ok((pack::decrypt_contents(cipher, id, encrypted)?, offset))
 }
 
-/// Returns the frames stored in this pack, as opposed to those it references in other packs. They
-/// fill the pack up to its table of contents.
+/// Returns the frames (compressed groups of blocks) stored in this pack, a repository object, as
+/// opposed to those it references in other packs. They fill the pack up to its table of contents.
 fn own_frames(contents: &PackContents) -> Result<BTreeSet<Frame>, Error> {
     let mut frames = BTreeSet::new();
     for nth in 0..contents.len() {
@@ -109,7 +110,8 @@ fn own_frames(contents: &PackContents) -> Result<BTreeSet<Frame>, Error> {
     Ok(frames)
 }
 
-/// Returns a frame's encrypted bytes if they are intact in the given copy of its pack.
+/// Returns the encrypted bytes of a frame (a group of blocks) if they are intact in the given copy
+/// of the repository object that holds it.
 fn intact_frame<'a>(
     cipher: &Cipher,
     id: &str,
@@ -122,7 +124,8 @@ fn intact_frame<'a>(
     pack::decrypt_frame(cipher, id, frame, encrypted).map(|_| encrypted)
 }
 
-/// Rebuilds a pack from copies that are damaged in different places.
+/// Rebuilds a pack (a repository object with data blocks) from several repositories' copies that
+/// are damaged in different places.
 pub(super) fn merge_pack(cipher: &Cipher, id: &str, copies: &[Bytes]) -> Option<Bytes> {
     let table = |copy| Some((table_of_contents(cipher, id, copy).ok()?, copy));
     let ((contents, offset), source) = copies.iter().map(|copy| &copy[..]).find_map(table)?;

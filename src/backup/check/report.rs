@@ -92,7 +92,7 @@ pub enum CopyProblem {
     Missing,
 }
 
-/// A restorable range in JSON output.
+/// A point-in-time recovery range, as times and LSNs, in JSON output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeRange {
     pub from_unix_ms: u64,

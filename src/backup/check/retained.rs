@@ -11,9 +11,10 @@ use crate::{Cipher, Error, Repositories, test_restore};
 /// The objects that have not expired, which every backup repository should therefore have.
 #[derive(Debug)]
 pub(crate) struct RetainedObjects {
-    /// Objects that retention has marked, and backups that the operator has expired.
+    /// Objects that retention has marked for removal, and backups that the operator has expired.
     expired: BTreeSet<String>,
-    /// The current versions of records that supersede each other.
+    /// Object names of the test restore, repository check and retention records that newer records
+    /// have not superseded.
     current_records: BTreeSet<String>,
 }
 

@@ -16,7 +16,8 @@ use crate::repositories::OpenRepository;
 use crate::wal::{self, ChunkRuns, WalChunk, now};
 use crate::{Error, Repositories, RepositoryOwner};
 
-/// The object that names a repository's owner. Each repository has its own.
+/// Name of the object that records which control plane may write to a backup repository. Each
+/// repository has its own.
 pub(super) const IDENTITY: &str = "id";
 /// Objects are read in batches of at most this size and this count, which bounds the memory.
 const BATCH_BYTES: u64 = 8 << 20;
@@ -194,9 +195,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Checks the stored encryption keys that the caller's secrets can unwrap. A wrapped key that
-    /// one repository lacks may have been removed on purpose, so only those that members maintain
-    /// are required.
+    /// Checks the stored encryption keys that the caller's secrets can decrypt. A stored key that
+    /// one repository lacks may have been removed on purpose, so only the key objects that the
+    /// members keep up to date are required in every repository.
     async fn check_key_objects(&mut self) {
         let (OpenRepository { keys, .. }, mut jobs) = (self.repo, Vec::new());
         let maintained = keys.required_objects();
@@ -468,7 +469,8 @@ impl<'a> Scan<'a> {
         ObjectOutcome { valid: good.map(|(_, valid)| valid), ..outcome }
     }
 
-    /// Reconstructs an object that has no intact copy from what remains, if possible.
+    /// Reconstructs an object that has no intact copy, if possible: backup data by merging its
+    /// damaged copies, or a timeline history from other data in the repositories.
     async fn rebuild(&self, name: &str, damaged: Vec<Bytes>) -> Option<Bytes> {
         match name.split_once('/')? {
             ("pack", id) => {

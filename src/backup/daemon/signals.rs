@@ -1,4 +1,5 @@
-//! Connects the backup schedulers to the control plane's refresh token and to process shutdown.
+//! Tells the backup schedulers when to read the repositories again (the control plane relays a
+//! changed refresh token) and when the process shuts down.
 
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use crate::scheduler::SchedulerSignals;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which the last refresh token stays valid while the control plane does not respond, so
-/// that a Raft election does not trigger polling of the backup repositories.
+/// Time for which the last refresh token (a value whose change tells members to reread the backup
+/// repositories) stays valid while the control plane does not respond, so that a Raft election does
+/// not trigger polling of the repositories.
 const TOKEN_TTL: Duration = Duration::from_secs(30);
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the last WAL to be archived before the process exits.

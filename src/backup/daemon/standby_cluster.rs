@@ -80,10 +80,12 @@ pub(super) struct StandbyClusterTask {
 /// cluster.
 #[derive(Default)]
 pub(super) struct FollowerState {
-    /// Whether the cluster is awaiting its members, according to the control plane's last response.
+    /// Whether the local cluster is still a standby cluster (in the phase `AwaitingMembers`),
+    /// according to the control plane's last response.
     awaiting_members: AtomicBool,
     failures: AtomicU32,
-    /// This control plane's configuration of the cluster.
+    /// The cluster configuration as stored in the local control plane, as opposed to the copy in
+    /// the backup repository.
     configuration: Mutex<Option<CurrentSpec>>,
     fallback: Mutex<Option<SettingsFallback>>,
     /// The highest values of server limits, such as `max_connections`, that the replayed WAL has
@@ -104,7 +106,8 @@ struct SettingsFallback {
 /// The primary cluster to follow, and the WAL and backups that its repository has.
 struct PrimaryCluster {
     repository: OpenRepository,
-    /// The control plane that owns the repository, or empty if none does.
+    /// Name of the control plane that is allowed to write to the backup repository, or empty if
+    /// there is none.
     owner: String,
     wal_range: WalRange,
     window: (WallMillis, WallMillis),
@@ -132,8 +135,8 @@ impl PrimaryCluster {
     }
 }
 
-/// Follows the primary cluster whenever the local cluster is awaiting its members, and retries with
-/// backoff.
+/// Replicates from the primary cluster whenever the local cluster is a standby cluster (in the
+/// phase `AwaitingMembers`), and retries with backoff.
 pub(super) async fn run(follower: StandbyClusterTask) {
     let (member, mut delay) = (&follower.member, CONTROL_POLL_INTERVAL);
     loop {
@@ -202,8 +205,9 @@ fn error_text(error: impl std::fmt::Display) -> String {
 }
 
 impl StandbyClusterTask {
-    /// Checks whether the cluster is awaiting its members, and refreshes the cached configuration.
-    /// Returns the last known value if the control plane is unreachable.
+    /// Checks whether the local cluster is still a standby cluster (in the phase
+    /// `AwaitingMembers`), and refreshes the cached configuration. Returns the last known value if
+    /// the control plane is unreachable.
     async fn is_awaiting_members(&self) -> bool {
         let name = &self.member.cluster;
         if let Ok(mut client) = Client::new(&self.endpoints, REQUEST_TIMEOUT)
@@ -232,7 +236,8 @@ impl StandbyClusterTask {
         self.state.configuration.lock_unpoisoned().clone()
     }
 
-    /// Decides whether a replay-only server should restart with the cluster's settings.
+    /// Decides whether a standby that only replays WAL, and serves no reads, should restart with
+    /// the cluster's PostgreSQL settings to serve them.
     fn retries_reads(&self, has_changed: bool, is_known: bool) -> bool {
         match self.state.fallback.lock_unpoisoned().as_mut() {
             Some(fallback) if is_known && (has_changed || fallback.retry_at <= Instant::now()) => {
@@ -424,8 +429,9 @@ impl StandbyClusterTask {
         }
     }
 
-    /// Finds the primary cluster and its WAL and backups. Returns `None` if this control plane now
-    /// owns the cluster.
+    /// Finds the primary cluster and its WAL and backups in the repositories. Returns `None` if
+    /// they name the local control plane as their writer, as after this standby cluster's
+    /// promotion.
     async fn find_primary_cluster(
         &self,
         repositories: &Repositories,

@@ -33,7 +33,7 @@ pub(super) struct RemoteStreaming<'a> {
     pub(super) member: &'a quorate_config::MemberConfig,
     pub(super) job: &'a RecoveryJob<'a>,
     pub(super) system: SystemId,
-    /// The recovery's spool directory.
+    /// Spool directory for the WAL files that recovery fetches from the backup repositories.
     pub(super) spool: PathBuf,
     pub(super) state: StreamingState,
 }

@@ -32,7 +32,8 @@ pub struct Cipher(Arc<KeyRing>);
 struct KeyRing {
     /// The encryption keys, newest first. The first one encrypts new objects.
     keys: RwLock<Vec<KeyEntry>>,
-    /// Keys that only decrypt, since they may be of another cluster.
+    /// Keys that decrypt objects but never encrypt new ones, since they may belong to another
+    /// cluster.
     decrypt_only: Mutex<Vec<KeyEntry>>,
     /// IDs of keys that encrypted objects refer to and that are not in `keys`. The value is true
     /// once the repository was searched for that key.
@@ -104,8 +105,8 @@ impl Cipher {
         Self(Arc::default())
     }
 
-    /// Adds an encryption key. New objects are encrypted with the key of the highest generation,
-    /// and within a generation with the lowest key number.
+    /// Adds an encryption key. New objects are encrypted with the newest key (highest generation
+    /// number); among keys of the same generation, with the one that has the lowest key ID.
     pub(crate) fn add(&self, key: &Key) {
         let mut keys = self.0.keys.write_unpoisoned();
         if keys.iter().all(|entry| entry.key != *key) {
@@ -277,8 +278,8 @@ mod tests {
         assert!(Cipher::new(&old).decrypt("a", &after, 10).is_err());
     }
 
-    /// Checks the per-object key of format 2 by following docs/design/backup-format.md, independently of
-    /// the production code.
+    /// Checks the per-object key of format 2 by following docs/design/backup-format.md,
+    /// independently of the production code.
     #[test]
     fn format_2_uses_a_key_derived_for_the_object() {
         let key = crate::encryption::keys::material::next_key(&[7; 32], b"secret", "").unwrap();

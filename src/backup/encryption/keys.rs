@@ -53,7 +53,8 @@ pub(crate) struct SecretPolicy {
 #[derive(Default)]
 struct KeyState {
     policy: SecretPolicy,
-    /// Digests of the control objects (`id` and `timeline/`) that are valid without a signature.
+    /// Digests of the unencrypted repository objects (`id` and `timeline/`) that are accepted
+    /// without a signature.
     unsigned: BTreeSet<String>,
     /// Every name that was seen under `key/`, in any repository.
     listed: BTreeSet<String>,
@@ -63,8 +64,8 @@ struct KeyState {
     needed: BTreeSet<String>,
 }
 
-/// The record stored with an encryption key as `key/NUMBER/generation-N`. It lists the control
-/// objects that are valid without a signature.
+/// The record stored with an encryption key as `key/NUMBER/generation-N`. It lists the unencrypted
+/// objects (`id` and `timeline/`) that are accepted without a signature.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct KeyRecord {
@@ -88,9 +89,9 @@ impl Keys {
         Ok(keys)
     }
 
-    /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for
-    /// the first secret. It checks neither owner nor identity: members use
-    /// [`crate::repositories::OpenRepository::open_existing`].
+    /// Like [`Keys::read`], but creates the first encryption key where there is none, and wraps all
+    /// keys with the first secret. It does not check who owns the repositories or that they are the
+    /// expected ones, so members use [`crate::repositories::OpenRepository::open_existing`].
     ///
     /// # Errors
     /// The repositories have keys that none of these secrets unwraps.
@@ -190,7 +191,8 @@ impl Keys {
         self.cipher.clone()
     }
 
-    /// The generation of the key that encrypts; 0 for a format 1 key.
+    /// The generation (sequence number, raised by each rotation) of the current encryption key; 0
+    /// for a key in the old format 1.
     pub fn generation(&self) -> u32 {
         self.cipher.keys().first().map_or(0, generation)
     }
@@ -423,7 +425,8 @@ impl Keys {
         Ok(())
     }
 
-    /// Whether a retired secret could unwrap the key that encrypts.
+    /// Whether the current encryption key is exposed: a repository lists a copy of it that is
+    /// wrapped with a replaced control plane secret.
     pub(crate) fn is_exposed(&self) -> bool {
         let Some(newest) = self.cipher.keys().first().copied() else { return false };
         let state = self.state();
@@ -469,9 +472,10 @@ impl Keys {
         }
     }
 
-    /// Whether this object is a wrapping that should be removed. It stays until its key is known
-    /// here, and with it wrapped for the current secret, and until the key has been rotated: it is
-    /// the evidence that a rotation is due.
+    /// Whether the named object is an encryption key wrapped with an obsolete secret, and can be
+    /// removed now. It stays until this process knows that key, and so has wrapped it with the
+    /// current secret. It also stays until the key has been rotated, because it is the evidence
+    /// that a rotation is due.
     pub(crate) fn is_obsolete(&self, name: &str) -> bool {
         let Some((key, KeyObject::Wrapping(of))) = parse(name) else { return false };
         let is_obsolete = self.state().policy.obsolete.contains(of);

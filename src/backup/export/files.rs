@@ -24,8 +24,8 @@ pub(super) struct PartReader<'a> {
     manifest: &'a Manifest,
     pack_cache: PackCache,
     slots: Box<dyn Iterator<Item = Option<PackSlot>> + Send + 'a>,
-    /// The file parts of the current batch, whose frames are stored in `packs`. `None` is a part
-    /// that was truncated away during the backup.
+    /// The file parts of the current batch, whose compressed data is stored in the repository
+    /// objects `packs`. `None` is a part that was truncated away during the backup.
     batch: VecDeque<Option<FilePart>>,
     packs: Vec<String>,
     fetched: Option<FetchedFrames>,

@@ -37,10 +37,11 @@ const PGDATA_FILE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) struct RepositoryIdentity {
     /// The random ID in the repository's `id` object.
     pub id: String,
-    /// When an operator accepted this repository, in Unix milliseconds. A repository that was
-    /// accepted later may replace it.
+    /// When an operator accepted this repository in place of another, in Unix milliseconds. A
+    /// repository that was accepted later may replace it.
     pub accepted: u64,
-    /// Sequence number of the repository's last ownership change.
+    /// Sequence number of the last change of the repository's owner, the control plane that may
+    /// write to it.
     pub turn: u64,
 }
 
@@ -58,7 +59,8 @@ pub(crate) struct MemberState {
     pub repositories: RepositoryIdentities,
     /// Encryption keys, in hexadecimal.
     keys: Vec<String>,
-    /// Digests of the control objects that are valid without a signature.
+    /// Digests of the unencrypted repository objects (`id` and `timeline/`) that are accepted
+    /// without a signature.
     unsigned: BTreeSet<String>,
     /// Fingerprints of secrets: the one in force, those that it has replaced, and all that this
     /// node ever accepted.
@@ -92,8 +94,8 @@ fn read_inherited(member: &BackupMember) -> Option<InheritedState> {
         .then_some(inherited)
 }
 
-/// Checks the status file for archived WAL, the only trace of a repository that versions without a
-/// state file leave.
+/// Checks whether the member's backup status file shows archived WAL. Older releases wrote no state
+/// file, so this is the only sign that they used a repository.
 fn has_archived(member: &BackupMember) -> bool {
     let status = atomic_file::read(&member.status_file).ok().flatten();
     let status = status.and_then(|text| serde_json::from_str::<BackupStatus>(&text).ok());

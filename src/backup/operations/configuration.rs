@@ -67,8 +67,8 @@ impl CurrentSpec {
         Ok(Self { spec, revision: response.current_revision, ran_before })
     }
 
-    /// Returns this control plane's cluster configuration as the destination for merging in a
-    /// stored one.
+    /// Returns this control plane's cluster configuration as the target into which a configuration
+    /// from the backup repository is merged.
     pub fn destination(&self) -> MergeDestination<'_> {
         let members = self.spec.bootstrap_members.len();
         MergeDestination {
@@ -132,7 +132,9 @@ pub async fn install_newest(
     Ok(warnings)
 }
 
-/// Writes parameters and rules to the files that an adoption reads. Leaves no [`STORED_SPEC_FILE`].
+/// Writes the PostgreSQL parameters, `pg_hba.conf` and `pg_ident.conf` into a data directory, from
+/// where they are read when the control plane adopts (starts managing) it. Removes any
+/// [`STORED_SPEC_FILE`].
 ///
 /// # Errors
 /// A file cannot be written.

@@ -96,9 +96,9 @@ fn has_longer_segment(job: &RecoveryJob<'_>, segment: Segment, fetched: &Path) -
     extends(local?, open_fetched(fetched)?)
 }
 
-/// Checks whether the fetched history file is only a comment while the server has its own. This
-/// happens for the timeline of an interrupted promotion, which the repository does not know yet.
-/// PostgreSQL would replace the real file.
+/// Checks whether a fetched timeline history file is only a comment while the server has its own
+/// file of that name, which PostgreSQL would then overwrite. This happens for the timeline of an
+/// interrupted promotion, which the repository does not know yet.
 fn has_own_history(job: &RecoveryJob<'_>, name: &str, fetched: &Path) -> io::Result<bool> {
     let mut first = [0];
     open_fetched(fetched)?.read_exact(&mut first)?;
@@ -145,11 +145,11 @@ fn trim_trailing_zeros(mut segment: &[u8]) -> &[u8] {
     segment
 }
 
-/// Serves WAL requests until dropped.
+/// Serves the WAL requests of PostgreSQL's `restore_command` until dropped.
 ///
 /// With `follows`, errors are reported as a missing file: a standby then retries, whereas an error
-/// would terminate it. A promotion is aborted if the WAL has raised one of `limits`, because the
-/// server would record its own lower values.
+/// would terminate it. The server's promotion is aborted if the replayed WAL has raised one of
+/// `limits`, such as `max_connections`, because the server would record its own lower values.
 ///
 /// # Errors
 /// The socket fails.

@@ -1,4 +1,4 @@
-//! The server limits that a replay needs.
+//! The server limits, such as `max_connections`, that PostgreSQL needs to replay WAL.
 //!
 //! A base backup has the configuration of its day, and the primary may have raised a limit since.
 //! PostgreSQL copies each such change from the WAL into `pg_control`, so a replay that finds higher

@@ -14,14 +14,16 @@ use quorate_types::{Epoch, Lsn};
 use crate::repositories::OpenRepository;
 use crate::restore;
 
-/// Checks whether local WAL that ends in `epoch` at `end`, with history `local`, is a prefix of
-/// `agreed`. After one data center was presumed lost, both may have used the same epoch number.
+/// Checks whether the local WAL, which has the timeline history `local` and ends at `end` on
+/// timeline `epoch`, is a prefix of the history `agreed`. The timeline ID alone cannot tell: after
+/// one data center was presumed lost, both may have used the same ID.
 fn is_prefix_of(agreed: &Lineage, local: Option<&TimelineHistory>, epoch: Epoch, end: Lsn) -> bool {
     let local = local.map(|history| Lineage::default().with(epoch, history.start()));
     agreed.relation_of(local.as_ref().unwrap_or(agreed), epoch, end) == WalRelation::Prefix
 }
 
-/// Checks whether all WAL that this data directory has replayed or written belongs to the lineage.
+/// Checks whether all WAL that this data directory has replayed or written lies on the timeline
+/// history `lineage`, and so has not diverged from it.
 pub(crate) fn belongs_to_lineage(
     lineage: &Lineage,
     data: &Path,

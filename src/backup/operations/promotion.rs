@@ -37,7 +37,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a standby cluster member's PostgreSQL to stop, which includes writing a
 /// restartpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
-/// Replay that finds no more WAL for this long is at the end.
+/// WAL replay counts as complete once it has found no more WAL for this long.
 const END_OF_WAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Replay that neither advances nor fetches WAL for this long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -132,8 +132,8 @@ pub struct PromotionRehearsal<'a> {
     pub spec: &'a ClusterSpec,
     /// End of the WAL in the repository. It may lie inside a record.
     pub end: Lsn,
-    /// The LSN that replay must reach before the promotion: that of the demotion token, if one was
-    /// given.
+    /// The LSN that replay must reach before the promotion: the end of the demoted cluster's WAL,
+    /// if its demotion token was given.
     pub required: Lsn,
 }
 

@@ -218,9 +218,9 @@ async fn wal_end_for_time_target(
     }
 }
 
-/// Returns the job that completes a recovery to a time which replayed the WAL up to `end` without
-/// reaching its target. PostgreSQL detects a target time by the first commit after it, and there
-/// may be none.
+/// Returns a follow-up job for a recovery that replayed all WAL up to `end` without reaching its
+/// target time. The job targets the last replayed record instead. PostgreSQL detects a target time
+/// only by the first commit after it, and there may be none.
 fn job_to_last_record<'a>(
     job: &RecoveryJob<'a>,
     progress: &RecoveryProgress,
@@ -374,8 +374,8 @@ async fn replay_and_truncate(
 pub type AdjustOptions<'a> =
     &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
 
-/// Runs a standby that replays WAL as it arrives, until the callback returns. Its limits are at
-/// least `least`.
+/// Runs a standby that replays WAL as it arrives, until the callback returns. Its server limits,
+/// such as `max_connections`, are at least `least`.
 ///
 /// # Errors
 /// PostgreSQL cannot continue from this data.

@@ -256,8 +256,9 @@ async fn archived_until(
     cluster.backups.as_ref()?.until_unix_ms.map(WallMillis)
 }
 
-/// Makes the restored server choose a timeline that the repositories do not have and their owner
-/// will not reach soon. A cluster created from the server can then keep using them.
+/// Makes the restored server choose a timeline ID that is not in the backup repositories, and that
+/// the cluster now writing to them will not reach soon. A cluster created from the restored server
+/// can then keep using those repositories.
 async fn skip_used_timelines(
     recovery: &RecoveryJob<'_>,
     repository: &OpenRepository,

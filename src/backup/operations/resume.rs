@@ -21,7 +21,8 @@ use crate::member::{BackupMember, node_config};
 use crate::repositories::OpenRepository;
 use crate::{Keys, RepositoryOwner, wal};
 
-/// Maximum wait for the member to run after an adoption that has just started.
+/// Maximum wait for the member to run if the control plane has only just begun to adopt (take over
+/// managing) its data directory.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -39,7 +40,7 @@ pub struct BackupTransfer<'a> {
     secrets: Vec<Secret>,
     history: TimelineHistory,
     repository: OpenRepository,
-    /// Whether this control plane's secret opens the newest key.
+    /// Whether this control plane's shared secret decrypts the newest backup encryption key.
     has_key: bool,
 }
 
@@ -82,7 +83,8 @@ impl<'a> BackupTransfer<'a> {
         })
     }
 
-    /// Whether this control plane already owns the backups and has their key.
+    /// Whether the repositories already name this control plane as their only writer, and it has
+    /// their encryption key.
     pub fn is_complete(&self) -> bool {
         self.previous_owner == self.new_owner && self.has_key
     }

@@ -131,7 +131,8 @@ impl<'a> LocalClusterMember<'a> {
         Ok(Self { node, member: settings, cluster, user, binaries, control, repository, owner })
     }
 
-    /// Returns the control plane that owns the repository, or an empty string if none does.
+    /// Returns the control plane that owns (alone may write to) the backup repository, or an empty
+    /// string if none does.
     fn owning_control_plane(&self) -> &str {
         self.owner.as_ref().map_or("", |owner| &owner.control_plane)
     }
@@ -255,8 +256,9 @@ impl<'a> Promotion<'a> {
         self.archived_until
     }
 
-    /// Takes ownership of the repositories, replays all WAL, and has the control plane adopt the
-    /// data. Returns the time up to which all commits are included.
+    /// Makes this control plane the only writer of the backup repositories, replays all WAL, and
+    /// has the control plane manage the data directory as its cluster. Returns the time up to which
+    /// all commits are included.
     pub async fn execute(
         self,
         client: &mut Client,
@@ -323,8 +325,8 @@ impl<'a> Promotion<'a> {
     }
 }
 
-/// Verifies that the promotion can complete, while the repositories still belong to their previous
-/// owner.
+/// Verifies that the standby cluster's promotion can complete, before it takes write access to the
+/// backup repositories from their previous owner.
 async fn run_preflight(
     client: &mut Client,
     context: &BackupContext,
@@ -359,8 +361,9 @@ async fn run_preflight(
     }
 }
 
-/// Checks whether the archived WAL does not continue from this data, either because the data has
-/// WAL that the other data center discarded or because it ends before a gap.
+/// Checks whether the data directory must be restored because the archived WAL does not continue
+/// from it: it has WAL that the other data center discarded, or it ends before a gap in the
+/// archive.
 fn needs_restore(
     local: &LocalClusterMember<'_>,
     control: &ControlData,
@@ -438,8 +441,9 @@ async fn restore_newest(
         .map_err(failed)
 }
 
-/// Finishes a restore that an earlier attempt left incomplete. Once this control plane owns the
-/// repositories, nothing else would.
+/// Finishes restoring the member's data directory if an earlier promotion attempt left that
+/// incomplete. Once this control plane has taken over the backup repositories, nothing else would
+/// finish it.
 async fn finish_restore(context: &BackupContext, settings: &MemberConfig) -> Result<(), Error> {
     let control_plane = context.node.as_ref().map(|node| &node.control_plane);
     for (cluster, system) in context.list_clusters(Some(settings.cluster.as_str())).await? {
@@ -463,7 +467,8 @@ async fn finish_restore(context: &BackupContext, settings: &MemberConfig) -> Res
     Ok(())
 }
 
-/// Refuses the promotion if another data center owns the cluster or some of its WAL is missing.
+/// Refuses the promotion if another data center still holds the cluster's primary role, according
+/// to the backup repositories, or if some of the cluster's WAL is missing.
 fn check_may_promote(
     local: &LocalClusterMember<'_>,
     options: &PromoteOptions,
@@ -520,8 +525,8 @@ async fn take_ownership(
     Ok(())
 }
 
-/// Has the control plane adopt the promoted member's data directory, and waits until the cluster
-/// has a primary.
+/// Has the control plane start managing the promoted member's data directory, and waits until the
+/// cluster has a primary.
 async fn adopt(
     client: &mut Client,
     cluster: &str,
@@ -558,7 +563,8 @@ async fn adopt(
     Err(Refusal::PrimaryNotOpen.into())
 }
 
-/// Sends a request to adopt a cluster. Only a dry run is safe to repeat.
+/// Asks the control plane to adopt a cluster, that is, to start managing its existing data. Only a
+/// dry run is safe to repeat.
 ///
 /// # Errors
 /// The control plane is unreachable or refuses the request.
@@ -589,7 +595,8 @@ fn require_no_problems(problems: Vec<v1::Check>) -> Result<(), Error> {
 /// A demotion that has passed its checks and has changed nothing yet.
 pub struct Demotion<'a> {
     local: LocalClusterMember<'a>,
-    /// Whether another data center already owns the cluster.
+    /// Whether another data center has already been promoted and has taken over the cluster's
+    /// backup repositories.
     deposed: bool,
     /// Whether the cluster to demote still exists in the local control plane.
     exists: bool,
@@ -633,13 +640,14 @@ impl<'a> Demotion<'a> {
         &self.local.cluster
     }
 
-    /// Returns the other control plane that already owns the cluster, if there is one.
+    /// Returns the other control plane that has already taken over the cluster's backup
+    /// repositories by a promotion, if there is one.
     pub fn deposed_by(&self) -> Option<&str> {
         self.deposed.then(|| self.local.owning_control_plane())
     }
 
-    /// Stops the cluster and recreates it as a standby cluster. Returns the token for the
-    /// promotion, or `None` if the cluster was deposed.
+    /// Stops the cluster and recreates it as a standby cluster. Returns the token (the end of its
+    /// WAL) for promoting the other data center, or `None` if that one has already taken over.
     pub async fn execute(
         self,
         client: &mut Client,
@@ -749,7 +757,8 @@ async fn upload_wal(
     Ok(repositories)
 }
 
-/// Uploads the remaining WAL and releases ownership of the repositories.
+/// Uploads the demoted cluster's remaining WAL, and releases the backup repositories so that
+/// another control plane can become their writer.
 async fn release_ownership(
     local: &LocalClusterMember<'_>,
     control_plane: &str,

@@ -205,9 +205,9 @@ impl RepositoryWatch {
         self.state.lock_unpoisoned()
     }
 
-    /// Notices a change of the secret, a directory that was swapped, and a repository that is back.
-    /// Costs no request to a bucket otherwise, so it can be called every second. Returns whether
-    /// there is a new key.
+    /// Checks for a changed control plane secret, a directory repository that was swapped, and a
+    /// repository that is reachable again. Unless it finds one, it sends no request to a bucket, so
+    /// it can be called every second. Returns whether there is a new encryption key.
     ///
     /// # Errors
     /// The repositories must be opened again: the error says why.
@@ -227,7 +227,8 @@ impl RepositoryWatch {
         Ok(self.take_new_key())
     }
 
-    /// Checks the buckets that no write has just checked. The next poll reports a new key.
+    /// Rechecks the identity, owner and encryption keys of the buckets, except those that were just
+    /// checked for a write. If this finds a new key, the next poll reports it.
     ///
     /// # Errors
     /// As for [`RepositoryWatch::poll`].
@@ -291,8 +292,8 @@ impl RepositoryWatch {
         Ok(())
     }
 
-    /// Creates the next key. Returns the failure if too few repositories have it yet. Each gets it
-    /// before the next write to it.
+    /// Creates the next encryption key. Returns the failure if too few repositories have stored it
+    /// yet. A repository that lacks the key receives it before the next write to that repository.
     async fn create_next_key(&self) -> Result<Option<Error>, Error> {
         let OpenRepository { repositories, keys, .. } = &self.repository;
         keys.require_newest()?;
@@ -305,11 +306,11 @@ impl RepositoryWatch {
         repositories.recheck(true).await
     }
 
-    /// Begins a new encryption key. Other processes use it after [`Repositories::check_interval`]
-    /// at the latest.
+    /// Rotates the backup encryption key. Other processes use the new key after
+    /// [`Repositories::check_interval`] at the latest.
     ///
     /// # Errors
-    /// Too few repositories have it. Those that do pass it on to the members.
+    /// Too few repositories have stored the new key. Members still load it from those that have.
     pub async fn rotate_key(&self) -> Result<(), Error> {
         self.create_next_key().await?.map_or(Ok(()), Err)?;
         self.save().await;
@@ -486,8 +487,8 @@ pub async fn rotate_key(
     Ok(watch.repository)
 }
 
-/// Accepts what the location with this index holds now as the repository there, for all members of
-/// the cluster.
+/// Makes all members of the cluster trust the repository that is now at the configured location
+/// `index`, in place of the one that they remember there.
 ///
 /// # Errors
 /// The server or the location does not answer, or the location belongs to another control plane.

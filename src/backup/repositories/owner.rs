@@ -50,8 +50,8 @@ struct IdObject {
     owner: RepositoryOwner,
     /// Random ID of the repository. Two addresses with the same ID are the same repository.
     site: String,
-    /// The number of the last ownership change. It increases, and is the first timeline that the
-    /// new owner may use.
+    /// Sequence number of the last change of the repository's owner. It increases, and is also the
+    /// first timeline ID that the new owner may use.
     #[serde(default, skip_serializing_if = "is_zero")]
     turn: u64,
     /// When an operator accepted this repository in place of another, in Unix milliseconds.
@@ -133,7 +133,7 @@ pub(super) struct OwnershipClaim {
     owner: Option<RepositoryOwner>,
     /// The prefix of the cluster, `CLUSTER/SYSTEM`.
     base: String,
-    /// The keys that authenticate control objects.
+    /// The encryption keys that authenticate the unencrypted objects, `id` and `timeline/`.
     keys: Option<Keys>,
     /// Sequence number of the ownership change that gave the repositories to this owner.
     change_number: AtomicU64,
@@ -160,7 +160,8 @@ impl OwnershipClaim {
     }
 }
 
-/// The error for `owner` if another control plane has been promoted.
+/// The error for `owner`, the previous writer of the repositories, if another control plane's
+/// standby cluster has been promoted and has taken them over.
 fn deposed_error(owner: &RepositoryOwner, id: &IdObject) -> Option<Error> {
     let leader = &id.owner.control_plane;
     let deposed = id.turn > 0 && !leader.is_empty() && *leader != owner.control_plane;
@@ -168,14 +169,15 @@ fn deposed_error(owner: &RepositoryOwner, id: &IdObject) -> Option<Error> {
 }
 
 impl Repositories {
-    /// Returns a view of the repositories that authenticates control objects with `keys` and
-    /// requires the identities in `known`.
+    /// Returns a view of the repositories that authenticates the unencrypted objects (`id` and
+    /// `timeline/`) with `keys`, and requires the repository IDs in `known`.
     pub(crate) fn authenticated(&self, keys: &Keys, known: RepositoryIdentities) -> Self {
         let claim = OwnershipClaim::new(None, &self.base, Some(keys.clone()), known);
         Self { claim: Some(claim.into()), ..self.clone() }
     }
 
-    /// The keys that authenticate control objects, if the repositories were opened with any.
+    /// The keys that authenticate the unencrypted objects (`id` and `timeline/`), if the
+    /// repositories were opened with any.
     pub(crate) fn keys(&self) -> Option<&Keys> {
         self.claim.as_ref()?.keys.as_ref()
     }
@@ -264,9 +266,10 @@ impl Repositories {
             .map(drop)
     }
 
-    /// Returns the first timeline that the owner may use. A previous owner that was presumed lost
-    /// may continue from the same WAL end, and its timeline with the same ID and switch point would
-    /// be indistinguishable.
+    /// Returns the first timeline ID that the repositories' current owner (the control plane that
+    /// writes to them) may use. Lower IDs are left to the previous owner: although presumed lost,
+    /// it may continue from the same WAL end, and two timelines with the same ID and switch point
+    /// would be indistinguishable.
     ///
     /// # Errors
     /// No repository responds.
@@ -380,8 +383,9 @@ impl Repositories {
         }
     }
 
-    /// Returns digests of the ownership in the repositories' current `id` objects. The first format
-    /// 2 key records them as valid without a signature.
+    /// Returns digests of the owner fields in each repository's current `id` object. They are
+    /// stored with the first format 2 encryption key, so that these objects stay valid without a
+    /// signature.
     pub(crate) async fn id_digests(&self) -> Result<Vec<String>, Error> {
         // Signed ones count too: a repository that is unreachable now may state the same without a
         // signature.

@@ -40,7 +40,8 @@ const RATE_MIN: u64 = 128 * 1024;
 const FAILURES_MAX: u32 = 3;
 /// Maximum time for which a failing repository is avoided.
 const FAILURE_BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of missing objects that are tracked. A comparison finds the rest.
+/// Maximum number of objects that are tracked as missing from one repository. Any further ones are
+/// found by comparing its listing with the other repositories.
 const MISSING_MAX: usize = 10_000;
 
 /// Returns the timeout for transferring `bytes` to or from a repository.

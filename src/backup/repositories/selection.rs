@@ -79,8 +79,8 @@ impl Repositories {
         Ok(Self { read_only: true, ..one })
     }
 
-    /// Returns a view with this prefix and these keys on the repositories of `all`, for a caller
-    /// that has opened only the reachable ones.
+    /// Returns a view of all repositories in `all` that keeps this view's prefix and encryption
+    /// keys. It is for a caller that has opened only the reachable repositories.
     ///
     /// # Errors
     /// Their settings are invalid.

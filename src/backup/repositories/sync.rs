@@ -44,8 +44,8 @@ impl Repositories {
         self.repositories.iter().any(|repository| repository.missing_count().1)
     }
 
-    /// Records that the repositories may differ: another process has written, and may have
-    /// forgotten the writes that one of them missed.
+    /// Records that the repositories may hold different objects: another process has written to
+    /// them, and may have lost track of the writes that one repository missed.
     pub fn mark_may_differ(&self) {
         self.repositories.iter().for_each(Repository::mark_may_differ);
     }
@@ -157,8 +157,9 @@ impl Repositories {
         failed.map_or(Ok(copied), Err)
     }
 
-    /// Copies one object to a repository that lacks it. Returns false if no other repository has it
-    /// intact: it was removed, or is left to the repository check.
+    /// Copies one object to a repository that lacks it. Returns false if no other repository has an
+    /// intact copy: the object was deleted, or its damage is left for the repository integrity
+    /// check to handle.
     async fn copy_object(
         &self,
         index: usize,

@@ -289,7 +289,7 @@ impl Catalog {
         self.expected.filter(|expected| Some(*expected) > self.wal_end())
     }
 
-    /// Whether the target is a time after the last upload.
+    /// Whether the recovery target is a time after the last WAL upload.
     pub fn is_after_end(&self, target: &RecoveryTarget) -> bool {
         let until =
             self.target_timeline().map(|timeline| self.timelines[&timeline].wal_ranges[0].until);
@@ -306,8 +306,9 @@ impl Catalog {
         }
     }
 
-    /// The WAL ranges for a restore along a timeline, newest first. If its ancestors are unknown,
-    /// the previous timeline stands in for them and counts as ending at a gap.
+    /// The WAL ranges for a restore along a timeline, newest first. If the timeline's ancestors are
+    /// unknown, the ranges of the next lower timeline are used instead, each marked as ending at a
+    /// gap.
     fn wal(&self, timeline: Timeline) -> Vec<WalRange> {
         let Some(info) = self.timelines.get(&timeline) else { return Vec::new() };
         let previous = self.timelines.range(..timeline).next_back();

@@ -1,5 +1,6 @@
-//! Fetches frames (compressed, encrypted backup data) from pack objects with few, concurrent range
-//! requests. An incremental backup has blocks in the packs of many earlier days.
+//! Fetches frames (compressed, encrypted backup data) from packs (repository objects that bundle
+//! many frames) with few, concurrent range requests. An incremental backup has blocks in the packs
+//! of many earlier days.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,15 +11,17 @@ use crate::base::pack;
 use crate::base::part::Frame;
 use crate::{Error, Repositories};
 
-/// Maximum gap between two frames that are read with one request. Reading the gap is cheaper than
-/// another request.
+/// Maximum gap between two frames (pieces of compressed backup data) in one object that are read
+/// with one request. Reading the gap is cheaper than another request.
 const GAP_BYTES_MAX: u64 = 64 << 10;
-/// Size at which a batch of backup frames to download is full. It equals the size of a pack object.
+/// Size at which a batch of backup data to download is full. It equals the size of a pack, a
+/// repository object that bundles backed-up blocks.
 const BATCH_BYTES: u64 = 6 << 20;
 /// Maximum number of concurrent range requests when fetching backup data.
 const CONCURRENT_REQUESTS: usize = 16;
 
-/// A batch of frames (compressed, encrypted backup data) to download from pack objects.
+/// A batch of frames (compressed, encrypted backup data) to download from the repository objects
+/// that bundle them.
 #[derive(Default)]
 pub struct FrameBatch {
     frames: BTreeSet<Frame>,
@@ -26,10 +29,12 @@ pub struct FrameBatch {
     bytes: u64,
 }
 
-/// Byte ranges downloaded from a backup's pack objects, by pack and offset.
+/// Byte ranges downloaded from a backup's packs (objects that bundle its blocks), by pack and
+/// offset.
 pub struct FetchedFrames(BTreeMap<(u32, u64), Bytes>);
 
-/// Returns the size of the gap between two frames, if one request reads both.
+/// Returns the size of the gap between two frames (pieces of compressed backup data), if one range
+/// request reads both.
 fn mergeable_gap(frame: &Frame, next: &Frame) -> Option<u64> {
     let gap = next.range().start.saturating_sub(frame.range().end);
     (frame.pack == next.pack && gap <= GAP_BYTES_MAX).then_some(gap)
@@ -51,8 +56,8 @@ impl FrameBatch {
         self.bytes >= BATCH_BYTES
     }
 
-    /// Downloads this batch of backup frames. `packs` has the names of the pack objects that hold
-    /// them.
+    /// Downloads this batch of compressed backup data. `packs` has the names of the repository
+    /// objects that hold it.
     pub async fn fetch(
         self,
         repositories: &Repositories,

@@ -21,12 +21,12 @@ use crate::base::part::{self, BLOCK_BYTES, Block, FilePart, Frame, PART_BYTES};
 use crate::base::throttle::{Progress, RateLimiter};
 use crate::{Cipher, Repositories};
 
-/// Amount of file data that a restore thread handles per batch. One pack object can describe this
-/// much.
+/// Amount of file data that a restore thread handles per batch. One pack (a repository object that
+/// bundles backed-up blocks) can describe this much.
 const BATCH_BYTES: u64 = 64 << 20;
 
-/// A file part to restore: the index of its manifest entry, its index in the file, and the index of
-/// its block list in the pack.
+/// A file part to restore: the index of the file's manifest entry, the part's index in the file,
+/// and the index of the part's block list in its pack (the repository object that stores it).
 #[derive(Clone, Copy)]
 struct PartRef {
     entry: u32,
@@ -34,7 +34,8 @@ struct PartRef {
     list: u32,
 }
 
-/// A unit of restore work: the file parts whose block lists are stored in one pack object.
+/// A unit of restore work: the file parts whose block lists are stored in the same repository
+/// object.
 struct PartBatch {
     pack: u32,
     parts: Vec<PartRef>,
@@ -143,8 +144,8 @@ pub async fn write_files(
     Ok(())
 }
 
-/// Splits the files to restore into batches, by the pack object that holds each file part's block
-/// list.
+/// Splits the files to restore into batches, by the repository object that holds each file part's
+/// block list.
 fn batches(manifest: &Manifest) -> Vec<PartBatch> {
     let mut packs: BTreeMap<u32, Vec<PartRef>> = BTreeMap::new();
     for (entry, file) in (0..).zip(&manifest.list.entries) {

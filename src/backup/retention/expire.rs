@@ -21,7 +21,8 @@ const MARKS_BYTES_MAX: usize = 256 << 20;
 /// The result of one expiry run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExpiryResult {
-    /// The unneeded objects, and since when. [`Repositories::compare`] must not restore them.
+    /// The objects that are marked for expiry, and since when. [`Repositories::compare`] must not
+    /// cause them to be copied back from another repository.
     pub marks: BTreeMap<String, WallMillis>,
     /// Number of removed objects.
     pub removed: usize,
@@ -190,8 +191,8 @@ fn end_marker(
     (is_last && is_after_backup).then_some(last)
 }
 
-/// Finds the pack objects that no base backup needs. Packs newer than the newest backup belong to
-/// one that is running or will be resumed.
+/// Finds the packs (repository objects that bundle backed-up blocks) that no base backup needs.
+/// Packs newer than the newest backup belong to a backup that is running or will be resumed.
 async fn unneeded_packs(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -249,7 +250,7 @@ pub(crate) mod tests {
 
     const DAY: u64 = 24 * 3600 * 1000;
 
-    /// Creates a backup of one pack, and the WAL until the next day.
+    /// Creates a test backup with one data object, and the archived WAL until the next day.
     pub(crate) async fn one_day(repositories: &Repositories, cipher: &Cipher, day: u64) -> String {
         let id = format!("2026010{day}T000000Z-0001");
         let pack = format!("{id}-000000");

@@ -20,7 +20,7 @@ pub enum Hold {
     Keep,
     /// The backup is subject to the normal retention rules again.
     Release,
-    /// The backup is removed, even if a repository brings it back.
+    /// The backup is expired: it is removed again even if it reappears from another repository.
     Expire,
 }
 
@@ -33,7 +33,8 @@ pub struct Holds {
 }
 
 impl Holds {
-    /// Reads all decisions. An unreadable decision keeps its backup.
+    /// Reads the operators' decisions to keep, release or expire backups. A backup whose decision
+    /// is unreadable is kept.
     ///
     /// # Errors
     /// A repository does not respond: it may have the only copy of a decision.
@@ -60,7 +61,8 @@ impl Holds {
         all.map(|(backup, _)| backup.clone()).collect()
     }
 
-    /// Records a decision that replaces the one that was read.
+    /// Records an operator's decision to keep, release or expire a backup, replacing the decision
+    /// that was read earlier.
     ///
     /// # Errors
     /// It cannot be written, or another operator has decided at the same time.

@@ -22,8 +22,8 @@ const WAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a running backup or test restore renews the repository marker that announces
 /// it to other members.
 const MARKER_RENEW_INTERVAL: Duration = Duration::from_secs(300);
-/// Age at which a work marker is considered left behind by a killed process. It allows for 15
-/// minutes of clock skew.
+/// Age at which the repository marker of a running backup or test restore is considered left behind
+/// by a killed process. It allows for 15 minutes of clock skew.
 const MARKER_TTL: Duration = Duration::from_secs(25 * 60);
 
 /// A job that only one member needs to run at a time. A marker in the repositories announces it.

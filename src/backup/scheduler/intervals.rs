@@ -16,14 +16,17 @@ pub struct Intervals {
     pub settle: Duration,
     /// Interval between WAL uploads while the cluster is idle.
     pub idle: Duration,
-    /// Least time between two checks that the repositories still belong to this control plane.
+    /// Minimum time between two checks that no other control plane has taken over the backup
+    /// repositories.
     pub ownership: Duration,
-    /// Least time between two checks by a standby of which WAL it may release.
+    /// Minimum time between a standby's checks of which WAL is archived, and so need no longer be
+    /// retained locally.
     pub release: Duration,
-    /// Between the primary's checks for backups and test restores that no member has announced.
+    /// Interval at which the primary lists the repositories to find backups and test restores that
+    /// no member has reported to the others.
     pub listing: Duration,
-    /// Interval between surveys of the backup repositories while members cannot announce changes,
-    /// or while another member's work is awaited.
+    /// Interval at which a member rereads the state of the backup repositories while members cannot
+    /// notify each other of changes, or while it waits for another member's backup or test restore.
     pub survey: Duration,
 }
 

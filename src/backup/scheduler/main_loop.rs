@@ -23,7 +23,7 @@ use crate::wal::WalSource;
 /// tasks.
 struct LoopState {
     maintenance: Maintenance,
-    /// The primary's running listing of backups and test restores.
+    /// The primary's background task that lists the backups and test restores in the repositories.
     listing: JoinSet<Result<Vec<String>, Error>>,
     last_listing: Instant,
     /// The background task that is surveying the backup repositories.
@@ -126,7 +126,8 @@ impl BackupScheduler {
     }
 
     /// Handles requests to reread the repositories, and new encryption keys. Returns whether all
-    /// members announce their repository changes.
+    /// members notify the others when they change the repositories, which makes polling
+    /// unnecessary.
     async fn receive_changes(&mut self, watch: &RepositoryWatch) -> Result<bool, Error> {
         let token = self.cluster_token;
         let is_announced = self.receive_refresh().await;
@@ -139,7 +140,8 @@ impl BackupScheduler {
         Ok(is_announced)
     }
 
-    /// The primary archives WAL, applies retention and lists backups. A standby releases WAL.
+    /// Runs the steps that depend on the member's role. The primary archives WAL, applies retention
+    /// and lists backups. A standby lets PostgreSQL remove WAL that is archived.
     async fn run_role_steps(
         &mut self,
         state: &mut LoopState,
@@ -174,8 +176,8 @@ impl BackupScheduler {
         Ok(())
     }
 
-    /// Announces backups and test restores that a completed listing found and the last survey did
-    /// not.
+    /// Tells all members to reread the repositories if a completed listing shows other backups or
+    /// test restores than this member knew of.
     fn collect_listing(&mut self, state: &mut LoopState) {
         if let Some(Ok(Ok(records))) = state.listing.try_join_next()
             && self.records.as_ref().is_some_and(|known| *known != records)

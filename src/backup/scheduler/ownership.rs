@@ -1,5 +1,6 @@
-//! The periodic check that the repositories still belong to this control plane. It is how a
-//! cluster learns that it was promoted in another data center.
+//! The periodic check that this control plane is still the one that may write to the backup
+//! repositories. It is how a cluster learns that its standby cluster in another data center was
+//! promoted.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use super::{Intervals, RepositoryWatch};
 use crate::Error;
 use crate::wal::TimelineLsn;
 
-/// Checks in the background, one check at a time, that this control plane still owns the
-/// repositories. Dropping it aborts a running check.
+/// Checks in the background, one check at a time, that no other control plane has taken over the
+/// backup repositories. Dropping it aborts a running check.
 pub(super) struct OwnershipCheck {
     running: JoinSet<Result<(), Error>>,
     watch: Arc<RepositoryWatch>,

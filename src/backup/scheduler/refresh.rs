@@ -25,8 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Inputs from the process that runs [`run_scheduler`](super::run_scheduler).
 #[derive(Debug, Clone)]
 pub struct SchedulerSignals {
-    /// The cluster's combined refresh token. `None` while the control plane is unreachable or a
-    /// member's version has no token: then all WAL is uploaded and the repositories are polled.
+    /// A value combined from all members, which changes when one of them asks the others to reread
+    /// the repositories. `None` while the control plane is unreachable or a member's version does
+    /// not support it: then all WAL is uploaded and the repositories are polled.
     pub refresh_token: watch::Receiver<Option<u64>>,
     /// Becomes true when the process is about to exit.
     pub stopping: watch::Receiver<bool>,
@@ -95,8 +96,9 @@ pub async fn archive_target(
 }
 
 impl BackupScheduler {
-    /// Acts on refresh requests from this node and from other members. Returns whether all members
-    /// announce their changes.
+    /// Acts on requests from this node and from other members to reread the repositories. Returns
+    /// whether all members notify the others of their repository changes, which makes polling
+    /// unnecessary.
     pub(super) async fn receive_refresh(&mut self) -> bool {
         if take_request(&self.member.status_file).await {
             self.announce_change();

@@ -45,8 +45,8 @@ impl RepositorySync {
     }
 
     /// Sets whether this member is the primary. Every member copies the objects that it knows to be
-    /// missing. The primary also searches for those that other members wrote and may have
-    /// forgotten.
+    /// missing from a repository. The primary also compares the repositories, to find missed writes
+    /// that other members may have lost track of.
     pub(super) fn set_primary(&self, is_primary: bool) {
         self.is_primary.store(is_primary, Ordering::Relaxed);
     }

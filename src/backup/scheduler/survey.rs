@@ -1,5 +1,5 @@
-//! Surveys the repositories, updates the backup status from the result, and starts base backups and
-//! test restores.
+//! Surveys the backup repositories (reads their current state), updates the backup status from the
+//! result, and starts base backups and test restores.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,7 +49,8 @@ pub(super) struct SurveyRequest {
     verification: Verification,
 }
 
-/// Names of all backups and test restores. A survey is needed when they change.
+/// Names of all backups and test restores. When they change, the state of the repositories must be
+/// read again.
 pub(super) async fn list_records(repositories: Repositories) -> Result<Vec<String>, Error> {
     let repositories = repositories.skip_unreachable();
     let objects = [repositories.list("backup", "").await?, repositories.list("trial", "").await?];
@@ -123,8 +124,8 @@ impl BackupScheduler {
         SurveyRequest { member, is_primary, tablespaces, verification: self.verification.clone() }
     }
 
-    /// Collects a finished backup or test restore. Returns whether a survey may start: not during a
-    /// backup.
+    /// Collects the result of a finished backup or test restore. Returns whether a survey (a read
+    /// of the repositories' state) may start, which it may not during a backup.
     pub(super) async fn collect_finished_work(&mut self) -> bool {
         if let Some(ended) = self.test_restore.take_if(|test_restore| test_restore.is_finished()) {
             if let Ok(Err(reason)) = ended.await {

@@ -1,5 +1,5 @@
-//! Decides when a member surveys the repositories. A survey costs about ten requests plus one per
-//! backup.
+//! Decides when a member surveys the backup repositories, that is, reads their current state. A
+//! survey costs about ten requests plus one per backup.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub(super) struct SurveySchedule {
     /// Since when the repositories must be polled frequently, because it could be this member's
     /// turn to start a backup or test restore at any moment.
     urgent_since: Option<Instant>,
-    /// Time of the next repository survey if members announce their changes; `None` to retry soon.
+    /// When the state of the repositories is next read, provided that members notify each other of
+    /// their changes; `None` to retry soon.
     planned: Option<Instant>,
 }
 
@@ -40,8 +41,8 @@ impl SurveySchedule {
         self.planned = next.map(|next| Instant::now() + next.min(SURVEY_INTERVAL_MAX));
     }
 
-    /// Checks whether a survey of the backup repositories is due. `poll_interval` is `None` while
-    /// members announce their changes.
+    /// Checks whether it is time to reread the state of the backup repositories. `poll_interval` is
+    /// `None` while members notify each other of their changes.
     pub(super) fn is_due(&self, poll_interval: Option<Duration>) -> bool {
         let Some(started) = self.started else { return true };
         let urgent_for = self.urgent_since.map(|since| since.elapsed());

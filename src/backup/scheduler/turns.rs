@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_types::WallMillis;
 
-/// Age at which a work marker is considered left behind by a killed process.
+/// Age at which the repository marker of a running backup or test restore is considered left behind
+/// by a killed process.
 const BUSY_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Time that the primary waits for a standby to start a due backup or test restore. A standby that
 /// polls does so every ten minutes.

@@ -13,7 +13,7 @@ use super::Intervals;
 use crate::wal::TimelineLsn;
 
 /// A standby that retains less WAL than this checks [`SLOW_CHECK_FACTOR`] times less often which
-/// WAL it may release.
+/// WAL is archived and may be removed locally.
 const URGENT_BYTES: u64 = 256 << 20;
 const SLOW_CHECK_FACTOR: u32 = 6;
 
@@ -28,9 +28,11 @@ pub(super) struct ReleaseSchedule {
 #[derive(Debug, Clone, Copy)]
 struct ReleaseCheck {
     at: Instant,
-    /// The standby's current WAL segment at its last check for releasable WAL.
+    /// The standby's current WAL segment when it last checked which WAL is archived and may be
+    /// removed locally.
     own: Option<(u32, u64)>,
-    /// Time until the next check for releasable WAL if the standby stays in the same segment.
+    /// Time until the standby next checks which WAL is archived and may be removed locally, if it
+    /// stays in the same segment.
     backoff: Duration,
 }
 

@@ -23,8 +23,8 @@ pub enum RepositorySelection {
 /// The outcome of the repository check that precedes a test restore.
 #[derive(Debug)]
 pub struct TestRestoreSource {
-    /// The repository that the test restore reads from; all that respond, if no checked repository
-    /// is complete.
+    /// The repository that the test restore reads from. If none of the checked repositories is
+    /// complete, it reads from all that respond.
     pub repository: OpenRepository,
     /// The backup repositories that count as verified if the test restore succeeds.
     pub complete: Vec<String>,

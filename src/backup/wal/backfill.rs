@@ -19,9 +19,10 @@ use crate::{Cipher, Error, Repositories};
 /// A WAL position: a timeline, and an LSN on that timeline or one of its ancestors.
 pub type TimelineLsn = (Timeline, Lsn);
 
-/// Uploads the WAL that the repositories lack between `seen`, their end at the last check, and
-/// `reached`, their end now. The WAL in `source` is final up to `own`. Returns whether the member
-/// may release all WAL before `reached`: not while it has yet to receive what they lack.
+/// Uploads local WAL to fill gaps in the archive between `seen`, the archive's end at the last
+/// check, and `reached`, its end now. The WAL in `source` is final up to `own`. Returns whether the
+/// member may let PostgreSQL remove all WAL before `reached`, which it may not while it has yet to
+/// receive WAL that the archive lacks.
 ///
 /// # Errors
 /// A repository fails, or the directory cannot be read.

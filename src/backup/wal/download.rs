@@ -162,7 +162,8 @@ impl WalFetcher {
     }
 
     /// Fetches a file that `restore_command` requests. The caller owns the returned file. `None` if
-    /// every repository reports it as missing, or if it belongs to another lineage.
+    /// every repository reports it as missing, or if its timeline is neither the recovery's target
+    /// timeline nor an ancestor of it.
     ///
     /// # Errors
     /// It is unknown whether the file exists, or the WAL has a gap there. A recovery must not treat

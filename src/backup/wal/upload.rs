@@ -185,8 +185,8 @@ impl WalUploader {
         align_down(lsn, self.source.segment_bytes)
     }
 
-    /// Switches to the range `range` of a timeline, and resumes after `archived`. `has_earlier_wal`
-    /// is set if the repositories have earlier WAL.
+    /// Starts archiving `timeline`, whose WAL spans `range`, and resumes after its already archived
+    /// part, `archived`. `has_earlier_wal` is set if the repositories have earlier WAL.
     async fn switch_timeline(
         &mut self,
         timeline: Timeline,
@@ -260,9 +260,9 @@ impl WalUploader {
         Ok(())
     }
 
-    /// If the current WAL slice has too many chunks, returns the one from which they are merged:
-    /// the first that is no larger than all WAL after it. Few chunks then remain, and a byte is
-    /// uploaded again only into a much larger chunk.
+    /// If the current slice (fixed-size range) of the WAL archive has too many chunks, returns the
+    /// chunk at which merging starts: the first that is no larger than all WAL after it. Few chunks
+    /// then remain, and a byte is uploaded again only into a much larger chunk.
     fn merge_start(&self, flushed: Lsn) -> Option<&WalChunk> {
         let is_small = |part: &&WalChunk| part.bytes() <= flushed.0.saturating_sub(part.to.0);
         self.parts.iter().find(is_small).filter(|_| self.parts.len() >= PARTS_MAX)

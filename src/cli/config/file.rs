@@ -1,7 +1,8 @@
-//! Reads configuration documents, and refuses those that are empty or truncated.
+//! Reads cluster configuration documents, and refuses those that are empty or truncated.
 //!
-//! Every option has a default, so any prefix of a document is a valid document that removes the
-//! rest. `hactl config show` therefore announces an end marker in its first lines.
+//! Every option has a default, so a truncated document would be valid and would reset the options
+//! that were cut off. The output of `hactl config show` therefore has an end marker, and a header
+//! comment that says to expect it.
 
 use std::io::{self, Read};
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! `hactl explain`: what the leader waits for, and why.
+//! `hactl explain`: shows what the control plane's Raft leader is waiting for in a cluster, and
+//! why.
 
 use quorate_pb::v1;
 

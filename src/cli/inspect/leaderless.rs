@@ -165,8 +165,9 @@ impl ControllerStates {
         self.controllers.iter().filter(may_be_up).count() > self.controllers.len() / 2
     }
 
-    /// Returns the status of one cluster, or of all, from the responding node with the highest
-    /// term. The leader is cleared, because that node no longer leads.
+    /// Returns the status of one cluster, or of all, from the responding node with the highest Raft
+    /// term. The leader fields are cleared, because the node that they name is no longer the Raft
+    /// leader.
     pub(crate) async fn status(
         &self,
         client: &Client,

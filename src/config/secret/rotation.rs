@@ -20,8 +20,8 @@ pub struct NodeSecrets {
     pub control_plane: String,
     /// The shared secret that is currently in this node's `secret_file`.
     pub configured: Secret,
-    /// The previous content of `secret_file`, kept until another secret is committed. Other nodes,
-    /// and this one, may already have proven it to the leader.
+    /// The previous content of `secret_file`, kept until another secret is committed through Raft.
+    /// This node and others may already have proven to the Raft leader that they have it.
     previously_configured: Option<Secret>,
     /// The active shared secret, which all nodes have. It equals the one in `secret_file` except
     /// during a rotation.
@@ -29,12 +29,13 @@ pub struct NodeSecrets {
     /// The shared secret that was active before the last rotation, from which passwords may still
     /// be derived.
     pub former: Option<Secret>,
-    /// Secret from which the private names of standbys are derived.
+    /// Secret from which the private (unguessable) replication names of standbys are derived.
     pub names: Secret,
     /// The cross-signed certificate from the last rotation. See [`CurrentSecret::bridge`].
     pub cross_signed: Option<String>,
-    /// Whether the active secret has been committed through Raft. Until then no other secret is
-    /// accepted, because a node of a version that supports only one secret could not follow.
+    /// Whether the active shared secret has been committed through Raft. Until then no other secret
+    /// is accepted, because a node whose version supports only one secret could not follow a
+    /// rotation.
     pub is_committed: bool,
 }
 

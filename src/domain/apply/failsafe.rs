@@ -1,4 +1,5 @@
-//! Failsafe preconditions for grants and member removals.
+//! Preconditions that failsafe mode (a primary running without controllers, on its peers' promises)
+//! adds to failovers and member removals.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +10,10 @@ use crate::state::command::{Grant, GrantBasis, Rejection};
 use crate::state::membership::MembershipRefusal;
 use crate::state::{ClusterState, Tenure};
 
-/// Checks that the failsafe promises to the old primary have lapsed. Lease expiry alone is not
-/// enough: the holder's peers may have extended the lease. A holder that can acknowledge no commits
-/// may also keep answering queries on their promises.
+/// Checks that the other members' failsafe promises, which let the old primary run without
+/// controllers, have lapsed. Lease expiry alone is not enough: those promises may have extended the
+/// lease. An old primary that can acknowledge no commits may also keep answering queries because of
+/// them.
 pub(super) fn expect_lapsed(
     state: &ClusterState,
     tenure: &Tenure,
@@ -45,16 +47,18 @@ pub(super) fn expect_peer_left<'a>(
     Ok(())
 }
 
-/// Removes a former member from the failsafe peers: its promise is no longer required and its seal
-/// no longer counts. Shrinking the set is safe: a primary that acts on an older state asks a
-/// superset of the remaining peers.
+/// Removes a former member from the failsafe peers, whose promises keep a primary running without
+/// controllers. Its promise is no longer required, and it can no longer show that the promises have
+/// lapsed. Shrinking the set is safe: a primary that acts on an older state asks a superset of the
+/// remaining peers.
 pub(super) fn remove_peer(state: &mut ClusterState, member: &MemberName) {
     if let Some(tenure) = &mut state.tenure {
         tenure.peers.remove(member);
     }
 }
 
-/// Returns the members whose failsafe promises `holder` needs, from its grant until the next one.
+/// Returns the members that must all promise not to fail over before the primary `holder` may run
+/// without controllers. The set applies until the next epoch is granted.
 pub(super) fn peers(state: &ClusterState, holder: &MemberName) -> BTreeSet<MemberName> {
     state.members.keys().filter(|m| *m != holder).cloned().collect()
 }

@@ -42,7 +42,7 @@ pub(super) fn expect_not_removed(
     }
 }
 
-/// Cancels the pending removal of a member that was granted an epoch.
+/// Cancels the pending removal of a member that was chosen as primary.
 pub(super) fn cancel_removal_of_grantee(
     state: &mut ClusterState,
     at: WallMillis,
@@ -159,8 +159,8 @@ fn permit_rejoin(
     Ok(APPLIED)
 }
 
-/// Checks that a member can be removed: the epoch is active, the member is neither the primary nor
-/// the last member, and enough standbys remain to acknowledge commits.
+/// Checks that a member can be removed: a primary is open for writes, the member is neither the
+/// primary nor the last member, and enough standbys remain to acknowledge commits.
 fn expect_removable(
     state: &ClusterState,
     epoch: Epoch,

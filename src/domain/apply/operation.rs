@@ -129,7 +129,8 @@ fn expect_active(state: &ClusterState, epoch: Epoch) -> Result<&MemberName, Reje
     }
 }
 
-/// Checks that the member is a standby of the active epoch and has no running job.
+/// Checks that the member is a standby of a primary that is open for writes, and has no running job
+/// (restart, reload or reinitialization).
 fn expect_standby(
     state: &ClusterState,
     epoch: Epoch,
@@ -278,8 +279,8 @@ fn start_failover(
     Ok(reply)
 }
 
-/// Starts an in-place restore. The epoch stays open until the member has verified that the restored
-/// data exists.
+/// Starts an in-place restore. The current primary keeps its lease until the restoring member has
+/// verified that the restored data exists.
 fn start_restore(
     state: &mut ClusterState,
     at: WallMillis,

@@ -8,8 +8,8 @@ use crate::state::event::EventKind;
 use crate::state::recovery::{Recovery, Verification};
 use crate::state::{CloseReason, ClusterState, ControlState, OperationOutcome};
 
-/// Turns the replicated `state` into the initial state of a manually recovered control plane's new
-/// generation.
+/// Turns the replicated `state` into the initial state of the new Raft group that a manual recovery
+/// of the control plane creates.
 pub fn recover(state: &mut ControlState, recovery: &Recovery) {
     for cluster in state.clusters.values_mut() {
         if !recovery.proven {

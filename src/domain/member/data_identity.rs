@@ -101,10 +101,10 @@ pub fn classify_absence(record: &MemberRecord, current: &VolumeIdentity) -> Data
     }
 }
 
-/// Checks whether the operator asked to replace unreadable data with a new clone. Existing data
-/// must stay untouched until no quorum depends on it. Data that is `absent` acknowledges nothing
-/// and is not modified, so the request alone declares it lost, and the member continues like one
-/// that never had data.
+/// Checks whether unreadable data may be replaced with a new clone, as the operator requested.
+/// Existing data must stay untouched until no quorum depends on it. Data that is `absent`
+/// acknowledges nothing and is not modified, so the request alone declares it lost, and the member
+/// continues like one that never had data.
 pub fn may_discard_data(desired: &DesiredState, record: &MemberRecord, absent: bool) -> bool {
     let DesiredState::Follow(duty) = desired else { return false };
     let requested = duty.reinitialize.is_some_and(|id| record.copied_for < id);

@@ -11,10 +11,12 @@ use crate::state::{ClusterPhase, ClusterState, TenureStage};
 pub enum DesiredState {
     /// The member must register with the control plane, which does not know it yet.
     Register,
-    /// Prepare an existing data directory for adoption.
+    /// Prepare an existing PostgreSQL data directory to become the cluster's initial data
+    /// (adoption).
     Adopt {
         system_id: SystemId,
-        /// Timeline of the data to adopt. It counts as an epoch that has no primary.
+        /// Timeline of the existing data directory that the cluster takes over. It counts as an
+        /// epoch in which no member was primary.
         epoch: Epoch,
     },
     /// Stop PostgreSQL and keep the data: the member was removed, or its name is bound to another
@@ -40,7 +42,7 @@ pub enum DesiredState {
 pub struct PrimaryDuty {
     /// The epoch in which this member was granted the primary role.
     pub epoch: Epoch,
-    /// The guard instance that the epoch was granted to.
+    /// The run of the guard (fencing process) under which this member may be primary.
     pub guard: GuardId,
     /// Progress of this primary from its grant to accepting writes, as recorded by the control
     /// plane.
@@ -51,8 +53,8 @@ pub struct PrimaryDuty {
     pub handover: Option<MemberName>,
     /// All members other than this primary. Each has a replication slot.
     pub others: Vec<MemberName>,
-    /// Whether the operator accepted granting the epoch although the member's data counts in no
-    /// quorum.
+    /// Whether the operator accepted making this member primary although its data counts in no
+    /// quorum (it may be incomplete).
     pub waived: bool,
 }
 
@@ -71,7 +73,8 @@ pub struct StandbyDuty {
     pub active: bool,
     /// Whether this member is a synchronous standby.
     pub counted: bool,
-    /// Whether the member streams under its private name. See [`SyncConfig::private`].
+    /// Whether the standby streams under an unguessable replication name instead of its member
+    /// name. See [`SyncConfig::private`].
     pub private: bool,
     /// All members other than this standby. Each has a replication slot.
     pub others: Vec<MemberName>,
@@ -81,7 +84,8 @@ pub struct StandbyDuty {
     pub clone_sources: Vec<Upstream>,
     /// Replay delay in milliseconds; 0 for none.
     pub delay_ms: u64,
-    /// Guard instance that must exit because the operator requested a restart.
+    /// The guard process (PostgreSQL's supervisor) that must exit because the operator requested a
+    /// restart.
     pub restart: Option<GuardId>,
     /// ID of the operation that requests a re-clone. Any clone satisfies it, even one made for
     /// another reason.

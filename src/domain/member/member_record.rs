@@ -19,10 +19,11 @@ pub struct MemberRecord {
     pub member: MemberName,
     /// PostgreSQL system identifier of the member's data, once it has any.
     pub system_id: Option<SystemId>,
-    /// Highest promised epoch. The member never again accepts WAL from, or holds, an older one.
+    /// Highest epoch that the member promised in a failover. It never again accepts WAL from an
+    /// older epoch, or is primary in one.
     pub promised: Epoch,
-    /// Highest epoch accepted as primary, if the data has not been rewound or cloned since;
-    /// otherwise 0.
+    /// Highest epoch in which the member accepted the primary role, if its data has not been
+    /// rewound or cloned since; otherwise 0.
     pub held: Epoch,
     /// Most recent epochs held as primary, including those from before its data was replaced;
     /// newest last.
@@ -32,26 +33,30 @@ pub struct MemberRecord {
     /// one, again.
     pub ended: Epoch,
     pub data: DataMark,
-    /// Most recently started guard incarnation, until its process tree is proven empty.
+    /// ID of the most recently started guard (the process that fences PostgreSQL), until all
+    /// processes under it are proven to have exited.
     pub running: Option<GuardId>,
-    /// Most recent guard incarnations whose process trees were proven empty, newest last. Only
-    /// these prove a stop: another machine with the same configuration has none of them.
+    /// IDs of the most recent guards (fencing processes) under which all processes are proven to
+    /// have exited, newest last. Only these prove that PostgreSQL stopped: another machine with the
+    /// same configuration has none of them.
     pub emptied: Vec<GuardId>,
     /// ID of the last operation that reinitialized the member's data; 0 for none.
     #[serde(default)]
     pub copied_for: u64,
-    /// Highest control plane generation that the member has obeyed. Instructions from a lower one
-    /// are ignored.
+    /// Highest control plane generation that the member has obeyed; each manual recovery of the
+    /// control plane raises it. Instructions from a lower one are ignored.
     #[serde(default)]
     pub generation: Generation,
     /// Whether this member ran `initdb` and the post-bootstrap hook has not run yet.
     #[serde(default)]
     pub bootstrap_hook: bool,
-    /// Epoch whose WAL creates the internal roles in adopted data. A clone marked with this source
-    /// cannot be queried before it replays that WAL. 0 unless the data was adopted as a standby.
+    /// Epoch whose WAL creates Quorate's internal roles in data taken over from an existing
+    /// installation. A clone with this epoch as its source cannot be queried before it replays that
+    /// WAL. 0 unless the data was taken over as a standby.
     #[serde(default)]
     pub users_from: Epoch,
-    /// Incarnation of the adopted cluster that this record belongs to; 0 if none was adopted.
+    /// Incarnation number of this record's cluster, which increases each time the cluster is
+    /// created from existing data; 0 if it was not created that way.
     #[serde(default)]
     pub life: u64,
     /// Volume on which the data was last seen; `None` in records from older versions.
@@ -72,8 +77,8 @@ pub struct MemberRecord {
     pub displaced: Option<DisplacedData>,
 }
 
-/// Maximum number of guard incarnations that a member's durable record lists as proven to have no
-/// processes left.
+/// Maximum number of past guards (fencing processes) that a member's durable record lists as proven
+/// to have no processes left.
 pub const EMPTIED_MAX: usize = 8;
 /// Maximum number of epochs that a member's durable record lists as held as primary.
 const LED_MAX: usize = 32;
@@ -130,9 +135,9 @@ impl MemberRecord {
         }
     }
 
-    /// Forgets the epochs promised and held in an earlier incarnation of the cluster, which was
-    /// removed and whose data is gone or worthless by itself. Keeps the guard history and the
-    /// control plane generation.
+    /// Resets the member's record for a re-created cluster: forgets the epochs of the removed
+    /// cluster, whose data is gone or worthless by itself. Keeps the history of guard processes and
+    /// the control plane generation.
     pub fn reset_for_new_cluster(&mut self, system_id: Option<SystemId>) {
         let (cluster, member) = (self.cluster.clone(), self.member.clone());
         let (running, emptied) = (self.running.take(), std::mem::take(&mut self.emptied));
@@ -140,9 +145,10 @@ impl MemberRecord {
         *self = Self { system_id, running, emptied, generation, ..Self::new(cluster, member) };
     }
 
-    /// Records data that exists although the record knows of none. `known` means that it has run
-    /// under this record: older versions did not store the system identifier after a record was
-    /// lost. Any other data is not known to be complete, and is marked as an unproven clone.
+    /// Records a data directory that exists although the member's durable record knows of none.
+    /// `known` means that the data has run under this record: older versions did not store the
+    /// system identifier after a record was lost. Any other data may be incomplete, and is marked
+    /// as a clone that counts in no quorum yet.
     pub fn record_found_data(&mut self, system_id: SystemId, known: bool) {
         if self.system_id.is_some() || self.data != DataMark::Intact {
             return;
@@ -161,7 +167,8 @@ impl MemberRecord {
         }
     }
 
-    /// Checks whether this member has adopted the cluster's initial data.
+    /// Checks whether this member's existing data directory has been taken over as the cluster's
+    /// initial data.
     pub fn has_adopted(&self, adopted: &AdoptedData) -> bool {
         self.life == adopted.life
             && self.system_id == Some(adopted.system_id)
@@ -169,8 +176,8 @@ impl MemberRecord {
             && self.data == DataMark::Intact
     }
 
-    /// Checks whether the record describes deleted data of a cluster with a different system
-    /// identifier, so that its promises do not apply.
+    /// Checks whether the member's record describes deleted data of a cluster with a different
+    /// system identifier, so that the epochs promised in the record do not apply.
     pub fn is_for_other_cluster(&self, data: &DataDirState, system_id: Option<SystemId>) -> bool {
         let other = self.system_id.is_some_and(|own| system_id.is_some_and(|id| id != own));
         *data == DataDirState::Empty && other
@@ -193,9 +200,9 @@ impl MemberRecord {
         }
     }
 
-    /// Checks whether data that last ran as primary of `led` was promoted outside Quorate. An epoch
-    /// that the member held before its data was replaced does not count: then old data was put
-    /// back.
+    /// Checks whether data that last ran as primary on timeline `led` was promoted outside Quorate.
+    /// It was not if the member was primary in that epoch before its data was replaced: then old
+    /// data was put back.
     pub fn was_promoted_externally(&self, led: Epoch) -> bool {
         led > self.held && !self.led.contains(&led)
     }
@@ -225,8 +232,9 @@ impl MemberRecord {
         matches!(self.data, DataMark::Copied { .. } | DataMark::Replacing)
     }
 
-    /// Checks whether uncounted data is worth starting as a candidate for an operator override. It
-    /// is not if part of it was discarded, in which case the record has no system identifier.
+    /// Checks whether data that counts in no quorum is worth starting, as a candidate for a
+    /// failover in which the operator accepts data loss. It is not if part of it was discarded, in
+    /// which case the record has no system identifier.
     pub fn may_be_complete(&self) -> bool {
         let discarded = self.data == DataMark::Replacing && self.system_id.is_none();
         self.is_uncounted() && !discarded

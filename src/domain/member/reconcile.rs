@@ -20,10 +20,10 @@ pub struct LocalState {
     pub record: MemberRecord,
     /// State of the data directory.
     pub data: DataDirState,
-    /// Incarnation of the running guard, if any.
+    /// ID of the running guard (the process that fences PostgreSQL), if any.
     pub guard: Option<GuardId>,
     pub process: ProcessState,
-    /// The lease, if a renewal was ever acknowledged for this guard.
+    /// The primary's lease, if a renewal was ever acknowledged for the running guard process.
     pub lease: Option<HolderLease>,
     /// Whether the agent considers PostgreSQL hung, so that a primary must be demoted.
     pub hung: bool,
@@ -71,7 +71,8 @@ pub enum ProcessState {
     Down,
     /// PostgreSQL has exited, but it is not yet known whether any of its processes remain.
     Exiting,
-    /// A sealed standby. `position` is set once the seal is confirmed.
+    /// A sealed standby: it has stopped streaming for a failover. `position` is set once its final
+    /// LSN is confirmed.
     Sealed {
         /// The epoch promised when the standby was sealed. It accepts no WAL of an older one.
         promise: Epoch,
@@ -89,7 +90,8 @@ pub enum ProcessState {
     Primary {
         epoch: Epoch,
         promoted: bool,
-        /// The newest synchronous configuration that a barrier confirmed.
+        /// The newest synchronous configuration under which standbys have flushed a barrier (a WAL
+        /// record written to confirm it).
         confirmed: Option<ConfirmedSync>,
         writes_open: bool,
     },
@@ -110,7 +112,8 @@ pub enum Action {
         epoch: Epoch,
         why: EndReason,
     },
-    /// Record that an epoch will never be run, because this guard incarnation cannot run it.
+    /// Record that the member will never be primary in an epoch, because its current guard (fencing
+    /// process) cannot run that epoch.
     Disown {
         epoch: Epoch,
     },
@@ -137,16 +140,19 @@ pub enum Action {
         /// Synchronous configuration to promote with.
         sync: SyncConfig,
     },
-    /// Apply the newest synchronous configuration, and confirm it with a barrier.
+    /// Apply the newest synchronous configuration, and confirm it with a barrier: a WAL record that
+    /// the synchronous standbys must flush.
     ConfirmSync {
-        /// All synchronous configurations in effect; the last is to be confirmed with a barrier.
+        /// All synchronous configurations in effect; the last is to be confirmed by having its
+        /// standbys flush a barrier WAL record.
         syncs: Vec<SyncConfig>,
     },
     /// Open the promoted primary for client writes.
     OpenWrites {
         /// The active epoch.
         epoch: Epoch,
-        /// Synchronous configuration to run with: the one that a barrier confirmed on this server.
+        /// Synchronous configuration to run with: the one under which standbys flushed this
+        /// server's barrier WAL record.
         sync: SyncConfig,
     },
     /// Checkpoint the primary, then shut it down cleanly, so that the switchover target has all
@@ -211,7 +217,8 @@ impl Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndReason {
     LeaseExpired,
-    /// The control plane closed the epoch or granted another.
+    /// The control plane stopped renewing this primary's lease, or chose the primary of a newer
+    /// epoch.
     NotOurs,
     Hung,
     PromotionFailed,
@@ -248,8 +255,8 @@ pub fn reconcile(
     }
 }
 
-/// Returns a primary's next action while it prepares a handover, as if it were staying primary. The
-/// preparation can take any time, and it may not even be open for writes yet.
+/// Returns a primary's next action while it prepares a switchover, as if it were staying primary.
+/// The preparation can take any time, and the primary may not even be open for writes yet.
 pub fn reconcile_before_handover(
     member: &MemberName,
     desired: &DesiredState,
@@ -377,9 +384,10 @@ fn reconcile_sealed(promise: Epoch, local: &LocalState) -> Action {
     }
 }
 
-/// Checks whether the primary's timeline history can decide what to do with a standby's data, once
-/// sealing has fixed its WAL end. A clone qualifies if it can start without its source. Either way,
-/// a clone counts in no quorum until it has caught up again.
+/// Checks whether the primary's timeline history can decide if a standby's data may follow or must
+/// be rewound, once the standby has stopped streaming and knows its WAL end. A clone qualifies if
+/// it can start without its source. Either way, a clone counts in no quorum until it has caught up
+/// again.
 fn can_check_lineage(mark: DataMark, local: &LocalState) -> bool {
     match mark {
         DataMark::Intact => true,
@@ -448,9 +456,10 @@ fn reconcile_primary(duty: &PrimaryDuty, local: &LocalState, now: BootTime) -> A
 }
 
 /// Returns the synchronous configuration with which a primary may open for writes, or `None` if it
-/// may not yet. This is the last one it confirmed, which stays in effect until a newer one is
-/// confirmed. The newest may just have been committed and needs a barrier first; neither the
-/// barrier nor the opening may wait for the other.
+/// may not yet. This is the last one that it confirmed with a barrier (a WAL record that the
+/// standbys flushed), which stays in effect until a newer one is confirmed. The newest may just
+/// have been committed and needs its own barrier first; that barrier and opening for writes must
+/// not wait for each other.
 fn sync_config_for_writes<'a>(
     duty: &'a PrimaryDuty,
     confirmed: Option<&'a ConfirmedSync>,
@@ -533,8 +542,8 @@ fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
     }
 }
 
-/// Checks whether a requested reinitialization is still to be done. Until the primary is active,
-/// this member may be the last with an epoch's WAL, so no request may discard its data.
+/// Checks whether a requested reinitialization is still to be done. Until the primary is open for
+/// writes, this member may be the last with an epoch's WAL, so no request may discard its data.
 fn reinit_requested(duty: &StandbyDuty, local: &LocalState) -> bool {
     duty.active
         && duty.expendable

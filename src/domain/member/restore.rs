@@ -2,16 +2,16 @@
 //! restored from a backup.
 //!
 //! The data is prepared next to the member's own, with its WAL truncated at the target, while the
-//! cluster keeps running. The operation then swaps it in and grants the next epoch to that member
-//! only:
+//! cluster keeps running. The operation then swaps it in and lets only that member become primary:
 //!
 //! 1. The member reports that the restored data is present.
-//! 2. The epoch is closed.
-//! 3. The member sets its own data aside, moves the restored data into place, and is sealed.
-//! 4. The next epoch is granted by operator override.
+//! 2. The epoch is closed: the current primary's lease is no longer renewed.
+//! 3. The member sets its own data aside, moves the restored data into place, and is sealed (it
+//!    accepts no WAL of older epochs).
+//! 4. The member is granted the next epoch by operator override, which makes it primary.
 //!
 //! The operation can be canceled until that grant. The member then puts its own data back, because
-//! it may be needed to cover the previous epoch.
+//! a failover may need the previous epoch's commits from it.
 
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub struct DisplacedData {
     /// ID of the restore operation.
     pub operation: u64,
     pub data: DataMark,
-    /// Highest epoch that the data held as primary.
+    /// Highest epoch in which the member was primary with the data that was set aside.
     pub held: Epoch,
     /// Last LSN known to be on disk in the data that was set aside for the restore.
     pub reached: Option<DurableLsn>,
@@ -126,7 +126,7 @@ impl MemberRecord {
 
 impl ClusterState {
     /// Returns the running restore operation and the member that restores, until that member is
-    /// granted an epoch.
+    /// chosen as primary.
     pub fn pending_restore(&self) -> Option<(&Operation, &MemberName)> {
         let op = self.operation.as_ref().filter(|op| op.epoch == self.epoch)?;
         match &op.kind {

@@ -47,9 +47,9 @@ impl PlanPass<'_> {
     }
 }
 
-/// Chooses the data to adopt from the current reports of all bootstrap members, or returns every
-/// objection. `alone` asserts that no member has more WAL than the named one, so the other members'
-/// reports are not required.
+/// Chooses the existing data directory that becomes the primary's, from the current reports of all
+/// bootstrap members, or returns every objection. `alone` asserts that no member has more WAL than
+/// the one that the operator named, so the other members' reports are not required.
 pub fn check_adoption(
     state: &ClusterState,
     observed: &Observations,

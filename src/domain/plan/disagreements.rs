@@ -7,7 +7,8 @@ use super::{Finding, PlanPass};
 use crate::state::observation::SealedState;
 
 impl PlanPass<'_> {
-    /// Whether a sealed member lacks WAL that was flushed in its name.
+    /// Whether a member that stopped streaming for a failover lacks WAL that was earlier reported
+    /// as flushed under its name.
     pub(super) fn has_regressed(&self, sealed: &SealedState) -> bool {
         self.observed.flushed.missed_by(sealed).is_some()
     }

@@ -13,8 +13,9 @@ impl PlanPass<'_> {
         self.fresh_report(member).is_none_or(|o| o.report.disks.level() > SpaceLevel::Critical)
     }
 
-    /// Adds placeholder seals for members with full disks, for use in findings only. PostgreSQL may
-    /// not even start on a full disk, so their LSN may be unknown.
+    /// Adds placeholder entries for members with full disks to the failover candidates in `sealed`,
+    /// only to explain the planner's decision. PostgreSQL may not even start on a full disk, so
+    /// their LSN may be unknown.
     pub(super) fn with_full_disk_members(&self, sealed: &[SealedState]) -> Vec<SealedState> {
         let mut all = sealed.to_vec();
         for (name, member) in &self.state.members {

@@ -1,4 +1,5 @@
-//! Plans the failover after an epoch is closed: chooses the member that is granted the next epoch.
+//! Plans the failover after an epoch is closed (its primary's lease is no longer renewed): chooses
+//! the next primary.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::state::{
     CloseReason, Operation, OperationKind, OperationOutcome, SynchronousMode, Tenure,
 };
 
-/// The member to be granted the next epoch, with the supporting evidence.
+/// The member chosen as the next primary, with the members' WAL positions that justify the choice.
 struct GrantChoice {
     quorum_evidence: Vec<SealedState>,
     chosen: SealedState,
@@ -32,7 +33,8 @@ struct GrantChoice {
     /// The old primary's last known LSN, from which the candidate's lag is measured against
     /// `max_lag_bytes`.
     within_lag_of: Option<Lsn>,
-    /// Sealed members in the failover's evidence whose data counts in no quorum.
+    /// Members considered in the failover whose data counts in no quorum, because it may be
+    /// incomplete.
     uncounted: BTreeSet<MemberName>,
 }
 
@@ -129,8 +131,8 @@ impl PlanPass<'_> {
     }
 
     /// Returns why the old primary can no longer acknowledge commits, or how long it still might.
-    /// `chosen` is the candidate that the evidence must support; `None` if an operator override
-    /// chose it.
+    /// `chosen` is the new primary, which the WAL positions in `evidence` must justify; `None` if
+    /// an operator override chose it.
     fn grant_basis(
         &self,
         tenure: &Tenure,
@@ -173,7 +175,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Chooses the member to grant the next epoch, or a catch-up that must come first.
+    /// Chooses the next primary, or a standby that must first fetch missing WAL from another
+    /// member.
     fn choose_successor(&self, tenure: &Tenure) -> Result<FailoverStep, Box<Finding>> {
         if let Some((op, member)) = self.state.pending_restore() {
             let restored = self.restored_candidate(op, member)?;
@@ -248,10 +251,10 @@ impl PlanPass<'_> {
         Err(Box::new(Finding::AwaitingCandidates { refusal, sealed }))
     }
 
-    /// Chooses a member under the operator's acceptance of data loss. Data that counts in quorums
-    /// is preferred. If there is none, or the operator names another member, uncounted data is
-    /// acceptable: all members' volumes may have been reverted to an earlier time, or their records
-    /// lost.
+    /// Chooses the next primary when the operator accepts data loss. Data that counts in quorums is
+    /// preferred. If there is none, or the operator names another member, possibly incomplete data
+    /// is acceptable: all members' volumes may have been reverted to an earlier time, or their
+    /// records lost.
     fn choose_by_override(
         &self,
         op: &Operation,
@@ -281,8 +284,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Returns sealed members whose data counts in no quorum, but whose agents accept an epoch
-    /// granted by operator override.
+    /// Returns the members that have stopped streaming for the failover and whose data counts in no
+    /// quorum, but whose agents accept the primary role by operator override.
     fn uncounted_candidates(&self) -> Vec<SealedState> {
         if self.observed.level < FeatureLevel::SECOND {
             return Vec::new();
@@ -302,8 +305,8 @@ impl PlanPass<'_> {
         may_lead.filter_map(|(name, _)| to_candidate(name)).collect()
     }
 
-    /// Checks whether every reporting, promotable member is sealed, so that no better candidate can
-    /// be expected.
+    /// Checks whether every reporting, promotable member is sealed (has stopped streaming and
+    /// reported its final LSN), so that no better failover candidate can be expected.
     fn all_sealed(&self, evidence: &[SealedState]) -> bool {
         self.state.members.iter().filter(|(_, m)| m.is_promotable()).all(|(name, _)| {
             let expected = self.fresh_report(name).is_some() && !self.is_outdated(name);
@@ -311,7 +314,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Returns the sealed members that count toward the read quorum.
+    /// Returns the sealed members (stopped at their final LSN) that count toward the failover's
+    /// read quorum.
     fn quorum_evidence(&self) -> Vec<SealedState> {
         self.state
             .members

@@ -30,7 +30,7 @@ pub enum Finding {
         member: MemberName,
         problem: Option<String>,
     },
-    /// A member holds data that can be adopted.
+    /// A member has an existing data directory that the cluster can adopt as its initial data.
     Adoptable {
         member: MemberName,
         found: Box<AdoptableData>,
@@ -57,7 +57,7 @@ pub enum Finding {
         standbys: std::collections::BTreeSet<MemberName>,
         wait: Option<Duration>,
     },
-    /// The lease holder is unreachable, but a failover could not succeed, so its epoch stays open.
+    /// The primary is unreachable, but a failover could not succeed, so it is not deposed.
     FailoverWouldFail {
         refusal: CandidateRefusal,
     },
@@ -72,13 +72,14 @@ pub enum Finding {
         member: MemberName,
         remaining: Duration,
     },
-    /// The old lease may still be valid, but its holder can acknowledge no commits, so its expiry
-    /// is not awaited.
+    /// The old primary's lease may still be valid, but it can acknowledge no commits, so the
+    /// failover does not wait for the lease to expire.
     HolderCannotCommit {
         member: MemberName,
     },
-    /// The failover waits because the old primary may still run in failsafe mode on its peers'
-    /// promises, and none of those peers is sealed.
+    /// The failover waits because the old primary may still run in failsafe mode (without
+    /// controllers, on its peers' promises not to fail over), and none of those peers has joined
+    /// the failover.
     AwaitingPeers {
         member: MemberName,
         peers: Vec<MemberName>,
@@ -88,7 +89,7 @@ pub enum Finding {
         refusal: CandidateRefusal,
         sealed: Vec<MemberName>,
     },
-    /// Waiting for the switchover target to be sealed.
+    /// Waiting for the switchover target to be sealed (to stop streaming and report its final LSN).
     AwaitingTarget {
         member: MemberName,
     },

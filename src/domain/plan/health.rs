@@ -75,7 +75,8 @@ impl PlanPass<'_> {
     }
 }
 
-/// Whether an agent finds this alarm only when it examines its running PostgreSQL.
+/// Whether this kind of alarm can be detected only while the agent can examine a running
+/// PostgreSQL.
 fn needs_examination(code: AlarmCode, is_primary: bool) -> bool {
     match code {
         AlarmCode::PendingRestart

@@ -11,8 +11,8 @@ use crate::state::operation::{OperationStep, SCHEDULE_GRACE_MS, ScheduledAction}
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome};
 
 impl PlanPass<'_> {
-    /// Drops proposals that close or grant an epoch while the cluster is paused, and ends an
-    /// expired pause.
+    /// Drops proposals that depose a primary or choose a new one while automatic failover is
+    /// paused, and ends an expired pause.
     pub(super) fn unless_paused(
         &self,
         proposal: Option<Change>,
@@ -127,8 +127,8 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Checks whether the member has restarted under a guard other than `guard`, and is streaming
-    /// or primary.
+    /// Checks whether the member has restarted, so that it runs under a guard process other than
+    /// `guard`, and is streaming or primary.
     pub(super) fn has_restarted(&self, member: &MemberName, guard: &GuardId) -> bool {
         let report = self.fresh_report(member).map(|o| &o.report);
         report.is_some_and(|r| {

@@ -1,5 +1,5 @@
-//! Monitors the primary of an open epoch: advances its promotion, and closes the epoch when it
-//! fails.
+//! Monitors the current primary: advances its promotion, and closes its epoch (stops renewing its
+//! lease) when it fails.
 
 use quorate_types::{Epoch, Lsn, MemberName};
 
@@ -82,8 +82,9 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Closes the epoch of a member that renews its lease but is never promoted, or never passes
-    /// its barrier although enough standbys stream from it. It must not block the cluster forever.
+    /// Deposes a member chosen as primary that renews its lease but is never promoted, or whose
+    /// barrier (a WAL record that standbys must flush before writes start) is never acknowledged
+    /// although enough standbys stream from it. It must not block the cluster forever.
     fn close_if_promotion_overdue(
         &self,
         tenure: &Tenure,
@@ -103,9 +104,10 @@ impl PlanPass<'_> {
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
     }
 
-    /// Checks whether a primary fails to pass its barrier although enough standbys of its newest
-    /// configuration are connected. The timeout starts when they connect, so a preceding rewind or
-    /// clone may take any time.
+    /// Checks whether a new primary's barrier (a WAL record that standbys must flush before writes
+    /// start) stays unacknowledged although enough standbys of its newest synchronous configuration
+    /// are connected. The timeout starts when they connect, so a preceding rewind or clone may take
+    /// any time.
     fn is_stuck_at_barrier(&self, tenure: &Tenure) -> bool {
         let (view, current) = (self.primary_view(tenure), self.state.current_sync());
         let Some((view, current)) = view.zip(current) else { return false };
@@ -118,8 +120,8 @@ impl PlanPass<'_> {
             && current.members.iter().filter(connected_long_enough).count() >= current.w as usize
     }
 
-    /// Checks whether the holder's process tree is proven empty. Only the record of the guard that
-    /// was granted the epoch counts.
+    /// Checks whether all of the primary's processes are proven to have exited. Only proof about
+    /// the guard (fencing process) that was granted the epoch counts.
     pub(super) fn is_stop_proven(&self, tenure: &Tenure) -> bool {
         let report = self.observed.members.get(&tenure.member).map(|o| &o.report);
         let any_guard = mutant::without(Mutant::ProofOfAnyGuard);
@@ -150,8 +152,9 @@ impl PlanPass<'_> {
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: true })
     }
 
-    /// Closes the epoch of an unreachable holder if a failover is likely to succeed. Returns
-    /// `Some(None)` if it is unreachable but nothing can be done.
+    /// Closes the epoch of an unreachable primary (stops renewing its lease) if a failover is
+    /// likely to succeed. Returns `Some(None)` if the primary is unreachable but nothing can be
+    /// done.
     fn close_if_unreachable(
         &self,
         tenure: &Tenure,
@@ -202,9 +205,9 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Checks whether an early failover is allowed because standbys find the holder's host down. If
-    /// no commit can be acknowledged without those standbys, a false alarm costs only the waiting
-    /// sessions.
+    /// Checks whether a failover may start before the lease expires because standbys find the
+    /// primary's host down. If no commit can be acknowledged without those standbys, a false alarm
+    /// costs only the waiting sessions.
     fn is_primary_host_down(&self, tenure: &Tenure) -> bool {
         if !candidate::allows_early_failover(self.state)
             || self.observed.level < FeatureLevel::SECOND
@@ -223,7 +226,8 @@ impl PlanPass<'_> {
         candidate::choose(self.state, &cut_off, None, GrantProof::Fenced).is_ok()
     }
 
-    /// Returns why a failover would be refused if all reporting standbys were sealed now.
+    /// Returns why a failover would be refused if all reporting standbys stopped streaming for it
+    /// now.
     pub(super) fn predicted_refusal(&self) -> Option<CandidateRefusal> {
         let seals = self.predicted_seals(false);
         let best = candidate::choose(self.state, &seals, None, GrantProof::Quorum);
@@ -238,8 +242,8 @@ impl PlanPass<'_> {
         self.refusal_for_seals(&self.predicted_seals(true))
     }
 
-    /// Predicts the seals of all reporting standbys. With `require_space`, includes only those with
-    /// free disk space.
+    /// Predicts the final WAL positions that all reporting standbys would bring to a failover now.
+    /// With `require_space`, includes only those with free disk space.
     pub(super) fn predicted_seals(&self, require_space: bool) -> Vec<SealedState> {
         self.state
             .members
@@ -271,10 +275,11 @@ impl PlanPass<'_> {
             .collect()
     }
 
-    /// Returns the members that would be sealed soon, whether promotable or not. Delayed standbys
-    /// are excluded: one is sealed only after it has replayed all delayed WAL, which is no reason
-    /// to stop a primary that runs under failsafe. If it is the last peer, the operator must remove
-    /// its delay.
+    /// Returns the members, promotable or not, that would soon be sealed (stopped at their final
+    /// LSN) if a failover started. Delayed standbys are excluded: one is sealed only after it has
+    /// replayed all delayed WAL, which is no reason to stop a primary that runs without controllers
+    /// in failsafe mode. If a delayed standby is the primary's last failsafe peer, the operator
+    /// must remove its delay.
     fn predicted_witnesses(&self) -> Witnesses {
         let next = self.state.epoch.next();
         let soon = self.state.members.iter().filter(|(name, member)| {

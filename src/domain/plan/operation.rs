@@ -78,8 +78,8 @@ impl PlanPass<'_> {
         self.observed.operations_seen.get(&op.id).map(|at| self.now.since(*at))
     }
 
-    /// Returns the time since this leader saw the handover request or, for operations without a
-    /// handover, since it first saw the operation.
+    /// Returns the time since this Raft leader first saw the primary being asked to hand over its
+    /// role or, for operations without a handover, since it first saw the operation.
     pub(super) fn since_handover(&self, op: &Operation) -> Option<Duration> {
         let handover = self.observed.handover_seen.filter(|(id, _)| *id == op.id);
         handover.map(|(_, at)| self.now.since(at)).or_else(|| self.operation_age(op))
@@ -305,8 +305,9 @@ pub(super) fn best_target(
     }
 }
 
-/// Returns a problem if `target` lacks slots that standbys synchronize. Other slots are lost
-/// whichever standby is promoted, so they are not waited for.
+/// Returns a problem if the switchover `target` lacks replication slots that are synchronized from
+/// the primary to standbys. Other slots are lost whichever standby is promoted, so they are not
+/// waited for.
 fn missing_slots(
     state: &ClusterState,
     observed: &Observations,

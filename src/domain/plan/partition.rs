@@ -27,8 +27,9 @@ const EXCLUSION_TTL: Duration = Duration::from_secs(10);
 const DAMPING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl PlanPass<'_> {
-    /// Closes the epoch of a primary whose commits wait because its standbys cannot connect to it.
-    /// This decides availability only: the grant needs the usual seals and the end of the lease.
+    /// Deposes a primary whose commits wait because its standbys cannot connect to it. This decides
+    /// availability only: as in any failover, a new primary is chosen only after standbys have
+    /// stopped streaming and the old lease has ended.
     pub(super) fn close_if_replication_blocked(
         &self,
         tenure: &Tenure,
@@ -81,14 +82,15 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Whether `member` is the primary that was just closed because its standbys could not connect.
+    /// Whether `member` is the primary that was just deposed because its standbys could not
+    /// connect.
     pub(super) fn was_unreachable(&self, member: &MemberName) -> bool {
         let closed = self.state.tenure.as_ref().filter(|tenure| tenure.member == *member);
         closed.and_then(|t| t.closed.as_ref()).is_some_and(|c| c.reason == CloseReason::Unreachable)
     }
 
     /// Checks whether `member` is the just-replaced unreachable primary. It has the most WAL, so it
-    /// would win the failover if it were sealed first.
+    /// would win the failover if it reported its final LSN first.
     pub(super) fn is_excluded(&self, member: &MemberName) -> bool {
         let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
         self.was_unreachable(member) && self.now.since(closed) < EXCLUSION_TTL
@@ -101,8 +103,8 @@ impl PlanPass<'_> {
             && !without(Mutant::NoDamping)
     }
 
-    /// Returns what remains of `interval` since the last epoch was closed for `reason`. It uses the
-    /// history and wall time so that it survives an election.
+    /// Returns what remains of `interval` since a primary was last deposed for `reason`. It uses
+    /// the event history and wall time so that it survives a Raft election.
     fn time_left(&self, reason: CloseReason, interval: Duration) -> Option<Duration> {
         let last = self.state.history.iter().rev().find(
             |event| matches!(&event.kind, EventKind::EpochClosed { reason: r, .. } if *r == reason),

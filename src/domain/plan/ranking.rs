@@ -1,7 +1,8 @@
-//! Ranks failover candidates by fitness, and orders a catch-up if the fittest one lacks WAL.
+//! Ranks failover candidates by fitness for promotion, and has the fittest one fetch WAL that it
+//! lacks from another member.
 //!
-//! Fitness never overrides the read quorum: an unfit member remains a witness of its WAL, and is
-//! promoted if no other member can be.
+//! Fitness never overrides the read quorum that protects acknowledged commits: an unfit member's
+//! WAL still counts, and the member is promoted if no other can be.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -117,9 +118,9 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Returns the sealed members, setting `no_room` on each that is less fit for promotion than
-    /// the fittest of those with the most WAL. Controllers of all releases rank a member with that
-    /// flag last among those with equal WAL.
+    /// Returns the failover candidates, setting `no_room` (the disk-full flag) on each that is less
+    /// fit for promotion than the fittest of those with the most WAL. The flag is reused because
+    /// controllers of all releases rank a member with it last among those with equal WAL.
     pub(super) fn ranked(&self, evidence: &[SealedState]) -> Vec<SealedState> {
         let end = evidence.iter().map(SealedState::wal_end).max();
         let longest = evidence.iter().filter(|sealed| Some(sealed.wal_end()) == end);
@@ -131,8 +132,8 @@ impl PlanPass<'_> {
         evidence.iter().map(mark).collect()
     }
 
-    /// Selects the fittest failover candidate that `proof` allows, to be promoted now or after it
-    /// has fetched missing WAL.
+    /// Selects the fittest failover candidate that `proof` (the required guarantee against losing
+    /// commits) allows, to be promoted now or after it has fetched missing WAL.
     pub(super) fn select(
         &self,
         sealed: &[SealedState],
@@ -206,8 +207,8 @@ impl PlanPass<'_> {
         (self.now.since(*seen) < timeout).then(|| catching_up(order))
     }
 
-    /// Returns a finding if a fitter standby than `chosen` is about to be sealed and is worth a
-    /// short wait.
+    /// Returns a finding if a fitter standby than `chosen` is about to become a failover candidate
+    /// and is worth a short wait.
     pub(super) fn awaited_better_candidate(&self, chosen: &MemberName) -> Option<Finding> {
         let (_, closed) = self.observed.closed_seen?;
         let handicap = self.handicap(chosen);

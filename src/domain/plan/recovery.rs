@@ -85,11 +85,11 @@ impl PlanPass<'_> {
         ControlFlow::Break(Some(Change::RaiseEpoch { expect_epoch, known, accept_missing }))
     }
 
-    /// After a control plane recovery, handles members that reported when the epoch was raised but
-    /// have been lost since. If failsafe peers may have extended the old primary's lease, no epoch
-    /// is granted while neither that primary nor a peer is sealed and any of them is not declared
-    /// lost. The operator's acceptance of data loss covers them too, and raises the epoch once
-    /// more.
+    /// After a control plane recovery, handles members that reported when the cluster's epoch was
+    /// raised but have been lost since. The old primary may still run in failsafe mode, on its
+    /// peers' promises. A failover therefore waits until that primary or a peer takes part in it,
+    /// or all of them are declared lost. If the operator accepts data loss, this declares them lost
+    /// too, by raising the epoch once more.
     fn raise_for_lost_members(&self, known: &BTreeMap<MemberName, Epoch>) -> Option<Change> {
         let accept_missing = Some(self.data_loss_operation()?);
         let verify = self.state.verify.as_ref()?;

@@ -114,8 +114,8 @@ impl PlanPass<'_> {
     }
 }
 
-/// Checks whether a restart would change this member's settings or binaries. Restarts never lower a
-/// setting that its data requires.
+/// Checks whether a restart would change this member's settings or binaries. A restart never lowers
+/// a setting below the value that the member's data requires.
 fn has_pending_restart(observed: &Observations, member: &MemberName, now: BootTime) -> bool {
     let Some(observed) = fresh_report(observed, member, now) else { return false };
     let pending = &observed.report.settings.pending;

@@ -1,4 +1,4 @@
-//! Plans an in-place restore, from checking the restored data to granting it the next epoch.
+//! Plans an in-place restore, from checking the restored data to making its member primary.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ use crate::state::{CloseReason, ClusterState, Operation, OperationOutcome, Tenur
 const RESTORE_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl PlanPass<'_> {
-    /// Closes the current primary's epoch for an in-place restore, once the restoring member
-    /// reports that its restored data is present.
+    /// Deposes the current primary for an in-place restore, once the restoring member reports that
+    /// its restored data is present.
     pub(super) fn begin_restore(
         &self,
         tenure: &Tenure,

@@ -1,5 +1,5 @@
-//! Plans the synchronous configuration: which standbys should acknowledge commits, and the joint
-//! change to get there.
+//! Plans the synchronous configuration: which standbys should acknowledge commits, and the
+//! transition to it, during which the old and new configurations are both in force.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -237,13 +237,13 @@ impl PlanPass<'_> {
         SyncConfig { epoch, seq: self.state.next_sync, w, members, order, private }
     }
 
-    /// Chooses the initial synchronous configuration of a new epoch.
+    /// Chooses the initial synchronous standbys of a new primary.
     ///
-    /// It uses the sealed members. If they are too few, it uses the recently seen ones, such as the
-    /// old primary that a switchover just stopped. If those are also too few, it uses all members
-    /// that may return. If no other member is sealed and `write_quorum_min` is 0, it is
-    /// asynchronous. Long-unreachable members are avoided because the next failover would need them
-    /// for its read quorum.
+    /// It uses the sealed members (those that take part in the failover). If they are too few, it
+    /// uses the recently seen ones, such as the old primary that a switchover just stopped. If
+    /// those are also too few, it uses all members that may return. If no other member is sealed
+    /// and `write_quorum_min` is 0, replication is asynchronous. Long-unreachable members are
+    /// avoided because the next failover would need them for its read quorum.
     pub(super) fn initial_sync_config(
         &self,
         primary: &MemberName,

@@ -13,7 +13,8 @@ use crate::state::{CloseReason, SynchronousMode};
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
 
-/// Builds the report of a member whose guard has proved the end of `epoch`.
+/// Builds the report of a member that was primary in `epoch` and whose PostgreSQL processes are
+/// proven to have exited.
 pub fn ended_report(name: &str, epoch: u64, crashed: bool) -> MemberReport {
     let mut report = report(name, MemberCondition::Down);
     report.ended = Epoch(epoch);
@@ -49,7 +50,8 @@ pub fn report_healthy(bench: &Bench, leader: &mut TestLeader, list: &str) {
     }
 }
 
-/// Builds a cluster whose primary has provably crashed, with no member sealed yet.
+/// Builds a cluster whose primary has provably crashed, before any standby has stopped streaming
+/// for the failover.
 fn crashed_cluster(list: &str, w: u32) -> (Bench, TestLeader) {
     let (mut bench, mut leader) = healthy_cluster(list, w);
     let first = list.split_whitespace().next().unwrap();

@@ -31,8 +31,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Closes the epoch of an outdated holder if another member could be promoted. It could
-    /// otherwise renew its lease forever while no commit completes.
+    /// Deposes a primary whose agent is too old for the features in use, if another member could be
+    /// promoted. It could otherwise renew its lease forever while no commit completes.
     pub(super) fn close_if_outdated(&self, tenure: &Tenure) -> Option<Change> {
         let is_reporting = self.fresh_report(&tenure.member).is_some();
         let should_close =

@@ -36,7 +36,8 @@ pub enum CandidateRefusal {
         /// Explanation of how far the best failover candidate lags, including the LSNs.
         why: String,
     },
-    /// After a control plane recovery, not all promotable members are sealed.
+    /// After a control plane recovery, not all promotable members have stopped streaming and
+    /// reported their final LSN.
     #[error(
         "the control plane was recovered from a state that may be stale, so all promotable \
          members must stop streaming and report their final LSN to rule out losing acknowledged \
@@ -44,7 +45,8 @@ pub enum CandidateRefusal {
         MemberName::list(missing)
     )]
     Unverified {
-        /// Promotable members that are not yet sealed for the failover.
+        /// Promotable members that have not yet stopped streaming and reported their final LSN for
+        /// the failover.
         missing: Vec<MemberName>,
     },
     /// The list of sealed members that justifies the failover is invalid: for example, it names a
@@ -170,15 +172,17 @@ pub fn preferred_candidate(state: &ClusterState, now: WallMillis) -> Option<Memb
     (crashed && crash_limit_exceeded(state, now)).then(|| tenure.member.clone())
 }
 
-/// Whether the operation determines the next primary. Such an operation overrides the crash limit.
+/// Whether the running operation determines the next primary. Such an operation overrides the limit
+/// on failovers after crashes.
 pub fn selects_primary(operation: &Operation) -> bool {
     !matches!(operation.kind, OperationKind::RollingRestart { target: None, .. })
 }
 
-/// Returns the sealed members as they count toward the read quorum. The member that was granted the
-/// closed epoch counts as its holder even if it never learned of the grant: it was the best of a
-/// covering quorum then, its promise has kept it from older WAL since, there is no later epoch to
-/// be rewound to, and no other member could write in that epoch.
+/// Returns the members of a failover's `evidence` as they count toward the read quorum. The member
+/// that was last chosen as primary counts as that epoch's primary, and so as having all its
+/// commits, even if it never learned of the choice. This is safe: it was the best member of a read
+/// quorum then, it has accepted no older WAL since, there is no later epoch to be rewound to, and
+/// no other member could write in that epoch.
 fn with_grantee_as_holder(state: &ClusterState, evidence: &[SealedState]) -> Vec<SealedState> {
     // An epoch that was raised after a recovery has no holder.
     let is_grant =
@@ -201,8 +205,8 @@ fn with_grantee_as_holder(state: &ClusterState, evidence: &[SealedState]) -> Vec
 pub enum GrantProof {
     /// The sealed members form a read quorum, so no acknowledged commit can be missing.
     Quorum,
-    /// Stronger than the read quorum: no further commit can be acknowledged, even if the old
-    /// primary still runs.
+    /// So many standbys have stopped streaming that no further commit can be acknowledged, even if
+    /// the old primary still runs. This is stronger than a read quorum.
     Fenced,
     /// The failover may lose up to `max_lag_bytes` of WAL before this LSN, the old primary's last
     /// known one.
@@ -218,18 +222,18 @@ pub fn uncovered(state: &ClusterState, evidence: &[SealedState]) -> Vec<Uncovere
     sync_config::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())
 }
 
-/// Whether the next epoch may be granted before the previous lease expires. The cluster must have
-/// early failover enabled. An unverified state rules it out, because it may lack a synchronous
-/// configuration. So does a restore, which goes back before the commits that those configurations
-/// protect.
+/// Whether a new primary may be chosen before the old primary's lease expires. The cluster must
+/// have early failover enabled. A possibly stale state after a control plane recovery rules it out,
+/// because it may lack a synchronous configuration. So does a restore, which goes back before the
+/// commits that those configurations protect.
 pub fn allows_early_failover(state: &ClusterState) -> bool {
     state.spec.early_takeover && state.verify.is_none() && state.pending_restore().is_none()
 }
 
-/// Chooses the next primary among the sealed members. Every member that counts in the quorum is a
-/// candidate.
+/// Chooses the next primary among the sealed members (those stopped at their final LSN). Every
+/// member that counts in the quorum is a candidate.
 ///
-/// If the proof is waived, the preferred member is chosen even if another has more WAL.
+/// If the operator accepts data loss, the preferred member is chosen even if another has more WAL.
 pub fn choose<'a>(
     state: &ClusterState,
     evidence: &'a [SealedState],
@@ -311,8 +315,9 @@ fn check_lag(
     })
 }
 
-/// Returns the promotable members that are missing from the evidence. Empty unless the state is
-/// unverified, when all of them are required.
+/// Returns the promotable members that a failover needs but that are missing from its `evidence`.
+/// Empty unless the cluster state is unverified after a control plane recovery, when all of them
+/// are required.
 pub(crate) fn missing_from_evidence(
     state: &ClusterState,
     evidence: &BTreeSet<&MemberName>,

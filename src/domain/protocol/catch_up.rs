@@ -1,13 +1,13 @@
-//! Catch-up during a failover: a sealed standby fetches the WAL that only a worse candidate has.
+//! Catch-up during a failover: a standby fetches the WAL that only a worse candidate has.
 //!
 //! The member with the most WAL may be unable to become primary, and its last records may be
 //! acknowledged commits. The leader then tells a healthy standby to stream them from it and to seal
-//! again. The grant that follows is an ordinary one, on the new evidence.
+//! again (stop streaming and report its final LSN). The new primary is then chosen as usual, from
+//! the new LSNs.
 //!
-//! The source is sealed for the next epoch, so its WAL of closed epochs is final and it
-//! acknowledges nothing to the old primary. The WAL of the standby is a prefix of it and only
-//! grows: evidence from before the catch-up understates what the standby has, and stays safe to
-//! use.
+//! The source is sealed too, so its WAL of earlier epochs is final and it acknowledges nothing to
+//! the old primary. The WAL of the standby is a prefix of the source's and only grows: an LSN
+//! reported before the catch-up understates what the standby has, and stays safe to use.
 
 use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
@@ -24,8 +24,8 @@ use crate::state::observation::SealedState;
 /// sealed member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatchUp {
-    /// The closed epoch whose failover ordered the catch-up. The order is invalid in any other
-    /// epoch.
+    /// The epoch of the deposed primary whose failover ordered the catch-up. The order is invalid
+    /// in any other epoch.
     pub epoch: Epoch,
     /// The standby that must fetch the WAL that it lacks.
     pub member: MemberName,
@@ -44,7 +44,7 @@ pub fn is_possible(state: &ClusterState, behind: &SealedState, source: &SealedSt
         && (relation == WalRelation::Prefix || mutant::without(Mutant::CatchUpDiverged))
 }
 
-/// Returns the catch-up order for the currently closed epoch, if any.
+/// Returns the current failover's order for a standby to fetch missing WAL, if any.
 pub fn current(state: &ClusterState) -> Option<&CatchUp> {
     let closed = state.tenure.as_ref().is_some_and(|tenure| tenure.closed.is_some());
     state.catch_up.as_ref().filter(|order| closed && order.epoch == state.epoch)
@@ -76,7 +76,7 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
 }
 
 /// Records in the cluster state an order for a standby to fetch missing WAL. The caller has checked
-/// that the order's epoch is the closed one.
+/// that the order belongs to the current failover.
 pub(crate) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
     let own_source =
         (order.member == order.source.member).then_some("it cannot fetch WAL from itself");

@@ -1,12 +1,13 @@
 //! Failsafe mode: how a primary keeps running while no controller responds.
 //!
-//! A primary whose lease renewals go unanswered asks *every* peer of its epoch to abstain from any
-//! grant for the length of a lease. The lease is extended only if all of them promise. An epoch
-//! that may have been extended this way is succeeded, without a proven stop, only once a sealed
-//! peer shows that its promise has lapsed. `docs/design/leases.md` has the proof.
+//! A primary whose lease renewals go unanswered asks *every* peer (the other members of its epoch)
+//! not to take part in a failover for the length of a lease. The lease is extended only if all of
+//! them promise. A primary that may have extended its lease this way, and is not proven to have
+//! stopped, is replaced only once a peer joins the failover, which shows that its promise has
+//! lapsed. `docs/design/leases.md` has the proof.
 //!
-//! Failsafe applies only to unreachable controllers. A controller that refuses a renewal ends it,
-//! and it never starts an epoch.
+//! Failsafe applies only to unreachable controllers. A controller that refuses a renewal ends
+//! failsafe mode, and the mode never makes a member primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -81,7 +82,8 @@ pub enum PromiseDenial {
         /// Highest epoch known to the peer.
         known: Epoch,
     },
-    /// The peer was restarted, has no replicated state yet, and has not followed this epoch.
+    /// The peer was restarted, has no replicated state yet, and has not been a standby of the
+    /// requesting primary's epoch.
     #[error("it does not know timeline {epoch} yet")]
     Unknown { epoch: Epoch },
     /// The lease TTL or the clock error in the failsafe request is out of range.
@@ -130,8 +132,9 @@ pub fn check_request(
     }
 }
 
-/// Period during which a member takes no part in a grant: it neither reports the end of its WAL nor
-/// accepts an epoch. Kept only in memory, so a restarted agent abstains as if it had just promised.
+/// Period during which a member takes no part in a failover, as promised to a primary in failsafe
+/// mode: it neither reports the end of its WAL nor accepts the primary role. Kept only in memory,
+/// so a restarted agent abstains as if it had just promised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Abstention {
     started: BootTime,
@@ -139,7 +142,8 @@ pub struct Abstention {
 }
 
 impl Abstention {
-    /// Creates the abstention of an agent that started at `started` and has promised nothing since.
+    /// Creates the period of abstaining from failovers for an agent that started at `started` and
+    /// has made no failsafe promise since.
     pub fn new(started: BootTime) -> Self {
         Self { started, until: BootTime::default() }
     }
@@ -150,8 +154,9 @@ impl Abstention {
         self.until = self.until.max(now.plus(request.window()));
     }
 
-    /// Returns the end of the abstention, given the latest known replicated state. Without a state,
-    /// the member abstains indefinitely: it cannot rule out a promise from before its restart.
+    /// Returns until when the member abstains from failovers, given the latest known replicated
+    /// state. Without a state, the member abstains indefinitely: it cannot rule out a failsafe
+    /// promise from before its restart.
     pub fn until(&self, state: Option<&ClusterState>) -> BootTime {
         let failsafe = |state: &ClusterState| state.tenure.as_ref().is_some_and(|t| t.failsafe);
         match state {
@@ -165,8 +170,9 @@ impl Abstention {
     }
 }
 
-/// Returns the tenure that `member` may extend through its peers' promises, given the latest state
-/// that it knows. The tenure must be its own, open, active, and granted with failsafe.
+/// Returns the primary's term (tenure) whose lease `member` may extend through its peers' promises
+/// not to fail over, given the latest state that it knows. The member must be its primary, open for
+/// writes and not deposed, and failsafe must have been enabled when it was chosen.
 pub fn extendable_tenure<'a>(
     state: &'a ClusterState,
     member: &MemberName,
@@ -197,17 +203,19 @@ pub fn next_request_time(lease: &HolderLease, extended: bool, timing: &LeaseTimi
 /// Sealed members, with the epoch that each has promised.
 pub type Witnesses = BTreeMap<MemberName, Epoch>;
 
-/// Merges the promises of all sealed members: those whose data counts in a failover, and those
-/// whose data does not because they are not promotable or are an unproven clone.
+/// Merges the epochs promised by all members that are sealed for a failover: those whose data
+/// counts in it, and those whose data does not because they are not promotable or are a clone that
+/// has not caught up.
 pub fn sealed_promises(evidence: &[SealedState], witnesses: &Witnesses) -> Witnesses {
     let mut all = witnesses.clone();
     all.extend(evidence.iter().map(|s| (s.member.clone(), s.promised)));
     all
 }
 
-/// Whether these members show that failsafe promises can no longer extend the lease of a closed
-/// epoch. An extension needs every peer, so one peer whose promise has lapsed and that will not
-/// promise again is enough. So is the seal of the holder itself.
+/// Whether these members of a failover show that failsafe promises can no longer extend the deposed
+/// primary's lease. An extension needs every peer, so one peer whose promise has lapsed and that
+/// will not promise again is enough. It is also enough that the old primary itself takes part in
+/// the failover.
 pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, promises: &Witnesses) -> bool {
     if !tenure.failsafe {
         return true;
@@ -229,9 +237,10 @@ pub fn leaves_no_peer(tenure: &Tenure, gone: &BTreeSet<&MemberName>) -> bool {
     tenure.failsafe && tenure.peers.iter().all(|peer| gone.contains(peer))
 }
 
-/// Treats the current epoch as granted with failsafe, because the recovered cluster state may be
-/// stale. A later epoch may have been granted with failsafe and extended by its peers. Every peer
-/// of this epoch is also a peer of that one, or its holder.
+/// After a control plane recovery, assumes that the current primary may use failsafe mode, because
+/// the recovered cluster state may be stale. The primary of a later, unknown epoch may have
+/// extended its lease through its peers' promises. Every peer of this epoch is also a peer of that
+/// one, or its primary.
 pub fn assume_failsafe(state: &mut ClusterState) {
     let Some(tenure) = &mut state.tenure else { return };
     if tenure.peers.is_empty() {

@@ -1,9 +1,10 @@
-//! Lease arithmetic: how long a holder may write, and when the leader may grant the next epoch.
+//! Lease arithmetic: how long a primary may write, and when the Raft leader may choose the next
+//! one.
 //!
-//! The holder counts from *before* it sent the acknowledged renewal, and the leader from *after* it
-//! received it. The holder's lease therefore ends first, whatever the network delay. The remaining
-//! difference between clock rates is covered by [`LeaseTiming::failover_wait`]. The proof is in
-//! `docs/design/leases.md`.
+//! The primary counts from *before* it sent the acknowledged renewal, and the leader from *after*
+//! it received it. The primary's lease therefore ends first, whatever the network delay. The
+//! remaining difference between clock rates is covered by [`LeaseTiming::failover_wait`]. The proof
+//! is in `docs/design/leases.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +25,8 @@ pub struct LeaseTiming {
     pub fence_margin_ms: u64,
     /// The kernel kills the process tree this long before the lease ends, in milliseconds.
     pub kill_margin_ms: u64,
-    /// The leader closes an epoch after this long without a renewal, in milliseconds.
+    /// The Raft leader deposes the primary after this long without a lease renewal, in
+    /// milliseconds.
     pub suspect_ms: u64,
     /// Bound on the error of a clock's rate, in parts per million.
     pub clock_error_ppm: u64,
@@ -48,7 +50,7 @@ impl LeaseTiming {
         Duration::from_millis(self.renew_ms)
     }
 
-    /// Returns how long after sending an acknowledged renewal the holder may write.
+    /// Returns how long after sending an acknowledged lease renewal the primary may write.
     pub fn write_window(&self) -> Duration {
         Duration::from_millis(self.ttl_ms.saturating_sub(self.fence_margin_ms))
     }
@@ -59,8 +61,8 @@ impl LeaseTiming {
         Duration::from_millis(self.suspect_ms)
     }
 
-    /// Returns the time after which a renewal is overdue. This shorter wait suffices if the
-    /// standbys report that the holder is gone.
+    /// Returns the time after which a lease renewal is overdue. It replaces the longer suspicion
+    /// timeout if the standbys report that the primary is gone.
     pub fn overdue_timeout(&self) -> Duration {
         self.suspect_timeout()
             .min(Duration::from_millis(self.renew_ms.saturating_add(self.renew_ms / 2)))
@@ -134,7 +136,7 @@ pub struct RenewalTicket {
 }
 
 /// The Raft leader's record of the lease renewals that it acknowledged. It starts empty at every
-/// election, and gives every holder a full lease period from then.
+/// election, and assumes that every primary has a full lease period from then.
 #[derive(Debug, Clone)]
 pub struct LeaderLedger {
     term: u64,
@@ -223,9 +225,9 @@ impl LeaderLedger {
         pending.chain(acknowledged).fold(begin, BootTime::max)
     }
 
-    /// Returns the time since which the holder of `epoch` counts as unreachable. A renewal that the
-    /// leader failed to answer shows that the holder is alive, but only while its lease can still
-    /// be running.
+    /// Returns the time since which the primary of `epoch` counts as unreachable. A lease renewal
+    /// that the Raft leader failed to answer shows that the primary is alive, but only while its
+    /// lease can still be running.
     pub fn unreachable_since(
         &self,
         cluster: &ClusterName,
@@ -245,7 +247,7 @@ impl LeaderLedger {
         self.acknowledged.get(cluster).filter(|(e, _)| *e == epoch).map(|(_, at)| *at)
     }
 
-    /// Returns the time at which the lease of a closed `epoch` has certainly expired.
+    /// Returns the time at which the lease of the deposed primary of `epoch` has certainly expired.
     pub fn expires(&self, cluster: &ClusterName, epoch: Epoch, timing: &LeaseTiming) -> BootTime {
         self.latest_lease_start(cluster, epoch).plus(timing.failover_wait())
     }

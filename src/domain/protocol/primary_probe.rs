@@ -1,9 +1,9 @@
 //! Detection of a lost primary by TCP probes from its standbys.
 //!
 //! Late lease renewals prove little: an agent may be starved of CPU, or a controller may have
-//! moved. The leader therefore waits for `suspect_ms` before it closes an epoch. It can skip that
-//! wait if the standbys cannot reach the primary either. They connect to the primary's host, whose
-//! kernel responds however busy its processes are.
+//! moved. The Raft leader therefore waits for `suspect_ms` before it deposes the primary. It can
+//! skip that wait if the standbys cannot reach the primary either. They connect to the primary's
+//! host, whose kernel responds however busy its processes are.
 
 use std::time::Duration;
 

@@ -42,9 +42,10 @@ impl SyncConfig {
         Self { epoch, seq, w: 0, members, order, private: false }
     }
 
-    /// Checks whether covering `newer`, a configuration of a later epoch, also covers this one. A
-    /// holder or a WAL record of the later epoch always does. So does the read quorum of `newer`,
-    /// if enough of it must lie within this configuration's members.
+    /// Checks whether members that have every commit acknowledged under `newer`, a configuration of
+    /// a later epoch, also have every commit under this one. The later epoch's primary, or a member
+    /// with a WAL record of that epoch, always does. So does the read quorum of `newer`, if enough
+    /// of it must lie within this configuration's members.
     pub fn implied_by(&self, newer: &SyncConfig) -> bool {
         if newer.epoch <= self.epoch || mutant::without(Mutant::OlderIsImplied) {
             return newer.epoch > self.epoch;
@@ -112,8 +113,8 @@ impl SyncConfig {
         waits(self) == waits(other) && self.private == other.private
     }
 
-    /// Returns how many sealed members of N form the read quorum; `None` for an asynchronous
-    /// configuration.
+    /// Returns how many of the N synchronous standbys a failover needs to be sure of every
+    /// acknowledged commit (the read quorum); `None` for an asynchronous configuration.
     fn read_quorum(&self) -> Option<usize> {
         let n = self.members.len();
         if self.w == 0 { None } else { Some(n - self.w as usize + 1) }
@@ -136,9 +137,10 @@ impl SyncConfig {
         self.commits_blocked_by(sealed)
     }
 
-    /// Checks whether so many standbys are sealed that a primary with this configuration can no
-    /// longer acknowledge commits. Only standbys prove that: a holder or a WAL record shows what
-    /// was acknowledged, not that acknowledgments have stopped.
+    /// Checks whether so many standbys are sealed (have stopped streaming) that a primary with this
+    /// configuration can no longer acknowledge commits. Only standbys prove that: a former primary
+    /// or a later epoch's WAL record shows what was acknowledged, not that acknowledgments have
+    /// stopped.
     fn commits_blocked_by(&self, sealed: &[&SealedState]) -> bool {
         let have = sealed.iter().filter(|s| self.members.contains(&s.member)).count();
         self.read_quorum().is_some_and(|need| have >= need)
@@ -160,22 +162,24 @@ impl fmt::Display for SyncConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UncoveredConfig {
     pub config: SyncConfig,
-    /// Number of the synchronous configuration's standbys that are sealed.
+    /// Number of the synchronous configuration's standbys that are sealed (stopped at their final
+    /// LSN for the failover).
     pub have: usize,
     /// Number of sealed standbys that the read quorum requires; `None` if only the primary of the
     /// configuration's epoch can satisfy it.
     pub need: Option<usize>,
-    /// Members of the configuration that are not sealed.
+    /// Standbys of the synchronous configuration that have not yet stopped streaming and reported
+    /// their final LSN.
     pub missing: Vec<MemberName>,
 }
 
-/// Returns the configurations that a failover must cover: those in effect, plus the loosest mixture
-/// of them for each epoch that has several.
+/// Returns the synchronous configurations for which a failover needs a read quorum: those in
+/// effect, plus the loosest mixture of them for each epoch that has several.
 ///
-/// A walsender takes W from its own configuration and the other walsenders' priorities from shared
-/// memory, so PostgreSQL briefly mixes old and new. Configurations of different epochs are never
-/// mixed: a member is promoted only after its postmaster runs with the new names and all earlier
-/// walsenders have exited.
+/// A walsender takes W (the number of required acknowledgments) from its own configuration and the
+/// other walsenders' priorities from shared memory, so PostgreSQL briefly mixes old and new.
+/// Configurations of different epochs are never mixed: a member is promoted only after its
+/// postmaster runs with the new names and all earlier walsenders have exited.
 pub fn configs_to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
     let mut all: Vec<SyncConfig> = in_force.to_vec();
     let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
@@ -198,8 +202,8 @@ pub fn uncovered(in_force: &[SyncConfig], sealed: &[&SealedState]) -> Vec<Uncove
     unsatisfied_configs(in_force, sealed, SyncConfig::covered_by)
 }
 
-/// Returns the configurations under which a primary could still acknowledge commits despite these
-/// seals.
+/// Returns the synchronous configurations under which the old primary could still acknowledge
+/// commits although these members have stopped streaming from it.
 pub fn still_able_to_commit(
     in_force: &[SyncConfig],
     sealed: &[&SealedState],

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, display_name, validate_spec};
 use crate::state::feature_level::FeatureLevel;
 
-/// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
+/// The file in a restored data directory that passes a [`StoredSpec`] (the backed-up cluster
+/// configuration) to the cluster that takes the data over.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
 
 /// One version of a cluster's configuration, as stored in a backup repository.

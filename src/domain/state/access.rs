@@ -68,8 +68,8 @@ impl AccessState {
         Self { encryption, closed, keys, secret, invitations, revision, log, next_entry }
     }
 
-    /// Checks whether a node may fetch the secret. An invitation can be used once, and repeated
-    /// only with the same claim.
+    /// Checks whether a joining node may fetch the control plane's shared secret. An invitation can
+    /// be used once, and retried only with the same `claim`, a value chosen by the node.
     ///
     /// # Errors
     /// The node has no valid invitation with this token, or it was used with another claim.
@@ -190,8 +190,8 @@ pub struct ApiTokenRecord {
 pub struct CurrentSecret {
     /// ID that distinguishes the nodes' current shared secret from those of other rotations.
     pub id: u64,
-    /// The seed of the private standby names. It survives every rotation, so the names in a running
-    /// cluster do not change.
+    /// The seed of the unguessable names under which standbys stream. It survives every rotation of
+    /// the shared secret, so the names in a running cluster do not change.
     pub names: String,
     /// Bridge certificate, as PEM, with which clients that trust the previous secret's CA can
     /// verify nodes under this one.

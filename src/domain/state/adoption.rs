@@ -4,8 +4,9 @@
 //! The choice is proven, not guessed. Every bootstrap member must report its data. The chosen
 //! directory is the one that was shut down cleanly as a primary and whose WAL contains that of all
 //! others, as far as timelines and LSNs show. In any other case the operator must name the member.
-//! The cluster starts at that data's timeline, which has no primary. The first grant is for the
-//! next timeline and, like any grant, goes to a member that has all the WAL.
+//! The cluster starts at that data's timeline, on which no member is made primary. The first
+//! primary is promoted to the next timeline and, as in any failover, is a member that has all the
+//! WAL.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +45,8 @@ pub struct AdoptableData {
     pub lineage: Lineage,
     /// Human-readable obstacles to the adoption, with hints.
     pub problems: Vec<String>,
-    /// What the adoption disables on the machine, so that nothing else starts a server on this
-    /// data.
+    /// What Quorate disables on the machine when it takes over this data directory, so that nothing
+    /// else starts a server on it.
     #[serde(default)]
     pub steps: Vec<String>,
     /// The user-settable PostgreSQL parameters configured in the data directory that may be
@@ -65,11 +66,12 @@ pub struct AdoptableData {
     /// The highest timeline known to the data directory.
     #[serde(default)]
     pub seen: Epoch,
-    /// The highest epoch that the member promised, held or ended in an earlier incarnation of the
-    /// cluster.
+    /// The highest epoch that the member knew, as standby or primary, in an earlier cluster of the
+    /// same name.
     #[serde(default)]
     pub known: Epoch,
-    /// The cluster incarnation to which the member last belonged; 0 if that was not an adopted one.
+    /// Incarnation number of the cluster to which the member last belonged; 0 if that cluster was
+    /// not created from existing data.
     #[serde(default)]
     pub life: u64,
     /// The cluster configuration that was restored with the data, as JSON: see
@@ -110,7 +112,8 @@ pub struct Adoption {
     /// The highest epoch or timeline known to any member, and at least the timeline of the data to
     /// adopt. The first epoch granted is above it.
     pub base: Epoch,
-    /// The highest cluster incarnation to which any member belonged. The new one is above it.
+    /// The highest incarnation number of any earlier cluster of this name to which a member
+    /// belonged. The new cluster's number is above it.
     #[serde(default)]
     pub life: u64,
     /// Lines to append to the spec's `hba`.
@@ -125,11 +128,13 @@ pub struct Adoption {
     pub by: String,
 }
 
-/// The cluster's record of the existing data directory that it adopted. Members that were absent
-/// during the adoption use it to start over.
+/// The cluster's record of the existing data directory that it took over as its initial data.
+/// Members that were absent at that time use it to discard their state from an earlier cluster of
+/// this name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptedData {
-    /// Number of this cluster incarnation, greater than any earlier one.
+    /// Incarnation number of this cluster, greater than that of any earlier cluster of the same
+    /// name.
     pub life: u64,
     /// The member whose data was adopted.
     pub member: MemberName,
@@ -140,7 +145,8 @@ pub struct AdoptedData {
     pub lineage: Lineage,
     /// End of WAL at the adoption, or a lower bound.
     pub end: Lsn,
-    /// The epoch just below the first one granted after the adoption. It has no primary.
+    /// The epoch just below that of the first primary after the existing data was taken over. No
+    /// member is primary in it.
     pub base: Epoch,
 }
 

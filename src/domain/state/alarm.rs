@@ -81,7 +81,8 @@ pub enum AlarmCode {
     ArchiveFailing,
     /// The `after_bootstrap` hook failed.
     BootstrapHook,
-    /// No controller responds; the primary continues on the promises of all other members.
+    /// No controller responds; the primary keeps running because all other members promise not to
+    /// take part in a failover.
     Failsafe,
     /// PostgreSQL is starting but makes no progress.
     StartStuck,
@@ -261,7 +262,8 @@ pub enum NoticeCode {
     AsideRemoved,
     /// PostgreSQL was stopped for a restart that the operator requested.
     Restarted,
-    /// The agent accepted a new generation of the control plane.
+    /// The agent began to obey a new generation of the control plane, created by a manual recovery
+    /// from a lost majority.
     GenerationObeyed,
     /// A sealed standby fetched WAL from another during a failover. Used only from
     /// [`FeatureLevel::THIRD`] on.
@@ -270,7 +272,8 @@ pub enum NoticeCode {
     HookRan,
     /// One of the operator's hook commands failed or timed out.
     HookFailed,
-    /// No controller responded, and the primary continued on the promises of all other members.
+    /// No controller responded, and the primary kept running because all other members promised not
+    /// to take part in a failover.
     FailsafeBegan,
     /// A controller acknowledged the lease of a primary in failsafe mode again.
     FailsafeEnded,

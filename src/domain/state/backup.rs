@@ -70,9 +70,9 @@ pub struct BackupCoverage {
     /// Status of the operator's custom backup command, if one is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<BackupCommandStatus>,
-    /// Changes whenever a member asks the primary to archive its pending WAL and all members to
-    /// read the repositories again. `None` if a member's version does not take part: it relies on
-    /// continuous archiving and on polling.
+    /// Token that changes whenever a member asks the primary to archive its pending WAL and all
+    /// members to reread the backup repositories. `None` if a member's version does not support
+    /// such requests: it relies on continuous archiving and on polling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refresh_token: Option<u64>,
 }

@@ -47,8 +47,8 @@ pub enum ClustersChange {
         /// User who requested the cluster's creation.
         by: String,
     },
-    /// Removes a cluster. Its lease is no longer renewed. Its agents stop PostgreSQL, keep the
-    /// data, and do not re-create the cluster.
+    /// Removes a cluster. Its primary's lease is no longer renewed. Its agents stop PostgreSQL,
+    /// keep the data, and do not re-create the cluster.
     Remove {
         /// Must equal the cluster's highest granted epoch, or the removal is rejected.
         expect_epoch: Epoch,

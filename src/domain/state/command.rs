@@ -67,19 +67,22 @@ pub enum Change {
         /// Epoch of the data's timeline: 1 after `initdb`.
         epoch: Epoch,
     },
-    /// Closes an epoch. From then on no leader renews its lease.
+    /// Closes an epoch, which deposes its primary: from then on no Raft leader renews that
+    /// primary's lease.
     Close {
-        /// The epoch to close. It must be the open one.
+        /// The epoch whose primary is to be deposed. It must be the current epoch, and not closed
+        /// yet.
         expect_epoch: Epoch,
         reason: CloseReason,
         /// Whether the epoch's primary is proven to have stopped.
         stopped: bool,
     },
-    /// Records the proof that the holder of a closed epoch has stopped.
+    /// Records that the deposed primary is proven to have stopped.
     RecordStop { expect_epoch: Epoch },
     /// Raises the epoch above every epoch known to a member, after a control plane recovery.
     RaiseEpoch {
-        /// Must equal the cluster's highest granted epoch, which must be closed.
+        /// Must equal the cluster's highest granted epoch, which must be closed (its lease is no
+        /// longer renewed).
         expect_epoch: Epoch,
         /// Highest epoch known to each member.
         known: BTreeMap<MemberName, Epoch>,
@@ -88,21 +91,23 @@ pub enum Change {
     },
     /// Grants the next epoch to a member, which may then become primary.
     Grant(Grant),
-    /// Records that the holder was promoted to the timeline of its epoch.
+    /// Records that the member chosen as primary was promoted to the timeline of its epoch.
     RecordPromotion {
         expect_epoch: Epoch,
         /// Guard instance that runs the promoted primary.
         guard: GuardId,
-        /// Start LSN of each epoch in the holder's WAL, ending with this epoch.
+        /// Start LSN of each epoch in the promoted primary's WAL, ending with this epoch.
         lineage: Lineage,
     },
-    /// Opens the primary for writes once its barrier is acknowledged. The older synchronous
-    /// configurations end.
+    /// Opens the primary for writes once its synchronous standbys have flushed its barrier, a WAL
+    /// record that proves they have all earlier WAL. The older synchronous configurations are
+    /// dropped.
     Activate {
         expect_epoch: Epoch,
         /// Guard instance that runs the primary to be opened for writes.
         guard: GuardId,
-        /// Synchronous configurations in force when the primary wrote its barrier. The barrier used
+        /// Synchronous configurations in force when the primary wrote its barrier (the WAL record
+        /// that standbys must flush before writes start). The barrier waited for the standbys of
         /// the last one.
         expect_syncs: Vec<SyncConfig>,
         /// Postmaster start time, in microseconds since 1970 by its own clock.
@@ -115,7 +120,8 @@ pub enum Change {
         expect_syncs: Vec<SyncConfig>,
         to: SyncConfig,
     },
-    /// Drops the older configurations once a barrier is acknowledged under the newest one.
+    /// Drops the older synchronous configurations once the standbys of the newest one have flushed
+    /// a barrier, a WAL record that proves they have all earlier WAL.
     FinishSyncChange {
         expect_epoch: Epoch,
         /// The synchronous configurations that must be in force, or the command is rejected.
@@ -123,13 +129,13 @@ pub enum Change {
     },
     /// Starts a switchover.
     StartSwitchover {
-        /// The epoch that must be active, or the switchover is rejected.
+        /// The epoch whose primary must be open for writes, or the switchover is rejected.
         expect_epoch: Epoch,
         target: MemberName,
         /// User who requested the switchover.
         by: String,
     },
-    /// Starts a manual failover. Closes the epoch if it is open.
+    /// Starts a manual failover. Stops renewing the current primary's lease, if there is a primary.
     StartFailover {
         /// Must equal the cluster's highest granted epoch, or the failover is rejected.
         expect_epoch: Epoch,
@@ -142,7 +148,7 @@ pub enum Change {
     },
     /// Starts a restart of one or more members.
     StartRestart {
-        /// The epoch that must be active, or the restart is rejected.
+        /// The epoch whose primary must be open for writes, or the restart is rejected.
         expect_epoch: Epoch,
         restart: Restart,
         /// Deadline of the restart in milliseconds; 0 for the default.
@@ -158,7 +164,7 @@ pub enum Change {
     },
     /// Re-clones a standby.
     StartReinitialise {
-        /// The epoch that must be active, or the reinitialization is rejected.
+        /// The epoch whose primary must be open for writes, or the reinitialization is rejected.
         expect_epoch: Epoch,
         member: MemberName,
         /// Deadline of the reinitialization in milliseconds; 0 for the default.
@@ -260,7 +266,7 @@ pub enum Change {
         /// Error message with which PostgreSQL rejected the configuration revision.
         why: String,
     },
-    /// Adopts an existing data directory.
+    /// Takes over an existing PostgreSQL data directory as the cluster's initial data.
     Adopt(Adoption),
     /// Changes the cluster's membership.
     Membership(MembershipChange),
@@ -270,58 +276,60 @@ pub enum Change {
     FinishOperation { operation: u64, outcome: OperationOutcome },
 }
 
-/// Grant of an epoch, with the evidence that justifies it. `apply` checks the evidence again.
+/// The choice of a new primary for the next epoch, with the members' WAL positions that justify it.
+/// `apply` checks the justification again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Grant {
-    /// Must equal the cluster's highest granted epoch, which must be closed.
+    /// Must equal the cluster's highest granted epoch, which must be closed (its lease is no longer
+    /// renewed).
     pub expect_epoch: Epoch,
     /// The synchronous configurations that must be in force, or the grant is rejected.
     pub expect_syncs: Vec<SyncConfig>,
     /// The member that is granted the epoch and will become primary.
     pub member: MemberName,
-    /// The guard instance that the grant is bound to.
+    /// The only run of the guard (fencing process) under which the member may be primary.
     pub guard: GuardId,
     /// Why the previous primary can no longer acknowledge commits.
     pub basis: GrantBasis,
     /// The sealed members that were counted in choosing the new primary, each with the end of its
     /// WAL.
     pub evidence: Vec<SealedState>,
-    /// Other sealed members, with the epoch that each has promised. They do not affect the choice
-    /// of data, but show that they no longer support an older primary. See
-    /// [`crate::protocol::failsafe`].
+    /// Other members that have stopped streaming for the failover, with the epoch below which each
+    /// rejects WAL. They do not affect the choice of the new primary, but show that they no longer
+    /// extend an older primary's lease in failsafe mode. See [`crate::protocol::failsafe`].
     #[serde(default)]
     pub witnesses: BTreeMap<MemberName, Epoch>,
     /// The synchronous configuration of the new epoch.
     pub sync: SyncConfig,
     /// ID of the operation by which the operator overrides the read quorum.
     pub accept_data_loss: Option<u64>,
-    /// In asynchronous mode, the last known LSN of the primary. The grantee may lag behind it by up
-    /// to `max_lag_bytes`.
+    /// In asynchronous mode, the last known LSN of the old primary. The new primary may lag behind
+    /// it by up to `max_lag_bytes`.
     #[serde(default)]
     pub within_lag_of: Option<Lsn>,
-    /// Members in the evidence whose data counts in no quorum. They prove nothing, and can be
-    /// promoted only if the operator accepts data loss.
+    /// Members considered in the failover whose data may be incomplete and counts in no quorum.
+    /// They can be promoted only if the operator accepts data loss.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub uncounted: BTreeSet<MemberName>,
 }
 
-/// Reason why the holder of a closed epoch is no longer a risk.
+/// Reason why the deposed primary can no longer acknowledge commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GrantBasis {
     /// The old primary is proven to have stopped, and the proof is recorded in the replicated
     /// state.
     Stopped,
-    /// The holder's lease has expired according to the proposing leader's clock and ledger. Valid
-    /// only for a Raft entry of that leader's term: in a later term, another leader may have
-    /// renewed the lease.
+    /// The old primary's lease has expired according to the proposing Raft leader's clock and
+    /// record of renewals. Valid only for a Raft entry of that leader's term: in a later term,
+    /// another leader may have renewed the lease.
     Expired {
         /// Raft term of the leader that found the lease expired.
         term: u64,
     },
-    /// The holder may still run but cannot acknowledge commits: in every synchronous configuration
-    /// in force, so many standbys are sealed that the rest cannot form a write quorum. Requires
-    /// early failover in the cluster configuration, and
+    /// The old primary may still run but cannot acknowledge commits: in every synchronous
+    /// configuration in force, so many standbys have stopped streaming from it that the rest cannot
+    /// form a write quorum. Requires early failover in the cluster configuration, and
     /// [`super::feature_level::FeatureLevel::SECOND`].
     Sealed,
 }
@@ -397,7 +405,8 @@ pub enum Rejection {
     EpochOpen { epoch: Epoch },
     #[error("the primary of timeline {epoch} is not confirmed stopped")]
     NotStopped { epoch: Epoch },
-    /// Failsafe peers may be extending the holder's lease, and none of them is sealed.
+    /// The old primary may still be extending its lease through its peers' failsafe promises not to
+    /// fail over, and none of those peers has joined the failover.
     #[error(
         "the primary of timeline {epoch} may still be running in failsafe mode: it must confirm \
          that it has stopped, or one of its failsafe peers ({}) must stop streaming",
@@ -413,7 +422,7 @@ pub enum Rejection {
     OtherLeadership { epoch: Epoch },
     #[error("{member} is tagged nofailover and cannot be promoted")]
     Tagged { member: MemberName },
-    /// The epoch was granted to a different guard instance.
+    /// The primary role was granted to a different run of the member's guard (fencing process).
     #[error("epoch {epoch} was granted to a different guard process of {member}")]
     OtherGuard { epoch: Epoch, member: MemberName },
     #[error("not allowed while epoch {epoch} is {stage}")]
@@ -423,10 +432,11 @@ pub enum Rejection {
     /// The synchronous configuration is invalid.
     #[error("cannot use synchronous configuration {config}: {why}")]
     BadSync { config: String, why: String },
-    /// The lineage is invalid.
+    /// The timeline history (the start LSN of each epoch) is invalid.
     #[error("invalid timeline history from {member}: {why}")]
     BadLineage { member: MemberName, why: String },
-    /// The sealed members do not justify granting the epoch to the proposed member.
+    /// The WAL positions that members reported for the failover do not justify making the proposed
+    /// member primary.
     #[error("{0}")]
     Candidate(CandidateRefusal),
     #[error("operation {id} is in progress; wait for it to finish, or see `hactl history`")]
@@ -530,7 +540,7 @@ pub enum Rejection {
         /// The cluster configuration revisions that are still in the history.
         kept: Vec<u64>,
     },
-    /// An adoption was rejected.
+    /// A request to take over an existing data directory was rejected.
     #[error(transparent)]
     Adoption(#[from] AdoptionRefusal),
     /// The creation or removal of a member or cluster was rejected.

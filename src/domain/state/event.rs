@@ -172,7 +172,7 @@ pub enum EventKind {
     BootstrapFinished { member: MemberName, system_id: SystemId },
     /// The member could not run `initdb`. Another may be chosen.
     BootstrapAbandoned { member: MemberName, why: String },
-    /// An epoch was closed.
+    /// An epoch was closed: its primary's lease is no longer renewed.
     EpochClosed {
         closed: Epoch,
         member: MemberName,
@@ -180,14 +180,15 @@ pub enum EventKind {
         /// Whether the epoch's primary was proven to have stopped when the epoch was closed.
         stopped: bool,
     },
-    /// The holder of a closed epoch proved that it stopped.
+    /// A deposed primary proved that it stopped.
     StopProven { closed: Epoch, member: MemberName },
-    /// The control plane was recovered manually as a new generation.
+    /// The control plane was recovered manually after losing its majority, as a new Raft group
+    /// (generation).
     ControlPlaneRecovered {
         generation: Generation,
         /// Source of the recovered state.
         source: RecoverySource,
-        /// First controller of the new generation.
+        /// First controller of the Raft group that the control plane recovery created.
         node: String,
         /// The operator who ran the recovery.
         by: String,
@@ -201,7 +202,8 @@ pub enum EventKind {
         #[serde(default)]
         members_complete: bool,
     },
-    /// The epoch was raised above every epoch known to a member.
+    /// After a control plane recovery, the cluster's epoch was raised above every epoch known to a
+    /// member.
     EpochRaised {
         /// The cluster's epoch before it was raised.
         from: Epoch,
@@ -210,14 +212,15 @@ pub enum EventKind {
         /// Members that did not report their known epochs before the epoch was raised.
         unheard: Vec<MemberName>,
     },
-    /// A member was granted a new epoch.
+    /// A member was chosen as the primary of a new epoch.
     Granted {
         member: MemberName,
         /// Epoch of the member's last WAL record when it was chosen as primary.
         wal_epoch: Epoch,
         /// The member's last LSN when it was chosen as primary.
         lsn: Lsn,
-        /// Whether a proof was overridden by the operator: acknowledged commits may be lost.
+        /// Whether the operator overrode the check that the new primary has every acknowledged
+        /// commit, so that some may be lost.
         data_loss_accepted: bool,
         /// The synchronous configurations whose commits the new primary may lack, and who accepted
         /// that risk.

@@ -1,7 +1,8 @@
 //! The generation of a control plane.
 //!
 //! The generation is incremented when a group of controllers that lost its majority is replaced
-//! manually. A node that has seen a generation never obeys a lower one again. See `docs/design/leases.md`.
+//! manually. A node that has seen a generation never obeys a lower one again. See
+//! `docs/design/leases.md`.
 
 use std::fmt;
 

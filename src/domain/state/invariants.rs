@@ -8,8 +8,8 @@
 //! - Without early failover, an epoch is granted only after the previous lease has ended, so no two
 //!   primaries serve queries at the same instant.
 //!
-//! The second one holds for commits that wait for synchronous standbys. `docs/design/leases.md` has the
-//! proof.
+//! The second one holds for commits that wait for synchronous standbys. `docs/design/leases.md` has
+//! the proof.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,9 +1,10 @@
-//! Live cluster status as the leader sees it: which member is primary, which standbys stream, and
-//! whether commits wait.
+//! Live cluster status as the Raft leader sees it: which member is primary, which standbys stream,
+//! and whether commits wait.
 //!
-//! The replicated state says who may be primary, not who is: a host that lost power holds its epoch
-//! until that is closed. Status, explain and doctor all use this module, so they never disagree
-//! about one moment. The planner uses it only for alarms and findings, never for a decision.
+//! The replicated state says who may be primary, not who is: a host that lost power stays listed as
+//! primary until it is deposed. The status, explain and doctor commands all use this module, so
+//! they never disagree about one moment. The planner uses it only for alarms and findings, never
+//! for a decision.
 
 use std::fmt;
 use std::time::Duration;
@@ -58,7 +59,7 @@ pub enum Reachability {
 /// Current status of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrimaryStatus<'a> {
-    /// No epoch is active.
+    /// No member is recorded as a primary that is open for writes.
     None,
     /// This member is primary and renews its lease.
     Open(&'a MemberName),
@@ -204,7 +205,8 @@ impl<'a> LiveStatus<'a> {
         self.state.open_tenure().filter(|t| matches!(t.stage, TenureStage::Active { .. }))
     }
 
-    /// Returns the state that the primary of the open epoch reported, if its report is current.
+    /// Returns the state that the current primary reported, unless it is deposed or its report is
+    /// stale.
     pub fn primary_view(&self) -> Option<&'a PrimaryView> {
         let tenure = self.state.open_tenure()?;
         match &self.fresh_report(&tenure.member)?.report.condition {

@@ -3,15 +3,15 @@
 //!
 //! # Why a removal loses no acknowledged commit
 //!
-//! A failover must cover every synchronous configuration in force, and nothing else. A member is
-//! removed only while an epoch is active and no configuration in force names it, so no failover can
-//! need it.
+//! A failover needs WAL only from members of the synchronous configurations in force (the rules
+//! that W of N standbys acknowledge a commit). A member is removed only while a primary is active
+//! and no configuration in force names the member, so no failover can need it.
 //!
 //! The member leaves the configurations through an ordinary joint change. The planner puts a
-//! configuration without it in force alongside the others. The others end only after a barrier has
-//! shown that W members of the new one have flushed all earlier WAL. By then, every commit that
-//! only the leaving member acknowledged is on W others. Until that barrier, it counts and is waited
-//! for like any other standby.
+//! configuration without it in force alongside the others. The others end only after a barrier (a
+//! WAL record that the primary waits for) has shown that W members of the new one have flushed all
+//! earlier WAL. By then, every commit that only the leaving member acknowledged is on W others.
+//! Until that barrier, it counts and is waited for like any other standby.
 //!
 //! The primary is never removed: it alone has the commits acknowledged under an asynchronous
 //! configuration.
@@ -54,7 +54,7 @@ pub struct MemberTombstone {
 pub enum MembershipChange {
     /// Starts a removal. The member first leaves the synchronous configurations.
     BeginRemoval {
-        /// Epoch that must be active for the member's removal to start.
+        /// Epoch whose primary must be active for the member's removal to start.
         expect_epoch: Epoch,
         member: MemberName,
         /// Who requested the member's removal.
@@ -64,7 +64,7 @@ pub enum MembershipChange {
     AbandonRemoval { member: MemberName, why: String },
     /// Removes a member that is no longer in any synchronous configuration.
     FinishRemoval {
-        /// Epoch that must be active for the member's removal to finish.
+        /// Epoch whose primary must be active for the member's removal to finish.
         expect_epoch: Epoch,
         member: MemberName,
     },
@@ -83,7 +83,7 @@ pub enum MembershipRefusal {
     /// The primary is never removed.
     #[error("{member} is the primary; switch over to another member before removing it")]
     Primary { member: MemberName },
-    /// No epoch is active, so it is not settled which member holds which commits.
+    /// The cluster has no active primary, so a failover may still need the member's WAL.
     #[error(
         "cannot remove a member while the cluster has no active primary, because a failover may \
          need its WAL"
@@ -95,7 +95,8 @@ pub enum MembershipRefusal {
     LeavingAlready { member: MemberName },
     #[error("{member} is not being removed")]
     NotLeaving { member: MemberName },
-    /// Without this member, no failover would be possible after a permanent loss of the primary.
+    /// The member is the primary's last reachable failsafe peer (a member that can extend its
+    /// lease). Without it, no failover would be possible after a permanent loss of the primary.
     #[error(
         "{member} is the last reachable failsafe peer of primary {holder} on timeline {epoch}: \
          without it, a failover from {holder} would be impossible"
@@ -141,7 +142,7 @@ pub enum MembershipRefusal {
         MemberName::list(members)
     )]
     MembersSilent { members: Vec<MemberName> },
-    /// The cluster has a primary, or its last primary's stop is not proven.
+    /// The cluster has a primary, or its last primary is not confirmed to have stopped.
     #[error("member {member}, the primary of timeline {epoch}, is not confirmed stopped")]
     NotStopped { member: MemberName, epoch: Epoch },
     #[error(
@@ -149,7 +150,7 @@ pub enum MembershipRefusal {
          it rejoin"
     )]
     Removed { member: MemberName },
-    /// The name was not removed, so it needs no permission.
+    /// No member of this name was removed, so it needs no permission to join the cluster.
     #[error(
         "{member} was not removed and needs no permission to join; add a [[member]] section \
          for it to its node's configuration file, and it registers automatically"

@@ -211,8 +211,9 @@ impl std::fmt::Display for NodeEventKind {
 }
 
 impl Nodes {
-    /// Returns the smallest assignable node ID. `group` lists the locally known Raft members,
-    /// because the state may come from a version that did not record memberships.
+    /// Returns the smallest assignable node ID. It is also above the IDs in `group`, the locally
+    /// known Raft members, because the replicated state may come from a version that did not record
+    /// memberships.
     pub fn next_free_id(&self, group: impl Iterator<Item = NodeId>) -> NodeId {
         let highest = group.chain(self.members.keys().copied()).max().unwrap_or(0);
         self.next_id.max(highest.saturating_add(1)).max(1)

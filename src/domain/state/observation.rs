@@ -32,12 +32,13 @@ use crate::state::{CloseReason, ClusterState, TenureStage};
 /// Maximum age at which a member's status report still counts as current.
 pub const REPORT_TTL: Duration = Duration::from_secs(2);
 
-/// State of a sealed member: it accepts no WAL from an epoch below its promise, and its LSN is
-/// final.
+/// State of a member that is sealed for a failover: it has durably promised to accept no more WAL
+/// from older epochs, so its end LSN is final.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedState {
     pub member: MemberName,
-    /// Guard incarnation in which the member was sealed.
+    /// ID of the run of the guard (the process that fences PostgreSQL) during which the member was
+    /// sealed.
     pub guard: GuardId,
     /// Epoch that the sealed member has durably promised: it accepts no WAL from lower epochs.
     pub promised: Epoch,
@@ -67,16 +68,17 @@ impl SealedState {
 /// An agent's status report for one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberReport {
-    /// Incarnation of the running guard, if any.
+    /// ID of the current run of the member's guard (the process that fences PostgreSQL), if one is
+    /// running.
     pub guard: Option<GuardId>,
     /// Sequence number within one agent run, used to detect out-of-order reports.
     pub sequence: ReportSequence,
-    /// Highest epoch that the member has durably ended and will never run again.
+    /// Highest epoch in which the member has durably promised never to run as primary again.
     pub ended: Epoch,
-    /// Most recent guard incarnations whose process trees were proven empty.
+    /// IDs of the most recent guard runs whose PostgreSQL processes are all proven to have exited.
     #[serde(default)]
     pub emptied: Vec<GuardId>,
-    /// The highest epoch that the member has durably promised.
+    /// The highest epoch that the member has durably promised: it accepts no WAL from lower epochs.
     #[serde(default)]
     pub promised: Epoch,
     /// Whether the epoch in `ended` ended with a PostgreSQL crash.
@@ -105,7 +107,8 @@ pub struct MemberReport {
     /// Settings from the spec that PostgreSQL is running with.
     #[serde(default)]
     pub settings: SettingsReport,
-    /// Incarnation of the adopted cluster that the member's record belongs to; 0 for none.
+    /// Cluster incarnation that the member's durable record belongs to. The number increases each
+    /// time the cluster adopts (takes over) an existing data directory; 0 for none.
     #[serde(default)]
     pub life: u64,
     /// ID of the last operation that reinitialized the member's data; 0 for none.
@@ -114,8 +117,8 @@ pub struct MemberReport {
     /// Result of the last configuration reload operation.
     #[serde(default)]
     pub reloaded: Option<ReloadResult>,
-    /// State of the restored data for the last restore operation that is to make this member
-    /// primary.
+    /// State of the member's data restored from a backup, for the last restore operation that chose
+    /// this member as the new primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredData>,
     /// Software versions and clock of the node. Informational only.
@@ -125,8 +128,8 @@ pub struct MemberReport {
     /// archiving.
     #[serde(default)]
     pub archived: Option<ArchiveProgress>,
-    /// Replay LSN while a seal is pending and replay is still advancing. Shows that the member is
-    /// neither missing nor stuck.
+    /// Replay LSN of a standby that is still replaying WAL before it can report its final LSN for a
+    /// failover. Shows that the member is neither missing nor stuck.
     #[serde(default)]
     pub replaying: Option<Lsn>,
     #[serde(default)]
@@ -240,7 +243,8 @@ pub struct NodeInfo {
     /// The node's wall clock at the time of the report; 0 if unknown.
     #[serde(default)]
     pub wall: WallMillis,
-    /// Highest feature level that the node supports.
+    /// Highest feature level (version number of the feature set, for rolling upgrades) that the
+    /// node supports.
     #[serde(default)]
     pub level: FeatureLevel,
 }
@@ -284,7 +288,7 @@ pub enum MemberCondition {
     BootstrapFailed {
         why: String,
     },
-    /// PostgreSQL is not running, and its data directory can be adopted.
+    /// PostgreSQL is not running, and Quorate can adopt (take over) its existing data directory.
     Adoptable(AdoptableData),
     /// A rewind is running.
     Rewinding,
@@ -340,11 +344,11 @@ pub struct PrimaryView {
     pub flushed: Lsn,
     /// Connected standbys, identified by the replication slot that each holds.
     pub standbys: BTreeMap<MemberName, StandbyProgress>,
-    /// Newest synchronous configuration that a barrier confirmed on the primary, with all
-    /// configurations that were in effect.
+    /// Newest synchronous configuration whose standbys have flushed a barrier (a WAL record that
+    /// the primary waits for), with all configurations that were in effect.
     pub confirmed: Option<ConfirmedSync>,
-    /// Whether the primary is in failsafe mode: its peers extend its lease because no controller
-    /// acknowledges its renewals.
+    /// Whether the primary is in failsafe mode: the other members extend its lease because no
+    /// controller acknowledges its renewals.
     #[serde(default)]
     pub failsafe: bool,
 }
@@ -361,11 +365,12 @@ pub enum PromotionProgress {
     },
 }
 
-/// A synchronous configuration that a barrier confirmed in this epoch.
+/// A synchronous configuration that the primary has confirmed in this epoch: its standbys have
+/// flushed a barrier record, and so all earlier WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmedSync {
-    /// All synchronous configurations that were in effect; the last is the one that the barrier
-    /// confirmed.
+    /// All synchronous configurations that were in effect; the last is the one whose standbys were
+    /// confirmed to have all earlier WAL.
     pub syncs: Vec<SyncConfig>,
     /// Postmaster start time, in microseconds since 1970 by its own clock.
     pub postmaster_start_us: i64,
@@ -415,18 +420,21 @@ pub struct Observations {
     pub last_streaming: BTreeMap<MemberName, BootTime>,
     /// When this leader first saw the current epoch.
     pub epoch_seen: Option<(Epoch, BootTime)>,
-    /// When this leader first saw the current epoch closed.
+    /// When this leader first saw the current epoch closed (its primary's lease is no longer
+    /// renewed).
     pub closed_seen: Option<(Epoch, BootTime)>,
     /// When this leader first saw each running operation.
     pub operations_seen: BTreeMap<u64, BootTime>,
-    /// ID of the operation that asks the primary to hand over, and when this leader first saw it or
-    /// last saw the primary preparing to stop.
+    /// ID of the operation that asks the primary to step down, and when this leader first saw that
+    /// operation or last saw the primary preparing to stop.
     pub handover_seen: Option<(u64, BootTime)>,
     /// When this leader first saw each pending member removal.
     pub leaving_seen: BTreeMap<MemberName, BootTime>,
-    /// Members that abandoned a granted epoch before it became active, and when.
+    /// Members that were chosen as primary but abandoned the promotion before accepting writes, and
+    /// when.
     pub failed_promotions: BTreeMap<MemberName, BootTime>,
-    /// When this leader first saw the current order for a member to catch up on WAL.
+    /// The current order for a standby to fetch missing WAL from another member during a failover,
+    /// and when this leader first saw it.
     pub catch_up_seen: Option<(CatchUp, BootTime)>,
     /// When this leader last saw an automatic restart of each member in progress.
     pub restarted: BTreeMap<MemberName, BootTime>,
@@ -443,10 +451,12 @@ pub struct Observations {
     pub ack_progress: BTreeMap<MemberName, AckProgress>,
     /// The highest LSN that each member is known to have flushed.
     pub flushed: FlushMarks,
-    /// The members in whose name another server acknowledges WAL.
+    /// Members that are impersonated: another server acknowledges WAL to the primary under their
+    /// name.
     pub impostors: Impostors,
-    /// Feature level in effect. Commands that older versions do not know are proposed only once
-    /// their level is reached.
+    /// Feature level in effect: the version of the feature set that all nodes support. A command
+    /// that older versions do not know is proposed only once the level that introduced it is
+    /// reached.
     pub level: FeatureLevel,
 }
 

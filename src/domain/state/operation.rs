@@ -46,14 +46,15 @@ pub enum Restart {
     /// Restarts a standby.
     Member {
         member: MemberName,
-        /// Guard incarnation that the restart terminates.
+        /// ID of the guard run, and so of the PostgreSQL process tree, that the restart terminates.
         guard: GuardId,
     },
-    /// Restarts the primary, which is then granted the next epoch.
+    /// Restarts the primary, which then becomes primary again in the next epoch.
     Primary { member: MemberName },
     /// Restarts these members one at a time, the primary last.
     Rolling {
-        /// Guard incarnation that the restart terminates, for each member.
+        /// For each member, the ID of the guard run, and so of the PostgreSQL process tree, that
+        /// the restart terminates.
         guards: std::collections::BTreeMap<MemberName, GuardId>,
     },
 }
@@ -140,8 +141,8 @@ pub fn requested_primary(operation: &Operation) -> Option<MemberName> {
 /// Returns the outcome of a cluster-wide operation once `primary` is active in a later epoch than
 /// the operation started in.
 ///
-/// The texts are replicated state: all controllers, including older versions, must produce the same
-/// ones. The text shown to users is derived through [`parse_wrong_primary`].
+/// The failure messages are replicated state: all controllers, including older versions, must
+/// produce the same ones. The message shown to users is derived through [`parse_wrong_primary`].
 pub fn outcome(operation: &Operation, primary: &MemberName) -> OperationOutcome {
     match (&operation.kind, requested_primary(operation)) {
         (OperationKind::RollingRestart { .. }, None) => OperationOutcome::Failed {
@@ -161,8 +162,9 @@ pub fn outcome(operation: &Operation, primary: &MemberName) -> OperationOutcome 
     }
 }
 
-/// Parses `(actual primary, requested target)` from a failure text that says another member was
-/// promoted. The replicated text always gives the same reason, which may not be the real one.
+/// Parses `(actual primary, requested target)` from an operation's failure message that says
+/// another member was promoted. The stored message always claims that this member had more WAL,
+/// which may not be the real reason.
 pub fn parse_wrong_primary(reason: &str) -> Option<(&str, &str)> {
     reason.strip_suffix(" and became primary instead")?.split_once(" held more than ")
 }
@@ -197,7 +199,8 @@ impl ClusterState {
         self.operation.iter().chain(self.jobs.values())
     }
 
-    /// Returns the guard incarnation of standby `member` that an operation wants restarted now.
+    /// If an operation wants standby `member` restarted now, returns the ID of the guard run (one
+    /// PostgreSQL process tree) to terminate.
     pub fn guard_to_restart(&self, member: &MemberName) -> Option<&GuardId> {
         if let Some(Operation { kind: OperationKind::Restart { guard, .. }, .. }) =
             self.jobs.get(member)

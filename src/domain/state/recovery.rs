@@ -1,18 +1,20 @@
-//! The replicated state after a manual recovery of the control plane.
+//! The replicated state after a manual recovery of the control plane from a lost Raft majority.
 //!
-//! An offline tool runs [`crate::apply::recover`] on the state that it hands to the new generation.
-//! Unless that state is proven to be the newest, it may lack granted epochs, synchronous
-//! configurations and whole lineages. Every cluster is then *verified* before any epoch is granted:
+//! An offline tool runs [`crate::apply::recover`] on the state from which the new Raft group (the
+//! next generation) starts. Unless that state is proven to be the newest, it may lack promotions,
+//! synchronous configurations and whole timeline histories. Every cluster is then *verified* before
+//! any member is promoted:
 //!
-//! 1. Its epoch is closed.
-//! 2. Every member reports the epochs that it knows, and the epoch is raised above them all.
-//! 3. Until a primary is active again, all promotable members must be sealed for the next epoch,
-//!    which is granted to the one with the most WAL by (epoch, LSN).
+//! 1. Its epoch is closed: the primary's lease is no longer renewed.
+//! 2. Every member reports the epochs that it knows, and the cluster's epoch is raised above them
+//!    all.
+//! 3. Until a primary is active again, all promotable members must be sealed (accept no more WAL
+//!    from older epochs). The next epoch goes to the one with the most WAL by (epoch, LSN).
 //!
-//! Sealing all members covers every synchronous configuration that was ever in effect. Proceeding
-//! without a member is the operator's decision, through a failover that accepts data loss. The same
-//! holds for members that an old state does not know: nothing is granted until the operator
-//! declares the member list complete or accepts data loss.
+//! Comparing all members finds the commits acknowledged under every synchronous configuration that
+//! was ever in effect. Proceeding without a member is the operator's decision, through a failover
+//! that accepts data loss. The same holds for members that an old state does not know: no member is
+//! promoted until the operator declares the member list complete or accepts data loss.
 
 use std::collections::BTreeSet;
 
@@ -22,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use crate::state::generation::Generation;
 use crate::state::{ClusterPhase, ClusterState};
 
-/// Margin by which the epoch is raised above all known epochs. An epoch known only to a member that
-/// is unreachable, or has lost its record, must not be granted again. Each skipped epoch allows for
-/// one such promotion.
+/// Margin by which a cluster's epoch is raised above all known epochs after a control plane
+/// recovery. An epoch known only to a member that is unreachable, or has lost its record, must not
+/// be reused. Each skipped epoch allows for one such unknown promotion.
 pub const RECOVERY_EPOCH_GAP: u64 = 100;
 
 /// Progress of verifying a cluster after a control plane recovery. Set while the recovered state is
@@ -53,13 +55,14 @@ pub enum RecoverySource {
     Snapshot,
 }
 
-/// Details of the recovery that created a new generation.
+/// Details of a manual control plane recovery, which replaced the Raft group with a new one (the
+/// next generation).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// Control plane generation that the recovery created.
+    /// Generation (sequence number) of the Raft group that the control plane recovery created.
     pub generation: Generation,
     pub source: RecoverySource,
-    /// Name of the generation's first controller.
+    /// Name of the first controller of the recovered control plane.
     pub node: String,
     /// User who ran the recovery.
     pub by: String,
@@ -67,18 +70,19 @@ pub struct Recovery {
     pub at: WallMillis,
     /// Nodes declared permanently lost.
     pub lost: Vec<String>,
-    /// Nodes whose store was retired, as shown by a receipt.
+    /// Controllers for which the operator presented a retirement receipt, which proves that their
+    /// Raft store never votes or leads again.
     pub retired: Vec<String>,
     /// Whether the recovered control plane state is proven to be the newest.
     pub proven: bool,
-    /// Whether the operator declared the member lists complete.
+    /// Whether the operator declared that the recovered state lists all members of every cluster.
     #[serde(default)]
     pub members_complete: bool,
 }
 
 impl ClusterState {
-    /// Returns the members that must report before the epoch is raised: all that are not declared
-    /// lost.
+    /// Returns the members that must report their known epochs after a control plane recovery,
+    /// before the cluster's epoch is raised above them: all that are not declared lost.
     pub fn members_to_verify(&self) -> impl Iterator<Item = &MemberName> {
         let lost = |m: &&MemberName| self.verify.as_ref().is_some_and(|v| v.lost.contains(*m));
         self.members.keys().filter(move |m| !lost(m))

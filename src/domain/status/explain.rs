@@ -130,7 +130,8 @@ fn declined_promotion(input: &DoctorInput<'_>) -> Option<Explanation> {
     })
 }
 
-/// Reports the standbys that a promoted member waits for before it opens for writes.
+/// Reports the standbys that must acknowledge a newly promoted primary's WAL before it accepts
+/// writes.
 fn pending_barrier(input: &DoctorInput<'_>) -> Option<Explanation> {
     let tenure = input.state.open_tenure().filter(|t| t.stage == TenureStage::Promoted)?;
     let config = input.state.current_sync().filter(|c| c.w > 0)?;
@@ -237,8 +238,8 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
     out.join("; ")
 }
 
-/// Returns a persistent error that a member reports, with its hint if one is known. A slow seal is
-/// not such an error.
+/// Returns a persistent error that a member reports, with its hint if one is known. Being slow to
+/// seal (stop streaming and report its final LSN) is not such an error.
 fn blocking_error(report: &MemberReport) -> Option<(&str, Option<&'static str>)> {
     let alarms = report.alarms.iter().map(|a| &a.text);
     let messages: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();

@@ -33,7 +33,8 @@ pub struct LocalMember {
 }
 
 impl LocalMember {
-    /// Checks whether the member was opened for writes and its lease is still valid.
+    /// Checks whether the member has started accepting writes as primary and its lease is still
+    /// valid.
     pub fn accepts_writes(&self, now: BootTime) -> bool {
         let open = self.writable_epoch.filter(|_| !self.stopping);
         open.zip(self.lease).is_some_and(|(epoch, lease)| lease.may_write(epoch, now))

@@ -37,8 +37,8 @@ pub struct NodeView {
     pub node: String,
     /// This node's Raft ID, or 0 if it runs no controller.
     pub node_id: NodeId,
-    /// Control plane generation of this node's controller, or 0 while the controller is not
-    /// participating.
+    /// Generation of the Raft group that this node's controller is in (it increases with each
+    /// recovery from a lost majority), or 0 while the controller is not participating.
     pub generation: u64,
     /// The replicated state as applied on this node. On a node without a controller, it holds only
     /// the clusters of the local members, as received by the agent.
@@ -128,7 +128,8 @@ pub struct AgentView {
 /// The replicated state and its Raft log index, as the leader sends it to an agent.
 #[derive(Debug, Default)]
 pub struct AgentSnapshot {
-    /// Control plane generation that the state belongs to.
+    /// Generation of the Raft group that the state comes from. It increases with each recovery from
+    /// a lost majority.
     pub generation: Generation,
     /// Last applied Raft log index, or 0 if no state is known.
     pub index: u64,
@@ -138,9 +139,11 @@ pub struct AgentSnapshot {
     pub removed: BTreeSet<ClusterName>,
     /// The leader's view of each cluster's members.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
-    /// Feature level that all nodes support. The agent sends nothing newer to a controller.
+    /// Feature level (version of the feature set) that all nodes support. The agent uses no newer
+    /// feature in its messages to a controller.
     pub level: FeatureLevel,
-    /// System identifiers of removed clusters that had the same name as a requested cluster.
+    /// PostgreSQL system identifiers of removed clusters that had the same name as a cluster that
+    /// the agent asked about.
     pub former: BTreeMap<ClusterName, BTreeSet<SystemId>>,
     /// API access control settings.
     pub access: Arc<AccessState>,

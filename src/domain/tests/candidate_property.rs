@@ -34,8 +34,9 @@ fn registered(name: &str, with_priority: i32, tag: u8) -> Change {
     change
 }
 
-/// Builds a cluster whose epoch 2, held by `a`, is closed. Evidence that includes `a` is always a
-/// quorum. The tests give `a` the least WAL, so it never outranks another member.
+/// Builds a cluster that is failing over from `a`, the primary of epoch 2. Any set of reporting
+/// members that includes `a` is enough for the failover. The tests give `a` the least WAL, so it
+/// never outranks another member.
 fn closed_cluster(priorities: &[i32]) -> Bench {
     let mut bench = Bench::active(&NAMES.join(" "), 1);
     for (name, priority) in NAMES.iter().zip(priorities) {
@@ -67,8 +68,9 @@ fn winner(bench: &Bench, evidence: &[SealedState], preferred: Option<&MemberName
 proptest! {
     #![proptest_config(cases(128))]
 
-    /// The ranking of failover candidates matches an independent statement of the design, is total,
-    /// and depends only on the evidence and the state, not on the order of the evidence.
+    /// The ranking of failover candidates matches an independent implementation of the design, and
+    /// is a total order. It depends only on the cluster state and the members' reported WAL
+    /// positions, not on the order of those reports.
     #[test]
     fn candidates_are_totally_ordered(
         list in others(), key in any::<u64>(), priorities in vec(0i32..3, NAMES.len()),
@@ -114,9 +116,9 @@ proptest! {
             || best.as_str() == "a"));
     }
 
-    /// One invalid sealed state invalidates all the failover evidence, at any index and even if
-    /// data loss is accepted. Otherwise the read quorum decides, in agreement with a brute-force
-    /// check.
+    /// A failover is rejected if any one member's report of its final WAL position (sealed state)
+    /// is invalid, even if data loss is accepted. Otherwise it is allowed exactly when the
+    /// reporting members form a read quorum, as a brute-force check confirms.
     #[test]
     fn refusals_match_their_cause(
         list in others(), syncs in vec((1u64..3, 0u32..=4, 0u8..128), 1..4),
@@ -178,10 +180,11 @@ struct ModelMember {
     ended: u64,
     /// The data directory is lost.
     wiped: bool,
-    /// Set after a re-clone or rewind: the member counts once it has flushed up to this (epoch,
-    /// LSN).
+    /// Set after a re-clone or rewind: the member counts in quorums only once it has flushed up to
+    /// this (epoch, LSN).
     unproven: Option<(u64, usize)>,
-    /// Epoch of the primary that the member streams from; `None` once sealed.
+    /// Epoch of the primary that the member streams from; `None` once it has stopped streaming for
+    /// a failover (is sealed).
     following: Option<u64>,
 }
 
@@ -270,7 +273,8 @@ enum ModelAction {
         w: u32,
         n: u8,
     },
-    /// Closes the epoch, seals the members in `mask`, and grants the next epoch.
+    /// Runs a failover: ends the current epoch, stops streaming on (seals) the members in `mask`,
+    /// and chooses the next primary.
     Failover {
         mask: u8,
         stopped: bool,
@@ -283,8 +287,8 @@ enum ModelAction {
         w: u32,
         n: u8,
     },
-    /// Runs all steps to activation, or to the end of a configuration change, with the standbys in
-    /// `mask`.
+    /// Runs all remaining steps until the new primary accepts writes, or until a change of the
+    /// synchronous configuration ends, with the standbys in `mask`.
     Converge {
         mask: u8,
     },
@@ -343,7 +347,8 @@ struct EventCounts {
     changes: u32,
     commits: u32,
     mixed: u32,
-    /// Grants after an epoch that never became active.
+    /// Number of times that a primary was chosen after the previously chosen one never became
+    /// active.
     failed: u32,
     /// Commits attempted by the primary of an older epoch.
     zombies: u32,
@@ -353,17 +358,18 @@ struct ClusterModel {
     bench: Bench,
     members: Vec<ModelMember>,
     running: BTreeMap<u64, RunningPrimary>,
-    /// Grantee of each epoch, and the configurations in force at the grant.
+    /// For each epoch, the member chosen as its primary and the synchronous configurations in force
+    /// at that moment.
     grants: BTreeMap<u64, (usize, Vec<SyncConfig>)>,
     /// WAL that the member most recently chosen as primary had when it was chosen.
     chosen: Wal,
-    /// Longest acknowledged WAL of each epoch.
+    /// For each epoch, the WAL up to the last commit that its primary acknowledged.
     acknowledged: BTreeMap<u64, Wal>,
-    /// Every command proposed in the simulation. An epoch grant is paired with the WAL of the
-    /// chosen member.
+    /// Every command proposed in the simulation. One that chooses a new primary is paired with that
+    /// member's WAL.
     sent: Vec<(Change, Wal)>,
     delay: bool,
-    /// Whether the last granted epoch became active.
+    /// Whether the member most recently chosen as primary has started accepting writes.
     active: bool,
     next_id: u64,
     counts: EventCounts,
@@ -470,8 +476,8 @@ impl ClusterModel {
         self.flush(who, 0);
     }
 
-    /// Accepts a granted epoch. This may happen late, as long as the member has promised no later
-    /// epoch.
+    /// Makes the member chosen as primary of `epoch` accept that role. This may happen late, as
+    /// long as the member has promised no later epoch.
     fn accept(&mut self, epoch: u64) {
         let Some((who, then)) = self.grants.get(&epoch).cloned() else { return };
         let member = &self.members[who];
@@ -613,7 +619,8 @@ impl ClusterModel {
         }
     }
 
-    /// Returns the failover evidence (sealed states) of those members in `mask` that can give any.
+    /// Returns the final WAL positions (sealed states) that a failover compares, for those members
+    /// in `mask` that can report one.
     fn evidence(&self, mask: u8, as_if_sealed: bool) -> Vec<SealedState> {
         let next = self.epoch() + 1;
         let one = |who: usize| {
@@ -668,8 +675,8 @@ impl ClusterModel {
         self.propose(change, wal);
     }
 
-    /// Asserts that no subset of the members gives evidence that lets a failover choose a primary
-    /// that lacks an acknowledged commit.
+    /// Asserts that no subset of the members, by reporting their WAL positions, lets a failover
+    /// choose a primary that lacks an acknowledged commit.
     fn assert_every_choice_is_safe(&self) {
         let able = bits(self.evidence(127, true).iter().map(|s| &s.member));
         for mask in (0..128u8).filter(|mask| mask & !able == 0) {
@@ -835,8 +842,9 @@ impl ClusterModel {
         }
     }
 
-    /// Runs the background progress: every primary acknowledges what it can under the weakest
-    /// combination of its configurations, and barriers complete.
+    /// Advances the simulated primaries: each acknowledges the commits that the weakest mixture of
+    /// its synchronous configurations allows, and its waits for standbys to flush a barrier record
+    /// complete.
     fn advance(&mut self) {
         for (epoch, primary) in self.running.iter_mut().filter(|(_, p)| p.promoted) {
             let wal = &self.members[primary.who].wal;
@@ -873,8 +881,9 @@ impl ClusterModel {
 
 const CASES: u32 = 256;
 
-/// Every grantee holds every acknowledged commit, regardless of the primary and configuration that
-/// acknowledged it, of other events, and of which members gave evidence.
+/// Every member chosen as primary has every acknowledged commit, regardless of the primary and
+/// configuration that acknowledged it, of other events, and of which members reported their WAL
+/// positions.
 #[test]
 fn no_acknowledged_commit_is_lost() {
     let total = Cell::new(EventCounts::default());

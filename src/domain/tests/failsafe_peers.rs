@@ -1,5 +1,6 @@
-//! Tests of failsafe peers: which members can witness a grant, which may be removed, and what
-//! happens when all are lost.
+//! Tests of failsafe peers, the members that can extend the primary's lease while no controller
+//! responds: which of them a failover can rely on, which may be removed, and what happens when all
+//! are lost.
 
 use quorate_types::{Epoch, Lsn};
 
@@ -20,9 +21,9 @@ use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
 const EPOCH: Epoch = Epoch(2);
 
-/// Builds a cluster in which `a` is active in epoch 2, granted with `ANY 1 (b)` and failsafe. `b`
-/// and `c` are its peers, and `c` is not promotable. `d` joined later and is now the only
-/// synchronous standby.
+/// Builds a cluster in which `a` is the active primary of epoch 2, chosen with `ANY 1 (b)` and
+/// failsafe enabled. `b` and `c` are its failsafe peers (they can extend its lease), and `c` is not
+/// promotable. `d` joined later and is now the only synchronous standby.
 fn bench() -> Bench {
     let mut bench = Bench::empty();
     let plain = spec("a b c", SynchronousMode::Quorum, 1);
@@ -51,7 +52,8 @@ fn change_sync_to(bench: &mut Bench, list: &str) {
     bench.ok(Change::FinishSyncChange { expect_epoch, expect_syncs });
 }
 
-/// Evidence of a member that is sealed for epoch 3 with all WAL of epoch 2.
+/// Builds the failover report of a member that has all WAL of epoch 2 and is sealed for epoch 3
+/// (accepts no more WAL from older epochs).
 fn sealed_after_epoch_two(name: &str) -> SealedState {
     let lineage = Lineage::root(Epoch(1)).with(EPOCH, Lsn(200));
     SealedState { lineage, ..sealed(name, 3, 2, 500) }
@@ -303,8 +305,8 @@ fn raise(bench: &Bench, list: &[&str]) -> Change {
     Change::RaiseEpoch { expect_epoch: bench.state().epoch, known, accept_missing: None }
 }
 
-/// `a` and `b` are declared lost. `c`, the last peer, reports once and is permanently lost after
-/// the epoch was raised. `d` has all WAL.
+/// A control plane recovery declares `a` and `b` lost. `c`, the last failsafe peer, reports once
+/// and is permanently lost after the recovery has raised the cluster's epoch. `d` has all WAL.
 #[test]
 fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
     let mut bench = bench();

@@ -1,8 +1,10 @@
-//! Random-walk test of failsafe. A primary renews its lease and asks its peers; peers promise,
-//! seal, report and restart; controllers fail and return; clocks drift as far as allowed. In every
-//! case, the old lease is over by the time the next epoch is granted.
+//! Random-walk test of failsafe mode. A primary renews its lease and asks its peers (the other
+//! members) to extend it; peers promise to stay out of failovers, stop streaming for a failover,
+//! report and restart; controllers fail and return; clocks drift as far as allowed. In every case,
+//! the old primary's lease is over by the time the next primary is chosen.
 //!
-//! Each rule is also shown to be necessary: without it, the same walk finds two holders at once.
+//! Each rule is also shown to be necessary: without it, the same walk finds two primaries with a
+//! lease at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -32,15 +34,17 @@ const STEPS: usize = 300;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OmittedRule {
     Nothing,
-    /// Deliberate fault: an epoch is granted after lease expiry although no peer is sealed.
+    /// Deliberate fault: a new primary is chosen after lease expiry although no failsafe peer is
+    /// sealed, so the peers could still extend the old primary's lease.
     PeerSeal,
-    /// Deliberate fault: a failsafe peer that has given its promise still reports the end of its
-    /// WAL.
+    /// Deliberate fault: a failsafe peer that has promised the primary to stay out of failovers
+    /// still reports the end of its WAL for one.
     Promise,
     /// Deliberate fault: a failsafe peer abstains from a failover for exactly one lease, as if all
     /// clocks ran at the same rate.
     ClockFactor,
-    /// Deliberate fault: a restarted agent takes part in granting an epoch immediately.
+    /// Deliberate fault: a restarted agent takes part in a failover immediately, without waiting
+    /// for its earlier failsafe promise to expire.
     RestartWait,
     /// Deliberate fault: failsafe extends the primary's lease although one peer's promise is
     /// missing.
@@ -48,8 +52,8 @@ enum OmittedRule {
     /// Deliberate fault: the failsafe lease is counted from the last peer's reply instead of from
     /// the request.
     SentBefore,
-    /// Deliberate fault: a peer gives the primary its failsafe promise although it has promised the
-    /// next epoch.
+    /// Deliberate fault: a failsafe peer extends the old primary's lease although it has already
+    /// joined the failover to the next epoch.
     NextEpochBinds,
 }
 
@@ -108,8 +112,9 @@ fn clock_reading(true_ms: u64, ppm: i64) -> BootTime {
     BootTime::from_nanos(u64::try_from(ns).unwrap())
 }
 
-/// Builds a cluster in which `a` is active in an epoch granted with failsafe. `d` joined later: it
-/// alone is a read quorum, and it is not a peer.
+/// Builds a cluster in which `a` is the active primary, with failsafe enabled. `d` joined later:
+/// its WAL alone is enough for a failover (a read quorum), and it is not one of the peers that
+/// extend `a`'s lease.
 fn initial_cluster() -> &'static Bench {
     static BENCH: OnceLock<Bench> = OnceLock::new();
     BENCH.get_or_init(|| {
@@ -180,7 +185,7 @@ impl FailsafeModel {
         clock_reading(self.true_ms, self.ppm)
     }
 
-    /// Whether the holder's lease is still running, counted to its full TTL.
+    /// Whether the primary's lease is still running, counted to its full TTL.
     fn lease_runs(&self) -> bool {
         self.lease.is_some_and(|l| self.now().since(l.sent(&self.timing)).as_millis() < 3_000)
     }
@@ -213,8 +218,8 @@ impl FailsafeModel {
 
     // ---- the holder ----
 
-    /// Runs the next step of a round in which the primary asks its failsafe peers for their
-    /// promises.
+    /// Runs the next step of a round in which the primary asks its failsafe peers to extend its
+    /// lease by promising to stay out of failovers.
     fn request_promises(&mut self) {
         let now = self.now();
         let Some(mut round) = self.round.take() else {
@@ -406,8 +411,8 @@ impl FailsafeModel {
     }
 }
 
-/// Runs one random walk of the failsafe simulation. Returns whether there were two lease holders at
-/// once, how often the peers extended the lease, and whether the next epoch was granted.
+/// Runs one random walk of the failsafe simulation. Returns whether two primaries had a lease at
+/// once, how often the peers extended the lease, and whether a new primary was chosen.
 fn walk(without: OmittedRule, seed: u64) -> (bool, u32, bool) {
     let mut world = FailsafeModel::new(without, seed);
     for _ in 0..STEPS {

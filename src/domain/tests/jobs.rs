@@ -35,7 +35,7 @@ fn rolling(bench: &Bench, leader: &TestLeader) -> Change {
     start_restart(checked.unwrap())
 }
 
-/// Builds the report of a streaming standby with a new guard instance.
+/// Builds the report of a streaming standby that has restarted, and so has a new guard ID.
 fn restarted(name: &str, epoch: u64) -> MemberReport {
     MemberReport { guard: Some(guard(b'Z')), ..standby(name, epoch, 500) }
 }

@@ -1,5 +1,5 @@
-//! Property tests of lease arithmetic for any clocks within the error bound, and of the ledger for
-//! any order of events.
+//! Property tests of lease arithmetic for any clocks within the error bound, and of the Raft
+//! leader's ledger of lease renewals for any order of events.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ fn clock_reading(true_ns: u64, ppm: i64) -> BootTime {
 }
 
 proptest! {
-    /// For any clocks within the bound and any network delay, the holder's process tree is killed
-    /// before the leader may fail over.
+    /// For any clocks within the error bound and any network delay, the primary's PostgreSQL
+    /// processes are killed before the Raft leader may fail over.
     #[test]
     fn holder_is_killed_before_failover(
         ttl_ms in 500u64..60_000, holder_ppm in -10_000i64..=10_000, leader_ppm in -10_000i64..=10_000,
@@ -38,8 +38,8 @@ proptest! {
         prop_assert!(lease.stop_at < lease.kill_at);
     }
 
-    /// The lease start in the leader's lease ledger is never before a renewal that was, or can
-    /// still be, acknowledged.
+    /// The Raft leader never counts a lease from a time before the arrival of a renewal that it has
+    /// acknowledged or can still acknowledge.
     #[test]
     fn lease_start_covers_every_renewal(
         events in proptest::collection::vec((0u8..3, 1u64..3, 0usize..8), 1..60),

@@ -18,7 +18,8 @@ use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport, SealedState};
 
-/// Builds the report of a sealed member whose data counts in no quorum.
+/// Builds the report of a standby that has stopped streaming for a failover (is sealed) but whose
+/// data counts in no quorum.
 fn uncounted(s: &SealedState) -> MemberReport {
     let mut report = sealed_report(s);
     if let MemberCondition::Standby(view) = &mut report.condition {

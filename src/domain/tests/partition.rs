@@ -14,8 +14,9 @@ use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::MemberCondition;
 
-/// Plans after `ms` during which the primary renews its lease and no standby streams. `blocked`
-/// lists the standbys that cannot connect to it, each with the members that it can reach.
+/// Runs the planner after `ms` milliseconds during which the primary renews its lease and no
+/// standby streams. `blocked` lists the standbys that cannot connect to the primary, each with the
+/// members that it can reach.
 fn plan_blocked(bench: &Bench, leader: &mut TestLeader, ms: u64, blocked: &[(&str, &str)]) -> Plan {
     let (state, epoch) = (bench.state(), bench.state().epoch);
     leader.observed.observe_state(state, leader.now);

@@ -14,7 +14,8 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
 
-/// A test cluster whose first member is active in epoch 2, driven by the planner from the grant on.
+/// A test cluster whose first member is the active primary of epoch 2. The planner makes every
+/// decision, starting with the choice of that primary.
 pub(crate) struct Scenario {
     pub(crate) bench: Bench,
     pub(crate) leader: TestLeader,
@@ -51,7 +52,8 @@ impl Scenario {
         scenario
     }
 
-    /// Applies the planned grant, then records the promotion and activation.
+    /// Applies the planner's choice of a new primary, then records that it is promoted and accepts
+    /// writes.
     fn fail_over(&mut self) -> Grant {
         let plan = self.leader.plan(&self.bench);
         let Some(Change::Grant(grant)) = plan.proposal else { panic!("{:?}", plan.findings) };
@@ -105,7 +107,8 @@ impl Scenario {
         }
     }
 
-    /// Loses the primary. The given members report as sealed, each with its lag in bytes.
+    /// Simulates the loss of the primary. The given members report their final WAL positions for
+    /// the failover, each with its lag in bytes.
     pub(crate) fn lose_primary(&mut self, sealed_at: &[(&str, u64)]) {
         self.bench.close(CloseReason::LeaseLost, false);
         self.report_sealed(sealed_at);
@@ -138,7 +141,8 @@ fn strict_never_lowers_the_quorum() {
     assert!(scenario.bench.state().alarms.is_empty());
 }
 
-/// With private names, a client that merely uses a member's name cannot acknowledge commits.
+/// With private standby names (an `application_name` with a secret suffix), a client that merely
+/// uses a member's name cannot acknowledge commits.
 #[test]
 fn private_names_are_used_once_all_nodes_support_them() {
     let both = [("b", 0), ("c", 0)];
@@ -267,8 +271,8 @@ fn failover_lowers_write_quorum_down_to_the_minimum() {
     assert_eq!(grant.sync.standby_names_setting(), "ANY 2 (\"a\", \"c\")");
 }
 
-/// A long-unreachable member in the configuration would be missing from the next failover's read
-/// quorum.
+/// A new primary's first synchronous configuration leaves out a long-unreachable member, which
+/// would be missing from the next failover's read quorum.
 #[test]
 fn initial_sync_includes_old_primary_but_not_long_unreachable_members() {
     let lost = || {

@@ -1,6 +1,6 @@
-//! Property tests of synchronous configurations. They check coverage against a brute-force
-//! definition, grants and changes against the full history of configurations, and `apply` under
-//! arbitrary commands.
+//! Property tests of synchronous configurations. They check the read quorum that a failover needs
+//! against a brute-force definition, promotions and configuration changes against the full history
+//! of configurations, and `apply` under arbitrary commands.
 
 use std::collections::BTreeSet;
 
@@ -62,9 +62,9 @@ pub fn config(epoch: u64, w: u32, members: BTreeSet<MemberName>) -> SyncConfig {
     sync
 }
 
-/// Checks from first principles whether the evidence contains every commit that `w` of `n`
-/// acknowledged in `epoch`: either it intersects every set of `w` members, or one member is known
-/// to have all commits.
+/// Checks from first principles whether the members in `evidence` have every commit that `w` of the
+/// standbys `n` acknowledged in `epoch`: either they intersect every set of `w` standbys, or one of
+/// them is known to have all commits.
 fn contains_all_commits(epoch: Epoch, w: u32, n: u8, evidence: &[SealedState]) -> bool {
     let read = bits(evidence.iter().map(|s| &s.member));
     let witness = |s: &SealedState| s.wal_epoch > epoch || (s.held.0 != 0 && s.held >= epoch);
@@ -72,8 +72,8 @@ fn contains_all_commits(epoch: Epoch, w: u32, n: u8, evidence: &[SealedState]) -
     evidence.iter().any(witness) || write_sets.map(|set| set & read).all(|met| met != 0)
 }
 
-/// Checks whether the evidence contains all acknowledged commits, for every mixture of an epoch's
-/// configurations that the primary's walsenders could have used.
+/// Checks whether the members in `evidence` have all acknowledged commits, for every mixture of an
+/// epoch's synchronous configurations that the primary's walsenders could have used.
 pub fn covered_by_brute_force(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
     let epochs: BTreeSet<Epoch> = in_force.iter().map(|c| c.epoch).collect();
     epochs.into_iter().all(|epoch| {
@@ -98,7 +98,8 @@ fn covered(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
     uncovered(in_force, &evidence.iter().collect::<Vec<_>>()).is_empty()
 }
 
-/// Builds sealed members that were never primary and whose WAL ends in `wal_epoch`.
+/// Builds the failover reports (sealed states) of members that were never primary and whose WAL
+/// ends in `wal_epoch`.
 fn sealed_standbys(bits: u8, wal_epoch: u64) -> Vec<SealedState> {
     subset(bits).iter().map(|x| sealed(x.as_str(), 99, wal_epoch, 100)).collect()
 }
@@ -107,8 +108,8 @@ fn any_config(epoch: impl Strategy<Value = u64>) -> impl Strategy<Value = SyncCo
     (epoch, 0u32..=4, 0u8..128).prop_map(|(epoch, w, n)| config(epoch, w, subset(n)))
 }
 
-/// Generates evidence for a subset of the members. Few are former primaries, and few have WAL of a
-/// recent epoch.
+/// Generates failover reports (sealed states) for a subset of the members. Few are former
+/// primaries, and few have WAL of a recent epoch.
 fn any_evidence() -> impl Strategy<Value = Vec<SealedState>> {
     let one = (
         any::<bool>(),
@@ -124,8 +125,9 @@ fn any_evidence() -> impl Strategy<Value = Vec<SealedState>> {
 proptest! {
     #![proptest_config(cases(256))]
 
-    /// `unsilenced` is empty exactly when no mixture of synchronous configurations has a write
-    /// quorum of unsealed standbys that could acknowledge a commit. The read quorum then holds too.
+    /// `still_able_to_commit` is empty exactly when, under every mixture of synchronous
+    /// configurations, too few standbys still accept WAL (are unsealed) to acknowledge a commit.
+    /// The sealed members then also form a read quorum.
     #[test]
     fn ack_blocking_matches_brute_force(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
@@ -144,7 +146,8 @@ proptest! {
         prop_assert!(can_acknowledge || covered(&in_force, &evidence));
     }
 
-    /// `configs_to_cover` and `uncovered` agree with the definition of an acknowledged commit.
+    /// `configs_to_cover` and `uncovered`, which decide which members a failover needs, agree with
+    /// a brute-force search for acknowledged commits that it could miss.
     #[test]
     fn coverage_matches_brute_force(
         in_force in vec(any_config(3u64..6), 1..5), evidence in any_evidence(),
@@ -171,8 +174,9 @@ proptest! {
         }
     }
 
-    /// Evidence that covers the newer configuration also covers those it implies. Where there is no
-    /// implication, a counterexample exists, so the list of configurations in force is minimal.
+    /// A newer synchronous configuration implies an older one only if members that have all commits
+    /// of the newer always have those of the older. Where there is no implication, a counterexample
+    /// exists, so the list of configurations in force is minimal.
     #[test]
     fn implication_matches_brute_force(
         older in any_config(3u64..6), newer in any_config(3u64..6),
@@ -201,8 +205,8 @@ proptest! {
     }
 }
 
-/// One generated tenure: the grantee, its first synchronous configuration, later changes, and
-/// whether it became active before it ended.
+/// One generated term of a primary: the chosen member, its first synchronous configuration, later
+/// changes, and whether it accepted writes before the term ended.
 #[derive(Debug, Clone)]
 struct GeneratedTenure {
     to: usize,
@@ -244,8 +248,8 @@ fn finish_sync_change(bench: &Bench) -> Change {
     Change::FinishSyncChange { expect_epoch: state.epoch, expect_syncs: state.syncs.clone() }
 }
 
-/// Asserts that evidence covering the configurations in force also covers every past configuration
-/// that no barrier has ended.
+/// Asserts that any members that form a read quorum for the synchronous configurations in force
+/// also form one for every past configuration in `history` (those that no barrier has ended).
 fn assert_history_covered(bench: &Bench, history: &[SyncConfig], trace: &[String]) {
     let in_force = &bench.state().syncs;
     let last = bench.state().epoch.0;
@@ -270,9 +274,10 @@ fn assert_history_covered(bench: &Bench, history: &[SyncConfig], trace: &[String
 proptest! {
     #![proptest_config(cases(48))]
 
-    /// A grant drops only configurations that remain covered, however many promotions fail in a row
-    /// and whatever their configurations were. Only a barrier (activation, or the end of a change)
-    /// ends a configuration.
+    /// Choosing a new primary drops a synchronous configuration only if every later failover still
+    /// finds its commits, however many promotions fail in a row and whatever their configurations
+    /// were. A configuration ends only at a barrier, when the new standbys are confirmed to have
+    /// all earlier WAL (at activation, or at the end of a change).
     #[test]
     fn grant_drops_only_implied_configs(
         w in 1u32..=4, leaderships in vec(any_tenure(), 1..6),
@@ -312,8 +317,9 @@ proptest! {
         }
     }
 
-    /// During a change, a walsender may use any configuration since the last barrier, and the
-    /// server any mixture of them. There are never W members outside an accepted read quorum.
+    /// While the synchronous configuration changes, a walsender may use any configuration since the
+    /// last completed change, and the server any mixture of them. None of these lets W standbys
+    /// outside an accepted read quorum acknowledge a commit.
     #[test]
     fn read_quorums_intersect_every_walsender_config(
         list in 2usize..=7, w in 1u32..=4, steps in vec((0u8..4, 0u32..=4, 0u8..128), 1..8),
@@ -523,8 +529,8 @@ impl RandomCommand {
     }
 }
 
-/// Returns the preconditions of a command: the epoch, the configurations in force, and the lease
-/// holder's guard.
+/// Returns the preconditions of a command: the expected epoch, synchronous configurations in force,
+/// and ID of the primary's guard.
 fn preconditions(change: &Change) -> (Option<Epoch>, Option<&[SyncConfig]>, Option<&GuardId>) {
     match change {
         Change::Close { expect_epoch, .. }

@@ -1,5 +1,6 @@
-//! Tests of members whose agents are older than the active feature level, and of a promoted member
-//! that never passes its barrier for such a reason.
+//! Tests of members whose agents are too old for the feature level (version of the feature set) in
+//! effect, and of a promoted member that never gets its standbys' acknowledgment to accept writes
+//! for such a reason.
 
 use quorate_types::Epoch;
 
@@ -15,12 +16,14 @@ use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberReport, NodeInfo};
 
-/// Converts a report into one from an agent that predates the active feature level.
+/// Converts a report into one from an agent that is too old for the feature level (version of the
+/// feature set) in effect.
 fn outdated(report: MemberReport) -> MemberReport {
     MemberReport { about: NodeInfo::default(), ..report }
 }
 
-/// Builds a cluster that is active in epoch 2 with primary `a`, at the second feature level.
+/// Builds a cluster with `a` as active primary of epoch 2, at feature level 2 (the second version
+/// of the feature set).
 fn at_second_level(list: &str, w: u32) -> (Bench, TestLeader) {
     let (bench, mut leader) = healthy_cluster(list, w);
     leader.observed.level = FeatureLevel::SECOND;

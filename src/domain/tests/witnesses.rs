@@ -35,8 +35,8 @@ fn started() -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Builds a cluster whose primary failed after reporting `b` at `acknowledged`, with `b` sealed at
-/// `lsn`.
+/// Builds a cluster whose primary failed after reporting that `b` had flushed up to `acknowledged`,
+/// while `b` itself reports that its WAL ends at `lsn`.
 fn failed(acknowledged: u64, lsn: u64) -> (Bench, TestLeader) {
     let (mut bench, mut leader) = started();
     acknowledge(&bench, &mut leader, acknowledged);

@@ -57,8 +57,9 @@ impl ArchiveBackfill {
         Ok(())
     }
 
-    /// Returns the `archive_status` changes for the history files before timeline `own`. A primary
-    /// of a version that did not queue placeholders has archived none of them.
+    /// Returns the `archive_status` changes for the timeline history files before timeline `own`.
+    /// If no archive progress is known, only the placeholder files of skipped timelines are queued,
+    /// because primaries of older Quorate versions never archived those.
     fn history_statuses(
         &self,
         archive_dir: &ArchiveDir,
@@ -186,8 +187,9 @@ impl ArchiveBackfill {
         Ok(marks)
     }
 
-    /// Records that a backup started at or before `written` may be an unlabeled member clone. Its
-    /// backup history file remains after all members have been upgraded.
+    /// Records that a base backup started at or before `written` may be a member's clone, made by
+    /// an older version without Quorate's backup label. Its backup history file remains after all
+    /// members have been upgraded.
     pub fn record_unlabeled_clones(&self, record: &mut ArchiveRecord, written: Option<Lsn>) {
         // A backup starts in a new segment. Rounding up writes the record only once per segment.
         let end = written.map(|at| Lsn(at.0.next_multiple_of(self.segment_bytes)));
@@ -218,8 +220,8 @@ impl ArchiveBackfill {
     }
 
     /// Saves a copy of each file that `archive_command` rejected before it is marked as archived,
-    /// because the archive's version may be truncated. Placeholders are skipped, since any content
-    /// will do.
+    /// because the archive's version may be truncated. Placeholder history files of unused
+    /// timelines are skipped, since any content will do.
     pub fn save_rejected_files(
         &self,
         record: &mut ArchiveRecord,
@@ -269,8 +271,8 @@ impl ArchiveBackfill {
         copied.map_err(error::file)
     }
 
-    /// On a standby, returns the range of local segments that the archive lacks, and whether there
-    /// are none.
+    /// On a standby, returns the range of local WAL segments that the archive lacks, and a flag
+    /// that is true if this standby is known to have no such segment.
     pub fn segments_in_hole(&self, record: &ArchiveRecord) -> Result<(Option<String>, bool)> {
         let progress = record.known.filter(|_| self.mode == ArchiveMode::On);
         let Some((progress, hole)) = progress.and_then(|k| Some((k, k.hole.0?))) else {
@@ -390,8 +392,9 @@ impl ArchiveBackfill {
         }))
     }
 
-    /// Returns the LSN up to which WAL with this history is archived, according to the primary of
-    /// another epoch. Its report does not apply past the point where the two timelines diverge.
+    /// Returns the LSN up to which the WAL of timeline `history` is archived, according to the
+    /// `progress` reported by the primary of another epoch. That report does not apply past the
+    /// point where the two timelines diverge.
     fn archived_until(&self, history: &TimelineHistory, progress: &ArchiveProgress) -> Lsn {
         progress.until.min(
             self.segment_start(history.shared_until(progress.epoch.timeline(), progress.start)),

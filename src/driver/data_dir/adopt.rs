@@ -1,4 +1,4 @@
-//! Adoption of a data directory that Quorate did not create: inspection and conversion.
+//! Adoption (takeover) of a data directory that Quorate did not create: inspection and conversion.
 
 use quorate_agent::driver::Error;
 use quorate_domain::spec::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
@@ -171,9 +171,9 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// See [`quorate_agent::driver::DataImport::save_original_config`]. Otherwise this member's own
-    /// settings, such as a library that no longer exists, would stay in effect wherever the cluster
-    /// does not override them.
+    /// See [`quorate_agent::driver::DataImport::save_original_config`]. Also clears the original
+    /// configuration files. Otherwise their settings, such as a library that no longer exists,
+    /// would stay in effect wherever the cluster configuration does not override them.
     pub(crate) async fn save_original_config(&self) -> Result<()> {
         self.save_config_files().await?;
         self.clear_config_files().await
@@ -253,7 +253,8 @@ fn autostart_steps(
     steps
 }
 
-/// Lists the obstacles to adoption on this host, each with a hint.
+/// Lists the problems on this host that keep Quorate from taking over the existing data directory,
+/// each with a hint.
 fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
     let mut problems = Vec::new();
     let pgdata = &layout.pgdata;

@@ -81,8 +81,8 @@ impl PgDatabase {
         }
     }
 
-    /// Checks whether to clone from the backups before trying a member. The backups are skipped
-    /// soon after a clone from them (which evidently did not last) and after they timed out.
+    /// Checks whether to clone from the backups before trying a member. The backups are skipped if
+    /// they recently timed out, or if a recent clone from them already has to be replaced.
     fn may_use_backups(&self) -> bool {
         let last = self.state.lock_unpoisoned().restored_from_backup_at;
         self.settings.backups.is_some() && last.is_none_or(|at| at.elapsed() > BACKUP_COPY_BACKOFF)

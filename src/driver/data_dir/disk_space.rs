@@ -163,8 +163,8 @@ fn add_demand(demands: &mut Vec<DiskDemand>, path: &Path, bytes: u64) {
     }
 }
 
-/// Returns the external WAL directory of `old` if its file system is full. On a dedicated disk, the
-/// operator could not free any space.
+/// Returns the external WAL directory of the old data directory `old` if that file system is full.
+/// On a dedicated WAL disk, the operator would have nothing else to delete.
 fn full_wal_disk(old: &Path) -> Option<PathBuf> {
     let all = external_dirs::find_all(old).ok()?;
     let dir = all.into_iter().find(|o| o.tablespace.is_none())?.dir;

@@ -43,7 +43,7 @@ pub(crate) struct DiskScanner {
     sizes: Mutex<BTreeMap<PathBuf, u64>>,
     scanning_autostart: AtomicBool,
     autostart: Mutex<AutostartScan>,
-    /// Whether data that awaits adoption is being inspected.
+    /// Whether an existing data directory that Quorate is to take over (adopt) is being inspected.
     pub(crate) adopting: AtomicBool,
 }
 

@@ -1,8 +1,9 @@
-//! Reads and writes the durable member record and the run state, which are stored outside the data
-//! directory.
+//! Reads and writes the durable member record and the run state (the role of the running
+//! PostgreSQL), which are stored outside the data directory.
 //!
 //! The record is replaced atomically and synced before a step continues. An unreadable record is an
-//! error and is never treated as absent, because the member would forget its promises.
+//! error and is never treated as absent, because the member would forget its promises to accept no
+//! WAL from older epochs.
 
 use std::path::PathBuf;
 
@@ -17,8 +18,9 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
-    /// Reads a JSON file that describes the current data, and returns it with the data's system
-    /// identifier. A file that is invalid or describes other data is treated as absent.
+    /// Reads a JSON state file that belongs to the current data directory, and returns it with that
+    /// directory's system identifier. A file that is invalid or has another system identifier is
+    /// treated as absent.
     pub(crate) async fn read_state_file<T: DeserializeOwned>(
         &self,
         path: PathBuf,
@@ -89,7 +91,8 @@ impl PgDatabase {
             .map_err(error::file)
     }
 
-    /// Reads the saved state of the PostgreSQL run under `guard`, if there is one.
+    /// Reads the saved role and readiness of the PostgreSQL server that runs under the guard with
+    /// this ID, if they were saved.
     pub(crate) async fn read_run(&self, guard: &GuardId) -> Option<RunState> {
         let path = self.settings.run_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await.ok()?.ok()??;

@@ -141,8 +141,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Fails if the running standby may have switched to a timeline outside the lineage that it is
-    /// assigned to follow.
+    /// Fails if the running standby may have switched to a timeline outside the timeline history
+    /// that it is assigned to follow.
     async fn ensure_on_lineage(&self, duty: &StandbyDuty) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         let bytes = self.segment_bytes().await?;
@@ -278,8 +278,8 @@ impl source::RemoteQuery for PgDatabase {
     }
 }
 
-/// Waits until the session shows the settings of a standby of `epoch`. The same postmaster signal
-/// notifies the startup process.
+/// Waits until a reload has reached this SQL session, so that it shows the settings of a standby of
+/// `epoch`. The postmaster signals the startup process in the same reload.
 async fn await_standby_settings(session: &mut SqlSession, epoch: Epoch) -> Result<()> {
     let sql = "SELECT current_setting('quorate.role', true) AS role, \
                current_setting('quorate.epoch', true) AS epoch";

@@ -208,9 +208,9 @@ impl PgDatabase {
         })
     }
 
-    /// Returns why a directory on a timeline that was never granted cannot be rewound. `pg_rewind`
-    /// finds the divergence point by timeline ID, so it would find the wrong point if a foreign ID
-    /// has since been granted as an epoch.
+    /// Returns why a data directory cannot be rewound from a timeline that no promotion by Quorate
+    /// created. `pg_rewind` finds the divergence point by timeline ID, so it would find the wrong
+    /// point if the cluster has since used the same ID for another timeline.
     async fn foreign_timeline_problem(
         &self,
         duty: &StandbyDuty,

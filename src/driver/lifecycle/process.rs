@@ -1,7 +1,8 @@
-//! Starts, reattaches, arms and kills the process tree of guard and postmaster.
+//! Starts, reattaches to and kills the process tree of guard and postmaster, and arms the guard's
+//! timer that kills the tree at lease expiry.
 //!
-//! This module holds the only handle to the guard. Arming and killing lock it just long enough to
-//! clone it, and then wait only for the guard.
+//! This module holds the only handle to the guard. Arming and killing lock the handle just long
+//! enough to clone it, and then wait only for the guard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,8 +33,8 @@ use crate::{PgDatabase, awake, blocking};
 
 /// Timeout for starting a new guard.
 const SPAWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for attaching to a guard that may be alive. No lease lasts longer without a renewal, and
-/// an unresponsive guard cannot be armed.
+/// Timeout for connecting to a guard that may be alive. Waiting longer is pointless: the kill timer
+/// of an unresponsive guard cannot be extended, and no lease lasts longer without a renewal.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the guard has to kill its process tree before the agent kills the guard. That also
 /// kills the tree, without waiting for the guard.
@@ -45,8 +46,8 @@ const GUARD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Clean shutdown timeouts of a standby that keeps making progress, and of a primary.
 const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(50);
 const PRIMARY_STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for remaining processes to exit when the only evidence is a lock. See
-/// [`PgDatabase::prove_without_guard`].
+/// Time allowed for remaining PostgreSQL processes to exit when their exit cannot be proven, only
+/// that the guard's lock file was released. See [`PgDatabase::prove_without_guard`].
 const ASSUMED_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// A guard and the process tree that it runs.
@@ -419,8 +420,9 @@ impl PgDatabase {
         Ok(proof)
     }
 
-    /// Publishes that no PostgreSQL process tree exists, but only on a change. Otherwise a task
-    /// that failed after an earlier exit proof would be woken to fail again at once.
+    /// Publishes that no PostgreSQL process tree exists, unless that is already the published
+    /// state. A repeated notification would wake a task that failed after the tree's exit, only for
+    /// it to fail again at once.
     fn publish_no_tree(&self) {
         let changed =
             |now: &mut ProcessTree| std::mem::replace(now, ProcessTree::None) != ProcessTree::None;

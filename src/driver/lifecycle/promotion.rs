@@ -1,4 +1,5 @@
-//! Promotion, barrier and opening for writes. `crate::agent::steps` defines the order of the steps.
+//! Promotes PostgreSQL, waits until the synchronous standbys have all its WAL (the barrier), and
+//! enables writes. `crate::agent::steps` defines the order of the steps.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Seals the running standby and determines the end of its WAL.
+//! Seals the running standby for a failover, so that it receives no more WAL from older epochs, and
+//! determines the end of its WAL.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ use crate::{PgDatabase, blocking};
 /// Sampling period for deciding whether a standby that is still replaying makes progress.
 const PROGRESS_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Builds a timeline's lineage from its history. `None` stands for the history of a first timeline.
+/// Builds a timeline's lineage (the start LSN of each epoch) from its history file. `None` stands
+/// for a first timeline, which has no such file.
 pub(crate) fn lineage(timeline: Timeline, history: Option<&TimelineHistory>) -> Lineage {
     history.map_or_else(|| Lineage::root(timeline.epoch()), TimelineHistory::lineage)
 }
@@ -73,9 +75,9 @@ impl PgDatabase {
         Ok(damage.map(|damage| damage.to_string()))
     }
 
-    /// Fails if the server may have switched to a timeline after `own` without having any record of
-    /// it. If promoted, it would read a half-written segment of that timeline and list it as an
-    /// ancestor whose WAL its standbys cannot get. A restart fixes both.
+    /// Fails if the server may have switched to a timeline after `own` without having any WAL
+    /// record of that timeline. If promoted, it would read a half-written segment of that timeline
+    /// and list it as an ancestor whose WAL its standbys cannot get. A restart fixes both.
     async fn ensure_no_partial_timeline_switch(&self, own: Timeline) -> Result<()> {
         let wal = self.settings.layout.wal_dir();
         match blocking(move || timeline_history::newest(&wal)).await? {

@@ -1,7 +1,7 @@
-//! Finds the cause of a failed start: the host, the settings or the data.
+//! Finds the cause of a failed PostgreSQL start: the host, the settings or the data.
 //!
-//! The evidence is PostgreSQL's last fatal error. Settings validation decides what follows for the
-//! settings.
+//! The evidence is PostgreSQL's last fatal error. If the settings are the cause, the settings
+//! validator decides whether to fall back to earlier ones.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -49,8 +49,9 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Checks whether the data is proven to have caused the last failed start. Returns `false` if a
-    /// clone made for that reason fails in the same way.
+    /// Checks whether corrupt data is proven to have caused PostgreSQL's last failed start. Returns
+    /// `false` if the data is already a fresh clone that replaced corrupt data, and fails in the
+    /// same way.
     pub(crate) async fn is_data_corrupt(&self) -> Result<bool> {
         let Some(fatal) = self.read_fatal_error().await?.filter(FatalError::proves_data_damage)
         else {

@@ -73,9 +73,10 @@ pub(crate) fn host_and_port(address: &str) -> Result<(String, u16)> {
 }
 
 impl PgDatabase {
-    /// Returns the synchronous setting of a server that is not primary, which names only the server
-    /// itself. It is never empty, because the checkpointer applies a change from an empty setting
-    /// asynchronously. A manually promoted server also acknowledges no commits with it.
+    /// Returns the `synchronous_standby_names` of a server that is not primary, which names only
+    /// the server itself. It is never empty, because the checkpointer applies a change from an
+    /// empty setting asynchronously. It also keeps a manually promoted server from acknowledging
+    /// commits.
     pub(crate) fn standby_sync(&self) -> SyncStandbyNames {
         let own = &self.settings;
         SyncStandbyNames::Any {
@@ -157,7 +158,8 @@ impl PgDatabase {
     }
 
     /// Resolves another member's host, falling back to the cached addresses. PostgreSQL itself
-    /// would block on an unresponsive resolver, and could neither follow nor be sealed meanwhile.
+    /// would block on an unresponsive resolver, and meanwhile could neither follow a primary nor
+    /// stop streaming for a failover.
     pub(crate) async fn resolve_host(&self, host: &str) -> Vec<IpAddr> {
         if host.parse::<IpAddr>().is_ok() {
             return Vec::new();

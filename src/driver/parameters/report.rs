@@ -95,7 +95,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Returns the settings that had to be raised above the configured values at startup.
+    /// Returns the settings that had to be raised above their configured values at startup, because
+    /// a standby cannot start with less than a primary has run with.
     async fn raised_settings(&self, running: &ServerSettings) -> Result<Vec<PendingSetting>> {
         let path = self.settings.layout.pgdata.join(conf::FLOOR_FILE);
         let text = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
@@ -172,7 +173,8 @@ fn pending(found: pg_settings::PendingChange) -> PendingSetting {
     PendingSetting { name, running, wanted, first }
 }
 
-/// Returns the configured parameters that Quorate now manages itself.
+/// Returns the parameters in the cluster configuration whose values are ignored, because Quorate
+/// now manages them itself.
 fn overridden_settings(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + use<'_> {
     wanted.parameters.iter().filter_map(|(name, value)| {
         let former = quorate_config::former_reason(name)?;
@@ -190,7 +192,8 @@ fn overridden_settings(wanted: &ServerSettings) -> impl Iterator<Item = PendingS
     })
 }
 
-/// Returns alarms for settings that no restart would apply.
+/// Returns alarms for configured settings that are not in effect and that a restart would not apply
+/// either.
 pub(crate) fn blocked_setting_alarms(
     report: &SettingsReport,
 ) -> impl Iterator<Item = Alarm> + use<'_> {

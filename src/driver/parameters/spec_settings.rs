@@ -85,8 +85,8 @@ impl PgDatabase {
         }
     }
 
-    /// Returns the operator's settings that the running server has. No others are validated or
-    /// applied, so a seal or a promotion never waits for that.
+    /// Returns the operator's settings that the running server already has. Newer ones are neither
+    /// validated nor applied here, so that no failover step waits for validation.
     pub(crate) async fn server_settings_in_effect(
         &self,
         spec: &ClusterSpec,
@@ -235,7 +235,8 @@ fn check_syntax(settings: &ServerSettings) -> Option<SettingsRejection> {
     Some(SettingsRejection { setting: "ident".to_owned(), reason: ident.to_string() })
 }
 
-/// Checks, without running PostgreSQL, whether any setting may be lower than the data requires.
+/// Checks, without running PostgreSQL, whether any setting (such as `max_connections`) may be below
+/// the minimum in `floor`, which the data directory's WAL requires of a standby.
 pub(crate) fn may_be_too_low(
     floor: &BTreeMap<&'static str, u64>,
     settings: &ServerSettings,

@@ -273,8 +273,8 @@ impl SettingsValidator {
         }
     }
 
-    /// Checks whether the settings may have caused the failed start, that is, whether others are
-    /// left to try.
+    /// Checks whether the settings may have caused PostgreSQL's failed start. They remain suspect
+    /// as long as other known-good settings are left to try.
     pub(crate) fn may_cause_start_failure(&self) -> bool {
         let Some(failed) = &self.started_with else { return false };
         let times = |o: &ServerSettings| {
@@ -351,8 +351,8 @@ impl SettingsValidator {
         self.existing_errors = found.iter().map(ConfigFileError::text).collect();
     }
 
-    /// Records the file errors and any lockout for newly loaded settings. Returns the reason to
-    /// roll them back.
+    /// Records the configuration file errors found after a reload, and whether the new settings
+    /// block new sessions (`locked_out`). Returns the reason to roll the settings back, if any.
     pub(crate) fn check(
         &mut self,
         running: &ServerSettings,
@@ -377,7 +377,8 @@ impl SettingsValidator {
         self.fallback(running).map(|good| good.settings.clone())
     }
 
-    /// Checks whether these settings may be blocking all sessions while a fallback exists.
+    /// Checks whether these settings may be blocking all new sessions (they are unverified or
+    /// rejected), and known-good settings exist to fall back to.
     pub(crate) fn may_lock_out(&self, running: &ServerSettings) -> bool {
         let worked = self.is_checked(running) && !self.is_rejected(running);
         !worked && self.fallback(running).is_some()

@@ -37,7 +37,8 @@ pub(crate) struct ImpostorState {
     /// PIDs of the walsenders whose clients were suspected in the last round of impersonating a
     /// standby.
     suspects: BTreeSet<i32>,
-    /// The members in whose name another server streams, according to the leader.
+    /// The members that another server impersonates by streaming under their name, according to the
+    /// Raft leader.
     pub impersonated: BTreeSet<MemberName>,
     /// Replication clients that were terminated for impersonating a standby, by the name that they
     /// used.

@@ -203,8 +203,8 @@ impl PgDatabase {
     }
 
     /// Converts the result of a query to another member. If the password was rejected, the next
-    /// query uses that of the other secret, because that member may rotate before or after this
-    /// one.
+    /// query switches between the passwords of the current and the previous node secret, because
+    /// that member may rotate the secret before or after this one.
     pub(crate) async fn handle_remote_result<T>(
         &self,
         remote: &RemoteServer,

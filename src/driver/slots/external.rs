@@ -63,7 +63,8 @@ impl ExternalSlotState {
     }
 }
 
-/// External slots that Quorate may change while this member is a standby.
+/// Replication slots of backup tools and logical consumers that Quorate may advance or drop while
+/// this member is a standby.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ManagedSlots {
     /// System identifier of the data that this record describes.
@@ -199,8 +200,8 @@ fn uncopied(own: &[SlotEntry], primary: &[SlotEntry]) -> BTreeSet<String> {
     wanted.filter(|s| !copied(&s.name)).map(|s| s.name.clone()).collect()
 }
 
-/// Lists the client slots that the leader compares before a switchover. `copies` is whether
-/// standbys synchronize logical slots.
+/// Lists the clients' replication slots, which the Raft leader compares between the primary and the
+/// target standby before a switchover. `copies` is whether standbys synchronize logical slots.
 fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<ClientSlot> {
     let theirs = |s: &&SlotEntry| !s.temporary && !s.lost && !s.name.starts_with(SLOT_PREFIX);
     let slot = |s: &SlotEntry| ClientSlot {
@@ -323,8 +324,9 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Records a primary's external slots. Once it is a standby, they become copies of the next
-    /// primary's.
+    /// Records a primary's external replication slots (those of backup tools and logical
+    /// consumers). Once this member is a standby, they are managed as copies of the next primary's
+    /// slots.
     pub(crate) async fn record_external_slots(&self, status: &PrimaryStatus) -> Result<()> {
         let mut managed = self.managed_slots().await?;
         let others = |name: &&String| {

@@ -56,7 +56,7 @@ const M: &str = "cluster member";
 const C: &str = "cluster";
 const X: &str = "cluster proxy";
 const U: &str = "cluster proxy user database";
-/// Start of the help text of an old name. The current name follows it.
+/// Prefix of the help text of a deprecated metric name. The metric's current name follows it.
 const DEPRECATED: &str = "Deprecated alias of ";
 
 /// All Prometheus metrics, in export order.

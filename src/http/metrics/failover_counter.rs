@@ -11,8 +11,9 @@ use quorate_types::lock::MutexExt;
 
 type Counts = BTreeMap<(ClusterName, &'static str), u64>;
 
-/// Counts closed epochs by cluster and reason, starting at the first call. A history keeps hundreds
-/// of events, so scrapes that are minutes apart miss nothing.
+/// Counts failovers and switchovers (closed epochs) by cluster and reason, starting at the first
+/// call. A cluster's history keeps hundreds of events, so scrapes that are minutes apart miss
+/// nothing.
 #[derive(Debug, Default)]
 pub struct FailoverCounter(Mutex<Inner>);
 
@@ -24,8 +25,8 @@ struct Inner {
     counts: Counts,
 }
 
-/// Reasons for closing an epoch. Each counter is exported from 0, because Prometheus sees no
-/// increase in a series that starts at 1.
+/// Reasons for ending a primary's epoch, with one failover counter each. Every counter is exported
+/// from 0, because Prometheus sees no increase in a series that starts at 1.
 const REASONS: [CloseReason; 7] = [
     CloseReason::Crashed,
     CloseReason::GivenUp,

@@ -79,8 +79,8 @@ impl DaemonSource {
         }
     }
 
-    /// Proposes a Raft command on behalf of an API caller. The caller's identity is included if the
-    /// control plane's feature level supports it.
+    /// Proposes a Raft command on behalf of an API caller. The command includes the caller's
+    /// identity only if all nodes support that, as shown by the control plane's feature level.
     async fn propose_for_caller(&self, proposal: Proposal) -> Result<CommandReply, ProposeError> {
         let raft = self.raft()?;
         let caller = quorate_api::caller()
@@ -110,8 +110,9 @@ impl DaemonSource {
         Ok(reply)
     }
 
-    /// Waits until the view includes everything applied on this node so far, so that a caller sees
-    /// its own write or the state after its read barrier.
+    /// Waits until the node's state snapshot (its view) includes every Raft log entry applied on
+    /// this node so far, so that an API caller sees its own write, or the state as of its
+    /// linearizable read.
     async fn wait_for_view(&self, raft: &Raft) {
         let index = raft.applied().get().index;
         // If the view's writer has stopped, there is nothing to wait for.

@@ -43,7 +43,8 @@ pub enum Error {
         /// Suggested fix for the conflict with the existing file.
         hint: &'static str,
     },
-    /// The data directory already has a Raft store of another identity.
+    /// The data directory already has the Raft store of an earlier controller, whose identity
+    /// cannot be reused.
     #[error(
         "{path} already contains a Raft store from an earlier controller, whose identity cannot \
          be reused. Move the directory away, or choose another --data-dir"

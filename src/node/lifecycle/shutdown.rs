@@ -16,7 +16,8 @@ pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The requested kind of shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShutdownMode {
-    /// PostgreSQL keeps running under its guard, for an upgrade or a daemon restart.
+    /// Stop only the daemon, for an upgrade or a restart. PostgreSQL keeps running under its guard,
+    /// the process that kills it if its lease expires.
     LeaveRunning,
     /// Stop PostgreSQL as well as the daemon.
     StopAll,

@@ -78,7 +78,8 @@ impl NodeContext<'_> {
         ));
     }
 
-    /// Starts the task that commits a secret rotation to the control plane.
+    /// Starts the task that completes a rotation of the shared secret by committing the new secret
+    /// through Raft.
     pub(crate) fn start_rotation_commit(&self, secrets: Receiver<Arc<NodeSecrets>>) {
         tokio::spawn(secret::commit_rotation(
             self.service_slots.controller.subscribe(),

@@ -79,8 +79,9 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Selects the pooled gRPC connection for the RPC `method`. Lease renewals and promise requests
-/// each have their own.
+/// Selects the pooled gRPC connection for the RPC `method`. Lease renewals have their own, as do
+/// promise requests, which ask other members not to take part in a failover while no controller
+/// responds.
 fn lane(method: Method) -> Method {
     match method {
         Method::Renew | Method::Promise => method,
@@ -128,8 +129,8 @@ impl Transport for GrpcTransport {
         })
     }
 
-    /// Connects to the controllers in advance, because a new Raft leader could not handshake with a
-    /// thousand primaries before their leases expire.
+    /// Connects to all controllers in advance, because a newly elected Raft leader could not
+    /// complete handshakes with the agents of a thousand primaries before their leases expire.
     #[allow(clippy::disallowed_methods, reason = "no simulation has this transport")]
     fn warm_up(&self, controllers: &[String]) {
         if self.renewals.fetch_add(1, Ordering::Relaxed) % WARM_UP_EVERY != WARM_UP_FIRST {

@@ -15,8 +15,8 @@ pub struct GrpcService<R: Consensus, C> {
     promises: Option<PromiseHandler>,
 }
 
-/// Creates the gRPC service with its message size limits. `promises` is the handler of the node's
-/// agent, if it has one.
+/// Creates the gRPC service for agents, with its message size limits. `promises` is set if the node
+/// runs an agent, and answers other agents' requests not to take part in a failover.
 pub fn server<R: Consensus, C: Clock>(
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
@@ -27,8 +27,9 @@ pub fn server<R: Consensus, C: Clock>(
 }
 
 impl<R: Consensus, C: Clock> GrpcService<R, C> {
-    /// Passes another agent's promise request to this node's agent and returns the reply. It needs
-    /// no controller and does not block.
+    /// Passes a promise request to this node's agent and returns the reply. With it, a primary that
+    /// reaches no controller asks a member not to take part in a failover. The call needs no
+    /// controller and does not block.
     fn promise(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
         let Some(promises) = &self.promises else {
             return Err(Status::unavailable("this node has no agent"));

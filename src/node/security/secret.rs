@@ -60,7 +60,8 @@ pub(crate) fn identity(
     Ok(NodeIdentity::from_tokens(&secrets.control_plane, tokens)?.with_certificates(keys))
 }
 
-/// Task that keeps a node's credentials in sync with `secret_file` and the committed secret.
+/// Task that keeps a node's credentials in sync with the shared secret in `secret_file` and the one
+/// committed through Raft.
 pub(crate) struct SecretManager {
     pub(crate) config: Config,
     pub(crate) identity: NodeIdentity,
@@ -195,7 +196,8 @@ impl SecretManager {
     }
 }
 
-/// Derives a member's passwords and server certificate from the secrets, and updates its keyring.
+/// Derives a member's passwords and server certificate from the node's shared secrets, and passes
+/// them to the running member through its `keyring`.
 pub(crate) fn update_keyring(
     config: &Config,
     member: &MemberConfig,

@@ -168,8 +168,9 @@ pub async fn login_database_state(
     Ok((state, others, here))
 }
 
-/// Returns statements that reopen the login database for our roles only, so it stays closed to
-/// other users. Run them one at a time.
+/// Returns statements that let Quorate's internal roles connect again to the database that they log
+/// in to, after it was dropped or closed to connections. It stays closed to other users. Run the
+/// statements one at a time.
 pub fn reopen_login_database(state: &LoginDatabaseState, credentials: &Credentials) -> Vec<String> {
     let mut all = match state {
         LoginDatabaseState::Open => return Vec::new(),

@@ -23,19 +23,22 @@ pub const HEADER: &str = "# Written by quorate. Changes made here are overwritte
 /// File with the settings that Quorate manages.
 pub const MANAGED_FILE: &str = "quorate.conf";
 
-/// File of a standby's replication identity: see [`crate::config::replication_conf`].
+/// File with a standby's `primary_conninfo` and `primary_slot_name`: see
+/// [`crate::config::replication_conf`].
 pub const REPLICATION_FILE: &str = "quorate.replication.conf";
 
 /// Configuration file for the settings that Quorate had to raise so that PostgreSQL could start
 /// ([`crate::process::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
-/// `wal_retrieve_retry_interval` of a sealed standby, in milliseconds. The startup process sleeps
-/// this long between polls for WAL, which limits how fast a seal can be confirmed.
+/// `wal_retrieve_retry_interval`, in milliseconds, of a sealed standby (one cut off from all WAL
+/// sources for a failover). The startup process sleeps this long between polls for WAL, which
+/// limits how fast the standby's final LSN can be confirmed.
 pub const SEALED_RETRY_MS: u32 = 20;
 
-/// `wal_retrieve_retry_interval` of a sealed standby whose LSN has been read. Any role change
-/// starts with a reload, which wakes the startup process.
+/// `wal_retrieve_retry_interval` of a sealed standby (one that receives no WAL) whose final LSN has
+/// already been read. It can be long, because any role change starts with a reload, which wakes the
+/// startup process.
 const SEALED_IDLE_RETRY_MS: u32 = 60_000;
 
 /// `wal_retrieve_retry_interval` of a streaming standby. PostgreSQL's default of 5 s can delay a
@@ -164,19 +167,20 @@ impl SyncStandbyNames {
 pub enum ReplicationRole {
     /// A standby that receives no WAL from any source.
     Sealed {
-        /// The epoch that the sealed standby waits for. The standby no longer accepts WAL of older
-        /// epochs.
+        /// The epoch (primary's term number) that this standby waits for. The standby has promised
+        /// to accept no more WAL from primaries of older epochs.
         promised: Epoch,
     },
-    /// A sealed standby whose LSN has been read and that has not been needed since. It polls for
-    /// WAL rarely, because each poll writes a line to the server log.
+    /// A sealed standby (one that receives no WAL) whose final LSN has been read and that has since
+    /// been idle. It polls for WAL rarely, because each poll writes a line to the server log.
     SealedIdle {
-        /// The epoch that the sealed standby waits for.
+        /// The epoch (primary's term number) that this standby waits for while it receives no WAL.
         promised: Epoch,
     },
     /// A streaming standby.
     Standby {
-        /// The epoch of the primary that the standby follows.
+        /// The epoch (term number, equal to the timeline ID) of the primary that the standby
+        /// follows.
         epoch: Epoch,
         /// Host that the standby streams from: the primary or an upstream standby.
         host: String,
@@ -188,9 +192,9 @@ pub enum ReplicationRole {
         slot: String,
         /// The `application_name` under which the standby streams WAL.
         name: String,
-        /// Whether the standby has yet to connect to its primary. It then retries as often as a
-        /// sealed standby, so a promotion is acknowledged sooner. Later, fast retries would be
-        /// wasted on a primary that is down.
+        /// Whether the standby has yet to connect to its primary. It then uses a very short
+        /// `wal_retrieve_retry_interval`, so that it can acknowledge a newly promoted primary's WAL
+        /// sooner. Later, fast retries would be wasted on a primary that is down.
         fast_retry: bool,
         /// Whether the standby's WAL volume has spare space. Checked only until the standby first
         /// connects to its primary, and `false` afterward.
@@ -202,13 +206,15 @@ pub enum ReplicationRole {
     /// The primary, or a standby about to be promoted.
     Primary {
         epoch: Epoch,
-        /// Whether transactions are read-only by default. True until the epoch is active.
+        /// Whether transactions are read-only by default. True until the new primary is allowed to
+        /// accept writes.
         read_only: bool,
     },
 }
 
 impl ReplicationRole {
-    /// Returns the epoch for which this replication role is configured.
+    /// Returns the epoch (primary's term number) for which this primary or standby role is
+    /// configured.
     pub fn epoch(&self) -> Epoch {
         match self {
             Self::Sealed { promised } | Self::SealedIdle { promised } => *promised,
@@ -544,7 +550,7 @@ pub fn connection(encrypted: bool) -> BTreeMap<String, String> {
 }
 
 /// Returns the walreceiver's connection string. Timeouts are short, because an unreachable primary
-/// must be detected within one lease.
+/// must be detected within the duration of its lease.
 fn primary_conninfo(settings: &ManagedSettings) -> String {
     let ReplicationRole::Standby { host, addresses, port, name, .. } = &settings.role else {
         return String::new();

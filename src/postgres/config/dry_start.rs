@@ -176,8 +176,8 @@ async fn read_setting(
     Ok(command.run().await?)
 }
 
-/// Runs a dry start with `text` as the configuration, or with the current one. Returns PostgreSQL's
-/// error if it would not start.
+/// Tests with `postgres -C` whether the server would start with `text` as its configuration, or
+/// with the current one if there is no `text`. Returns PostgreSQL's error if it would not.
 async fn run_dry_start(
     binaries: &Binaries,
     user: &OsUser,
@@ -253,8 +253,9 @@ async fn run_dry_start(
     }
 }
 
-/// Names of the scratch directories of the dry starts in progress. The worker and the readiness
-/// checks run dry starts independently, and must not remove each other's directory.
+/// Names of the scratch directories of the startup tests (`postgres -C`) in progress. The member's
+/// worker and the failover readiness checks run such tests independently, and must not remove each
+/// other's directory.
 static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Protects a directory from [`remove_stale_scratch_dirs`] until it is dropped.
@@ -356,7 +357,8 @@ fn error_message(output: &Output) -> String {
 /// The program used to check whether a user can read a file.
 const TEST_PROGRAM: &str = "/usr/bin/test";
 
-/// Checks that the TLS files are readable. Before version 15, a dry start cannot validate TLS.
+/// Checks that the TLS files are readable. Before PostgreSQL 15, the startup test with `postgres
+/// -C` cannot validate TLS.
 async fn check_tls_files(
     user: &OsUser,
     layout: &Layout,

@@ -1,8 +1,9 @@
 //! Preserves host-specific files in the data directory: certificates, keys and settings edited by
 //! hand.
 //!
-//! A copy or a rewind takes every file from its source, so the member's own versions are restored
-//! afterward. A file that only the source has is kept, because the cluster's settings may name it.
+//! A re-clone or a rewind takes every file from the source server, so the member's own versions are
+//! restored afterward. A file that only the source has is kept, because the cluster's settings may
+//! name it.
 
 use std::collections::BTreeSet;
 use std::fs;

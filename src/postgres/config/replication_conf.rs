@@ -42,8 +42,8 @@ fn reads_data_directory_only(layout: &Layout) -> Result<bool, Error> {
 }
 
 /// Renders the configuration files that supply a member's `primary_conninfo` and
-/// `primary_slot_name`. Only a standby reads these settings, so a seal or a promotion does not wait
-/// for them to be written.
+/// `primary_slot_name`. Only a streaming standby needs these settings, so neither stopping a
+/// standby's replication (a seal) nor a promotion waits for them to be written.
 fn render(
     layout: &Layout,
     settings: &conf::ManagedSettings,

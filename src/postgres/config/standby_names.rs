@@ -41,8 +41,9 @@ impl StandbyNames {
         Self { secret: Arc::new(RwLock::new(secret)), cluster }
     }
 
-    /// Replaces the secret from which the standbys' `application_name` values are derived. A node
-    /// that was given a later control plane secret learns only from its peers which secret to use.
+    /// Replaces the secret from which the standbys' `application_name` values are derived. This is
+    /// needed because a node that was given only a newer shared secret must learn from its peers
+    /// which secret the names derive from.
     pub fn set_secret(&self, secret: &Secret) {
         secret.clone_into(&mut self.secret.write_unpoisoned());
     }

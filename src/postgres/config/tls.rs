@@ -87,9 +87,9 @@ pub fn is_operator_setting(name: &str) -> bool {
     OPERATOR_TLS_SETTINGS.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
-/// Removes the TLS parameters if they name the certificate that Quorate issued to one member.
-/// Earlier versions adopted these from backups, so a cluster configuration can contain them.
-/// Returns whether they did.
+/// Removes the TLS parameters from `values` if they name the certificate that Quorate issued to one
+/// member, and returns whether it removed them. A cluster configuration can contain them because
+/// earlier versions imported them from backups.
 pub(crate) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -> bool {
     let is_members = |name: &str, file: &str| {
         let path = values.get(name).map(Path::new).filter(|path| path.ends_with(file));

@@ -43,7 +43,7 @@ const MANAGED_SLOTS: u64 = 32;
 /// The `pg_hba.conf` rules that a member gets when the operator has configured none.
 const DEFAULT_RULES: [&str; 2] = ["local all all scram-sha-256", "host all all all scram-sha-256"];
 
-/// Errors from adopting a data directory.
+/// Errors from adopting (taking over) an existing data directory that Quorate did not create.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A statement failed in single-user mode.
@@ -288,8 +288,8 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
     Ok(config)
 }
 
-/// Returns the rules of a `pg_hba.conf`, except the rule added by a restore and a member's default
-/// rules.
+/// Returns the operator's rules in a `pg_hba.conf`: all except the rule that a Quorate restore
+/// adds, and the default rules that Quorate writes when none are configured.
 fn operator_rules(content: &[u8]) -> Vec<String> {
     let mut rules = lines(content);
     rules.retain(|rule| rule != standalone::HBA_RULE);

@@ -1,8 +1,9 @@
-//! Creates and cleans up the external WAL and tablespace directories that a copy writes to.
+//! Creates and cleans up the WAL and tablespace directories, outside the data directory, that a
+//! clone of another member writes to.
 //!
-//! An unfinished copy must leave nothing there, because leftovers would waste disk space and block
-//! the next copy. A record next to the data directory makes cleanup possible even after a process
-//! or host crash.
+//! An unfinished clone must leave nothing there, because leftovers would waste disk space and block
+//! the next clone. A list of these directories, stored next to the data directory, makes cleanup
+//! possible even after a process or host crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -103,8 +104,8 @@ impl Layout {
         files::remove_if_exists(&self.copy_dirs_file()).map(drop)
     }
 
-    /// Removes an interrupted clone's leftovers from its recorded WAL and tablespace directories,
-    /// except those in `shared`.
+    /// Removes an interrupted clone's leftovers from the WAL and tablespace directories recorded
+    /// for it. Skips the directories in `shared`, which other data directories use.
     pub(crate) fn clear_copy_dirs(
         &self,
         shared: &BTreeSet<PathBuf>,

@@ -1,11 +1,12 @@
 //! A data directory's external directories: `pg_wal` and tablespaces behind symlinks.
 //!
-//! A copy keeps them on the same disks. Each data directory, including one that is set aside, has
-//! its own external directories, which are counted and removed with it.
+//! A re-clone keeps them on the same disks. Each data directory, including a replaced one that is
+//! kept (set aside), has its own external directories, which count toward its size and are removed
+//! with it.
 //!
-//! A copy never replaces or renames an existing directory. It gets a new sibling,
-//! `<directory>.quorate-<UTC time>`, or a subdirectory if a sibling would be on another file
-//! system. Once the original directory is empty, the next copy uses it again. The PostgreSQL OS
+//! A re-clone never replaces or renames an existing external directory. It writes to a new sibling,
+//! `<directory>.quorate-<UTC time>`, or to a subdirectory if a sibling would be on another file
+//! system. Once the original directory is empty, the next re-clone uses it again. The PostgreSQL OS
 //! user controls the symlinks in a data directory, so their targets are changed only as that user.
 
 use std::collections::BTreeSet;
@@ -111,10 +112,10 @@ fn is_free(dir: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Returns an empty directory to use instead of `dir`, whose contents are left alone. That is `dir`
-/// itself if it is free. A subdirectory is used only if the contents are our `own` or belong to no
-/// server, because rewinding another member on this host would remove anything below its
-/// tablespace.
+/// Returns an empty directory for new WAL or tablespace files: `dir` itself if it is free, or else
+/// a new sibling or subdirectory, leaving the contents of `dir` alone. A subdirectory is used only
+/// if those contents belong to this member (`own`) or to no server, because rewinding another
+/// member on this host would remove anything below its tablespace.
 ///
 /// # Errors
 /// The PostgreSQL OS user cannot create the directory, or a symlink is dangling. The error names

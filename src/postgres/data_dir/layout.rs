@@ -239,8 +239,8 @@ impl Layout {
         Ok(None)
     }
 
-    /// Returns the directory that holds host-specific files while the data directory is being
-    /// changed.
+    /// Returns the directory in which host-specific files, such as certificates and keys, are saved
+    /// while the data directory is being re-cloned or rewound.
     pub(crate) fn local_files_dir(&self) -> PathBuf {
         self.sibling(".own")
     }

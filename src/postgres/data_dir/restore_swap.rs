@@ -28,8 +28,8 @@ pub struct ExternalDirs {
     pub tablespaces: BTreeMap<u32, PathBuf>,
 }
 
-/// Returns the reason, part of its new name, under which a data directory replaced by a restore is
-/// set aside.
+/// Returns the reason, `before_restore_<operation>`, that goes into the new name of a data
+/// directory when a restore replaces it.
 fn aside_reason(operation: u64) -> String {
     format!("before_restore_{operation}")
 }
@@ -93,8 +93,9 @@ impl Layout {
         Ok(marker.is_some_and(|marker| marker == operation.to_string().as_bytes()))
     }
 
-    /// Installs the restored data and sets the old data aside. The server must be proven stopped.
-    /// Calling it again resumes an interrupted swap. Returns whether restored data exists.
+    /// Makes the restored data the data directory, and keeps the old one under another name. The
+    /// caller must have verified that the server is stopped. Calling it again resumes an
+    /// interrupted swap. Returns whether restored data exists.
     pub fn install_restored(
         &self,
         operation: u64,
@@ -115,8 +116,9 @@ impl Layout {
         Ok(true)
     }
 
-    /// Reinstates the data from before this operation and sets the restored data aside. Calling it
-    /// again resumes an interrupted swap. Returns whether the old data is in place.
+    /// Undoes the restore `operation`: puts the previous data directory back, and keeps the
+    /// restored one under another name. Calling it again resumes an interrupted swap. Returns
+    /// whether the old data is in place.
     pub fn undo_restore(&self, operation: u64, at: WallMillis) -> Result<bool, Error> {
         let reason = aside_reason(operation);
         let old_data = self.list_aside_names()?.into_iter().find(|aside| aside.reason == reason);

@@ -110,8 +110,9 @@ impl Layout {
         Ok(found)
     }
 
-    /// Removes set-aside directories, oldest first, until `enough` returns true. Spares those that
-    /// the limit `count_max` would retain after one more is added. Returns the removed paths.
+    /// Frees disk space by removing set-aside (replaced) data directories, oldest first, until
+    /// `enough` returns true. Spares the newest `count_max - 1`, which retention would keep even
+    /// after one more is added. Returns the removed paths.
     pub fn free_aside_space(
         &self,
         count_max: usize,
@@ -168,8 +169,9 @@ impl Layout {
         Ok(external_dirs::remove_any(path)?)
     }
 
-    /// Returns the external directories used by the current and set-aside data directories, except
-    /// `except`. Fails if one of them is unreadable, because it could use any.
+    /// Returns the external WAL and tablespace directories that the current and the set-aside
+    /// (replaced) data directories use, ignoring the data directory `except`. Fails if a data
+    /// directory is unreadable, because it could use any external directory.
     pub(crate) fn used_by_others(
         &self,
         aside: &[SetAsideDir],
@@ -186,8 +188,9 @@ impl Layout {
     }
 }
 
-/// Checks whether an entry is listed but only the operator may remove it. That applies to WAL that
-/// must be compared with the archive, and to symlinks that older versions set aside, whose targets
+/// Checks whether a set-aside (replaced) directory is exempt from automatic removal, so that only
+/// the operator may remove it. That applies to WAL that the archive rejected, which must be
+/// compared with the archived files, and to symlinks that older versions set aside, whose targets
 /// may be in use again.
 fn needs_manual_removal(aside: &SetAsideDir) -> bool {
     let link = || std::fs::symlink_metadata(&aside.path).is_ok_and(|meta| meta.is_symlink());

@@ -52,7 +52,8 @@ const SET_SECTION: &str = "# Given with --set:\n";
 /// `pg_hba.conf` rule that lets root and PostgreSQL's OS user connect to restored data without the
 /// lost cluster's password.
 pub(crate) const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_restored";
-/// Start of the lines of `pg_ident.conf` for [`HBA_RULE`].
+/// Prefix of the `pg_ident.conf` lines for [`HBA_RULE`]: the name of the user map for restored
+/// data.
 pub(crate) const IDENT_MAP: &str = "quorate_restored ";
 
 /// Maximum nesting depth of included files, as in PostgreSQL.
@@ -91,8 +92,8 @@ const OVERRIDES: [(&str, &str); 24] = [
     ("password_encryption", "scram-sha-256"),
     ("default_transaction_read_only", "off"),
 ];
-/// Overrides of parameters that some major versions lack. They are written only where a file sets
-/// the parameter.
+/// Parameter overrides for a standalone server that some PostgreSQL major versions do not know.
+/// Each is written only if a configuration file already sets that parameter.
 const OVERRIDES_IF_SET: [(&str, &str); 2] =
     [("archive_library", ""), ("min_dynamic_shared_memory", "0")];
 /// PostgreSQL parameters that restored data depends on. They keep their values from the backed-up
@@ -242,9 +243,9 @@ pub fn convert(files: &impl ConfigFiles, os_user: &str) -> Result<FileChanges, E
     Ok(plan(files, os_user, None, &[])?.0)
 }
 
-/// Converts a stopped, restored data directory to a standalone configuration, with the file
-/// permissions of its OS user. With `None` it keeps the `--set` values of an earlier call. Returns
-/// the included configuration files that the backup lacks.
+/// Converts a stopped, restored data directory to a standalone configuration, acting with the file
+/// permissions of its OS user. If `set` is `None`, keeps the `--set` values of an earlier call.
+/// Returns the included configuration files that the backup lacks.
 pub fn detach(
     data: &Path,
     user: &OsUser,
@@ -253,8 +254,8 @@ pub fn detach(
     apply(data, user, set, &[])
 }
 
-/// Like [`detach`], after a replay: `required` has the parameters without which the data would not
-/// start.
+/// Converts a restored data directory to a standalone configuration like [`detach`], but after WAL
+/// replay. `required` has the parameters without which PostgreSQL would not start on the data.
 pub fn finish(data: &Path, user: &OsUser, required: &[(&str, String)]) -> Result<(), Error> {
     apply(data, user, None, required).map(drop)
 }
@@ -363,11 +364,11 @@ fn plan(
     Ok((changes, inliner.missing))
 }
 
-/// Replaces include directives by the included text, and drops the parameters that describe a
-/// member.
+/// Replaces the include directives of a configuration file by the included text, and drops the
+/// parameters that are specific to the backed-up member.
 ///
-/// An included file may not exist on the next machine, and a later line cannot reset
-/// `data_directory` or `hba_file`.
+/// This is needed because an included file may not exist on the machine that runs the restored
+/// data, and a later line cannot reset `data_directory` or `hba_file`.
 struct Inliner<'a, F> {
     files: &'a F,
     /// The data directory of the member that was backed up.

@@ -283,7 +283,8 @@ mod tests {
         assert!(error.to_string().contains("postgresql-14"), "{error}");
     }
 
-    /// A distribution upgrade installs a newer version next to the one in use.
+    /// Tests that the binaries of the data directory's major version are used after a distribution
+    /// upgrade has installed a newer version next to them.
     #[tokio::test]
     async fn binaries_match_data_version() {
         let root = tempfile::tempdir().unwrap();

@@ -483,8 +483,7 @@ impl Command {
 /// Lowers the CPU and I/O priority of this thread and of the programs that it starts.
 pub fn lower_thread_priority() {
     const NICE: libc::c_int = 10;
-    /// The lowest I/O priority of Linux's best-effort class, `IOPRIO_CLASS_BE`. The next constant
-    /// is `IOPRIO_WHO_PROCESS`.
+    /// The lowest I/O priority of Linux's best-effort class, `IOPRIO_CLASS_BE`.
     const LOWEST_IO_PRIORITY: libc::c_int = 2 << 13 | 7;
     const IOPRIO_WHO_PROCESS: libc::c_int = 1;
     // SAFETY: both calls take only integers; 0 means this thread. A failure changes nothing.

@@ -29,8 +29,9 @@ const CONTROL_HEADER_BYTES: usize = 16;
 /// fields are the handle and the reference count.
 const CONTROL_ENTRY_BYTES: usize = 40;
 
-/// Releases the shared memory of the dead server on `pgdata`. Call it only after the process tree
-/// is *proven* empty, and before the lock file is removed. Anything unreadable is left alone.
+/// Releases the shared memory of the dead server on `pgdata`. Call it only after verifying that all
+/// of the server's processes have exited, and before `postmaster.pid` is removed. Anything
+/// unreadable is left alone.
 pub fn release(pgdata: &Path, user: &OsUser) {
     let Ok(Some(lock)) = files::read_if_exists(&pgdata.join("postmaster.pid")) else { return };
     let text = String::from_utf8_lossy(&lock);

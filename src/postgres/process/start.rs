@@ -1,7 +1,7 @@
 //! Server startup: the command line, configuration and signal files, and preflight checks.
 //!
-//! The checks turn obscure startup failures into clear errors. The guard process starts the server
-//! itself.
+//! The checks turn obscure startup failures into clear errors. The server is not started here but
+//! by the guard, the process that also fences it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -203,7 +203,7 @@ pub struct InstallOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerRunState {
     Running,
-    /// The server is proven to be stopped.
+    /// The caller has verified that no server is running on the data directory.
     Stopped,
 }
 
@@ -411,9 +411,9 @@ pub fn unmanaged_postmaster_pid(layout: &Layout) -> Result<Option<i32>, files::E
     Ok((server && cwd == pgdata).then_some(pid))
 }
 
-/// Removes `postmaster.pid`, the socket and its lock file. Call only after the server's process
-/// tree is *proven* empty. The lock files contain PIDs from a destroyed PID namespace, which may
-/// match unrelated processes here. Returns whether any file was removed.
+/// Removes `postmaster.pid`, the socket and its lock file. Call only after verifying that all of
+/// the server's processes have exited. The lock files contain PIDs from a destroyed PID namespace,
+/// which may match unrelated processes here. Returns whether any file was removed.
 pub fn remove_stale_locks(layout: &Layout, port: u16) -> Result<bool, Error> {
     if unmanaged_postmaster_pid(layout)?.is_some() {
         // An unmanaged server is running, and would shut down immediately without its lock file.

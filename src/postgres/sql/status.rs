@@ -112,8 +112,9 @@ FROM pg_get_replication_slots() ORDER BY slot_name",
     ),
 ]);
 
-/// Transactions are counted by their IDs. `pg_stat_database` would count the agent's own queries,
-/// and before PostgreSQL 15 reading it can wait seconds for the statistics collector.
+/// Query for a primary's client load. It counts transactions by their IDs, because
+/// `pg_stat_database` would count the agent's own queries, and before PostgreSQL 15 reading it can
+/// wait seconds for the statistics collector.
 const CLIENTS_QUERY: PreparedQuery = PreparedQuery(&[(
     "clients",
     "\

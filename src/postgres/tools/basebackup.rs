@@ -149,9 +149,10 @@ pub struct CopyResult {
     pub old_data_dir: Option<PathBuf>,
 }
 
-/// Copies the source and replaces `layout.pgdata`, whose server must be proven stopped. The copy
-/// has the source's settings, so call [`crate::process::start::install`] before starting it. A
-/// failed copy is removed, since it may have failed by filling the disk.
+/// Clones the source server and replaces `layout.pgdata` with the copy. The caller must have
+/// verified that no server runs on that directory. The copy has the source's settings, so call
+/// [`crate::process::start::install`] before starting it. A failed copy is removed, since it may
+/// have failed by filling the disk.
 pub async fn copy(
     binaries: &Binaries,
     user: &OsUser,

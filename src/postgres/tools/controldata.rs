@@ -111,7 +111,8 @@ pub struct ControlData {
     pub floor: BTreeMap<&'static str, u64>,
 }
 
-/// The settings of [`ControlData::floor`], with their labels in the output of `pg_controldata`.
+/// The settings that a standby must not have lower than its primary ([`ControlData::floor`]), with
+/// their labels in the output of `pg_controldata`.
 pub const FLOOR_SETTINGS: [(&str, &str); 5] = [
     ("max_connections", "max_connections setting"),
     ("max_worker_processes", "max_worker_processes setting"),

@@ -1,9 +1,9 @@
 //! Creates a new data directory (PostgreSQL manual, "initdb").
 //!
 //! The directory appears atomically, and never next to existing data. Our roles are created before
-//! any server starts on it, so the first start can be as a sealed standby. No password reaches a
-//! log or an argument: `initdb` reads it from a file, and the roles are created in single-user mode
-//! with SCRAM verifiers.
+//! any server starts on it, so the first start can be as a standby that receives no WAL (a sealed
+//! standby). No password reaches a log or an argument: `initdb` reads it from a file, and the roles
+//! are created in single-user mode with SCRAM verifiers.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -9,7 +9,8 @@
 //!
 //! The source must be a primary that has completed a checkpoint since its promotion. Until then,
 //! its `pg_control` names the old timeline, and `pg_rewind` prints "no rewind required", does
-//! nothing and exits with status 0. The caller must therefore detect divergence from the lineage.
+//! nothing and exits with status 0. The caller must therefore detect divergence itself, from the
+//! primary's timeline history.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -57,11 +58,12 @@ pub struct RewindJob {
     pub source: SourceServer,
     /// The cluster's system identifier.
     pub system_id: SystemId,
-    /// LSN at which this member diverged from the lineage, if known. WAL from there on exists
-    /// nowhere else, so it is saved along with any unarchived WAL.
+    /// LSN at which this member's WAL diverged from the primary's timeline history, if known. WAL
+    /// from there on exists nowhere else, so it is saved along with any unarchived WAL.
     pub diverged_at: Option<Lsn>,
     /// The timelines in the primary's history, ending with its current one. The rewind removes WAL
-    /// of other timelines and history files of later ones, because future epochs may use those IDs.
+    /// of other timelines and history files of later ones, because future promotions may use those
+    /// timeline IDs.
     pub lineage: BTreeSet<Timeline>,
     /// Whether the data directory is unusable without a rewind, so that running crash recovery on
     /// it loses nothing.
@@ -98,8 +100,8 @@ pub enum PgRewindOutcome {
     },
 }
 
-/// Rewinds `layout.pgdata` to follow the source. The server there must be stopped, proven, and its
-/// stale lock file removed.
+/// Rewinds `layout.pgdata` so that it can follow the source server. The caller must have verified
+/// that no server runs on that directory, and removed its stale lock file.
 pub async fn rewind(
     binaries: &Binaries,
     user: &OsUser,
@@ -374,10 +376,10 @@ fn save_wal(
     Ok(Some(to))
 }
 
-/// Removes leftovers of a promotion that are not in the primary's history: segments of other
-/// timelines, and history files of later timelines. A future epoch may get such a timeline's ID.
-/// Its promotion would then find the ID taken, or a standby would mistake the old WAL for that
-/// epoch's.
+/// Removes leftovers of a promotion that are not in the primary's history: WAL segments of other
+/// timelines, and history files of later timelines. A future primary may be assigned such a
+/// timeline's ID. Its promotion would then find the ID taken, or a standby would mistake the old
+/// WAL for that primary's.
 fn remove_foreign_timelines(
     layout: &Layout,
     lineage: &BTreeSet<Timeline>,

@@ -103,9 +103,9 @@ impl ArchiveDir {
         Segment { timeline: history.timeline_of(Lsn(last)), number }
     }
 
-    /// Lists the files queued for archiving. A value is true if the file belongs to this timeline
-    /// history and is already archived, given that all complete segments up to `until` and all
-    /// history files up to `histories` are.
+    /// Lists the files queued for archiving (`.ready`), each with whether it belongs to this
+    /// timeline history and is in fact already archived. Assumes that all complete segments up to
+    /// `until` and all history files up to timeline `histories` are archived.
     pub fn ready_files(
         &self,
         history: &TimelineHistory,
@@ -171,9 +171,9 @@ impl ArchiveDir {
         backlog
     }
 
-    /// Returns the LSN up to which all complete segments are archived, given that they are up to
-    /// `from`. Valid only on a primary whose status files are accurate: it removes only archived
-    /// segments.
+    /// Returns the LSN up to which all complete WAL segments are archived, assuming that those
+    /// before `from` are. Valid only on a primary whose status files are accurate, because such a
+    /// server removes a segment only after archiving it.
     pub fn archived_until(&self, history: &TimelineHistory, from: Lsn) -> Lsn {
         let first = from.0 / self.segment_bytes;
         let is_pending = |(segment, status): &(&Segment, &Option<ArchiveStatus>)| {
@@ -198,8 +198,8 @@ impl ArchiveDir {
         between.map(|(t, status)| (*t, *status))
     }
 
-    /// Returns the timeline up to which all history files are archived, given that they are up to
-    /// `from`.
+    /// Returns the timeline up to which all history files are archived, assuming that those up to
+    /// timeline `from` are archived.
     pub fn archived_histories(&self, own: Timeline, from: Timeline) -> Timeline {
         let is_pending = |(t, status): &(&Timeline, &Option<ArchiveStatus>)| {
             **t > from && **t <= own && **status != Some(ArchiveStatus::Done)

@@ -64,7 +64,8 @@ pub struct WalTail {
     /// Whether this server wrote the timeline as primary. A primary writes whole pages, so its last
     /// page can contain records that were still being inserted.
     pub written_here: bool,
-    /// When the machine booted. A power loss can tear the unflushed part of a file that is older.
+    /// When the machine booted. A WAL file from before the boot may have been through a power loss,
+    /// which can tear its unflushed part.
     pub booted: SystemTime,
 }
 

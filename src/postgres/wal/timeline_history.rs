@@ -1,17 +1,17 @@
 //! Timeline history files (PostgreSQL manual, section 26.3.5): parsing, rendering and
 //! *placeholders*.
 //!
-//! A timeline ID equals the epoch that writes it. On promotion, PostgreSQL picks the ID after the
-//! newest one with a history file in `pg_wal`, counting up from its own until the first gap
-//! (`findNewestTimeLine`). Before a promotion to epoch E, every missing ID below E therefore gets a
-//! file. If our history contains that timeline, the file gets its real content. Otherwise, the
-//! timeline never existed and gets a placeholder: one line with an unusable parent, timeline 1
-//! ending at 0/1. A running standby rejects such a timeline because it forked before the replay
-//! LSN. Tools that read history files find a well-formed line, and standbys can fetch all IDs up to
-//! E from their primary.
+//! A primary's timeline ID must equal its epoch, the term number that the control plane assigns. On
+//! promotion, PostgreSQL picks the ID after the newest one with a history file in `pg_wal`,
+//! counting up from its own until the first gap (`findNewestTimeLine`). Before a promotion to epoch
+//! E, every missing ID below E therefore gets a file. If our history contains that timeline, the
+//! file gets its real content. Otherwise, the timeline never existed and gets a placeholder: one
+//! line with an unusable parent, timeline 1 ending at 0/1. A running standby rejects such a
+//! timeline because it forked before the replay LSN. Tools that read history files find a
+//! well-formed line, and standbys can fetch all IDs up to E from their primary.
 //!
-//! A *starting* server does not reject it: it picks the newest ID and fails. [`remove_unwritten`]
-//! is therefore called before every start.
+//! A *starting* server does not reject a placeholder: it picks the newest ID and fails.
+//! [`remove_unwritten`] is therefore called before every start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -31,8 +31,8 @@ const PLACEHOLDER_REASON: &str = "placeholder: this timeline was never written";
 /// Maximum number of entries in a history file. An entry takes about 40 bytes.
 const ENTRIES_MAX: usize = 100_000;
 
-/// Maximum gap between two timelines to fill with placeholders, so that a wrong epoch cannot fill
-/// the disk.
+/// Maximum number of skipped timeline IDs that get placeholder history files before a promotion, so
+/// that a wrong target timeline cannot fill the disk.
 const PLACEHOLDERS_MAX: u32 = 10_000;
 
 /// Errors from reading or writing history files.
@@ -41,7 +41,7 @@ pub enum Error {
     /// A line is not a valid parent timeline and switch point.
     #[error("invalid line {line:?} in the history file of timeline {timeline}: {why}")]
     InvalidLine { timeline: Timeline, line: String, why: &'static str },
-    /// The epoch's timeline ID is already in use.
+    /// The timeline ID that the promotion was to use already has a history file.
     #[error("the history file of timeline {timeline} already exists")]
     TimelineInUse { timeline: Timeline },
     /// The requested timeline is not above the current one, or is too far above it.
@@ -165,7 +165,8 @@ impl TimelineHistory {
         self.timeline_of(Lsn(start.saturating_add(segment_bytes - 1)))
     }
 
-    /// Returns the epochs of this history with their start LSNs.
+    /// Returns the timelines of this history as epochs (primary terms, numbered like the
+    /// timelines), with their start LSNs.
     pub fn lineage(&self) -> Lineage {
         let timelines = self.entries.iter().map(|e| e.timeline).chain([self.timeline]);
         let starts = [Lsn(0)].into_iter().chain(self.entries.iter().map(|e| e.end));
@@ -333,10 +334,11 @@ fn newest_after(own: Timeline, histories: &BTreeSet<Timeline>) -> Timeline {
     newest
 }
 
-/// Returns timelines outside `lineage` that a running standby may have switched to. This happens if
-/// it fetched a history file from a primary that failed before sending any WAL of that timeline.
-/// The standby then follows no other primary (`rescanLatestTimeLine`: "new timeline is not a child
-/// of database system timeline") until it is restarted after [`remove_unwritten`].
+/// Returns timelines outside `lineage`, the primary's timeline history, that a running standby may
+/// have switched to. This happens if it fetched a history file from a primary that failed before
+/// sending any WAL of that timeline. The standby then follows no other primary
+/// (`rescanLatestTimeLine`: "new timeline is not a child of database system timeline") until it is
+/// restarted after [`remove_unwritten`].
 pub fn stray_timelines(
     wal_dir: &Path,
     lineage: &BTreeSet<Timeline>,

@@ -1,4 +1,4 @@
-//! The SCRAM keys that clients have proved, shared between the sessions of each role.
+//! The SCRAM keys obtained from successful client logins, shared between the sessions of each role.
 //!
 //! The proxy logs in again for a session when the primary changes or a pool needs a connection.
 //! After a password change the session's own keys no longer work, but those of any newer login of
@@ -48,15 +48,16 @@ pub(crate) enum CheckedBy {
 #[derive(Debug)]
 pub(crate) struct RoleCredentials {
     id: RoleId,
-    /// SCRAM keys that clients have proved for this role, newest last. They do not refer back to
-    /// the role's credentials.
+    /// SCRAM keys from successful client logins as this role, newest last. These copies hold no
+    /// reference back to this struct.
     proved: Mutex<Vec<(ScramKeys, CheckedBy)>>,
     is_outdated: AtomicBool,
     sessions: Mutex<Vec<Weak<SessionControl>>>,
 }
 
 impl CredentialRegistry {
-    /// Records keys that a client has proved for a role, and links them to that role's other keys.
+    /// Records the SCRAM keys from a client's successful login as a role, and links them to that
+    /// role's other keys.
     pub(crate) fn register(
         &self,
         id: &RoleId,
@@ -148,13 +149,14 @@ impl RoleCredentials {
 }
 
 impl ScramKeys {
-    /// The OID of the role that the keys were proved for, if it is known.
+    /// The OID of the role that a client logged in as with these SCRAM keys, if it is known.
     pub(crate) fn role_oid(&self) -> Option<u32> {
         self.role.as_ref().map(|role| role.id.oid)
     }
 
     /// Whether the proxy cannot log in as the role any more: its password has changed and no client
-    /// has proved the new one, or the role has expired, lost `LOGIN`, or was renamed or dropped.
+    /// has logged in with the new one, or the role has expired, lost `LOGIN`, or was renamed or
+    /// dropped.
     pub(crate) fn are_outdated(&self) -> bool {
         self.role.as_ref().is_some_and(|role| role.is_outdated.load(Ordering::Relaxed))
     }

@@ -168,7 +168,7 @@ impl LocalCatalog {
         found.ok_or(Unavailable)
     }
 
-    /// Discards a cached password that a server has contradicted.
+    /// Removes a user's SCRAM verifier from the cache, after a server has shown it to be outdated.
     pub(crate) fn forget(&self, user: &str) {
         self.shared.cache.lock_unpoisoned().remove(user);
     }
@@ -199,8 +199,8 @@ impl LocalCatalog {
         Some(self.query(sql).await?.iter().filter_map(read).collect())
     }
 
-    /// Links a verifier to its role, so that keys proved against it are shared with the role's
-    /// other sessions.
+    /// Links a SCRAM verifier to its role, so that the SCRAM keys of a client that authenticates
+    /// against it are shared with the role's other sessions.
     pub(crate) fn for_role(
         &self,
         mut verifier: ScramVerifier,

@@ -116,8 +116,8 @@ fn is_transient(error: &[u8]) -> bool {
     matches!(error_field(error, field::CODE), Some("57P01" | "57P02" | "57P03"))
 }
 
-/// The keys that a client has proved, and the final SASL message to send once the server accepts
-/// the login.
+/// The SCRAM keys obtained by authenticating a client, and the final SASL message to send to that
+/// client once the server accepts the login.
 #[derive(Debug)]
 pub(crate) struct ClientProof {
     keys: ScramKeys,
@@ -501,7 +501,7 @@ async fn role_oid(server: &mut MessageStream) -> Result<u32, LoginFailure> {
 
 /// Credentials with which the proxy logs in.
 pub(crate) enum LoginSecret {
-    /// SCRAM keys that a client has proved.
+    /// SCRAM keys obtained by authenticating a client.
     Keys(ScramKeys),
     /// The proxy's own password.
     Password(String),

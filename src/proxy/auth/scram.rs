@@ -73,7 +73,8 @@ pub(crate) struct ScramVerifier {
     salt: Vec<u8>,
     stored_key: Hash,
     server_key: Hash,
-    /// The verifier's role, and the registry that records keys proven against it.
+    /// The verifier's role, and the registry that records the SCRAM keys of clients that
+    /// authenticate against this verifier.
     pub(crate) role: Option<(RoleId, Arc<CredentialRegistry>)>,
 }
 
@@ -107,8 +108,9 @@ impl ScramVerifier {
         })
     }
 
-    /// A verifier that accepts no password, so that a role without one fails like any other. It
-    /// repeats the salt of a server's mock exchange, or else has one that is stable for the user.
+    /// Returns a mock SCRAM verifier that accepts no password, so that a login as a role without a
+    /// password fails like one with a wrong password. The salt is copied from PostgreSQL's own mock
+    /// exchange if `server` is given, and is otherwise stable for each user name.
     pub(crate) fn mock(user: &[u8], server: Option<&ServerFirst>) -> Self {
         static SECRET: LazyLock<String> = LazyLock::new(|| nonce().unwrap_or_default());
         let (iterations, salt) = match server {
@@ -139,7 +141,8 @@ pub(crate) struct ScramKeys {
     server_key: Hash,
     iterations: u32,
     salt: Arc<[u8]>,
-    /// State shared by sessions of the same role; `None` until the role is identified.
+    /// Credentials shared by the sessions of the role that these SCRAM keys belong to; `None` until
+    /// the role is identified.
     pub(crate) role: Option<Arc<RoleCredentials>>,
 }
 

@@ -12,8 +12,8 @@ use crate::message_stream::MessageStream;
 
 /// Interval for checking whether a newly promoted primary accepts writes yet.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum wait for a newly promoted primary to accept writes. The hold on writes is lifted within
-/// milliseconds of the decision to lift it.
+/// Maximum wait for a newly promoted primary, which starts out read-only, to accept writes. It does
+/// so within milliseconds of the decision to allow writes.
 const WRITE_HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Query for the recovery and read-only state, which servers before PostgreSQL 14 do not report at

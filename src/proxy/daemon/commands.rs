@@ -1,4 +1,5 @@
-//! Receives administrative commands from the leader, executes them, and returns the results.
+//! Receives administrative commands for the proxy from the control plane's leader, executes them,
+//! and returns the results.
 
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ struct CommandExecution {
     filter: ClientFilter,
     /// Number of connections, clients or databases that the administrative command has affected.
     affected: usize,
-    /// The terminated clients, sorted by ID.
+    /// The clients that the administrative command has disconnected, sorted by ID.
     killed: Vec<ClientId>,
 }
 

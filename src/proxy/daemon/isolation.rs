@@ -1,8 +1,9 @@
-//! Learns from the node's daemon whether a primary on this node is cut off, and marks its route.
+//! Learns from the node's daemon whether a primary on this node is cut off from its cluster and may
+//! have been replaced, and flags such a primary in the routing table.
 //!
-//! The daemon reports over a Unix socket, one line per change. A report of a connected primary
-//! carries a deadline, so that a daemon that hangs or crashes cannot keep the proxy serving beside
-//! a new primary.
+//! The daemon reports over a Unix socket, one line per change. A report that the primary is still
+//! connected expires at a deadline, so that a daemon that hangs or crashes cannot keep the proxy
+//! serving from the old primary beside a new one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,15 +22,16 @@ use crate::Routes;
 /// primary is cut off.
 pub const SOCKET: &str = "proxy.sock";
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after a primary's lease has ended at which the proxy forgets the daemon's last report on
-/// it. A primary that still runs then has a daemon that does not report, such as an older version.
+/// How long after a primary's lease has expired the proxy forgets the node daemon's last report on
+/// whether that primary is cut off. If the primary still runs by then, its daemon sends no reports,
+/// for example because it is an older version.
 const REPORT_GRACE: Duration = Duration::from_secs(2);
 
 /// Whether another member may have replaced a primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrimaryContact {
-    /// The primary cannot be replaced before its lease ends, because the cluster has no early
-    /// failover.
+    /// No other member can be promoted before this primary's lease expires, because the cluster
+    /// does not use early failover.
     Exclusive,
     /// No other member has replaced the primary yet.
     Connected {
@@ -85,7 +87,8 @@ impl IsolationReport {
     }
 }
 
-/// The period during which the primary of an epoch counts as cut off.
+/// The period during which the proxy treats one primary, identified by its epoch, as cut off from
+/// its cluster and possibly replaced.
 #[derive(Debug)]
 struct CutOffPeriod {
     epoch: u64,
@@ -116,7 +119,8 @@ impl CutOffPeriods {
         self.0.insert(cluster, CutOffPeriod { epoch, from, until });
     }
 
-    /// Returns `routes` with the cut-off primaries marked.
+    /// Returns `routes` with `primary_isolated` set for each primary that is cut off from its
+    /// cluster at `now`.
     fn apply(&mut self, mut routes: Arc<Routes>, now: Instant) -> Arc<Routes> {
         self.0.retain(|name, period| {
             let is_replaced = routes.clusters.get(name).is_some_and(|c| c.epoch > period.epoch);
@@ -139,7 +143,8 @@ impl CutOffPeriods {
     }
 }
 
-/// Returns the routes with cut-off primaries marked. `run_dir` is `None` on a host without a node.
+/// Returns a copy of the `routes` channel that flags local primaries that are cut off from their
+/// cluster. `run_dir` is `None` on a host without a node daemon, where nothing is flagged.
 pub(super) fn mark_cut_off(
     mut routes: watch::Receiver<Arc<Routes>>,
     run_dir: Option<&Path>,

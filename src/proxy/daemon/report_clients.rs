@@ -27,8 +27,9 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of users and databases per cluster that the proxy's usage statistics list by
 /// name.
 const USAGE_PER_CLUSTER: usize = 100;
-/// Maximum number of usage entries across all clusters, including each cluster's entry for the
-/// remainder. The leader keeps no more.
+/// Maximum number of per-user and per-database entries in the proxy's usage statistics, across all
+/// clusters. It includes each cluster's summary entry for those not listed by name. The control
+/// plane's leader stores no more than this.
 const USAGE_MAX: usize = 1000;
 
 /// Reports client statistics to the leader periodically, and immediately when `leaders` signals a

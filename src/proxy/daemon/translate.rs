@@ -11,12 +11,13 @@ use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, p
 /// take long, and it keeps serving clients meanwhile.
 const PRE_CHECKPOINT_MESSAGE: &str = "before PostgreSQL is stopped a checkpoint is written";
 
-/// Converts the control plane's status messages to proxy routes, and keeps the history that a
-/// single message lacks.
+/// Converts the control plane's status messages to proxy routes. Keeps earlier samples of each
+/// primary's LSN, from which replay lag is estimated.
 #[derive(Debug, Default)]
 pub(super) struct RouteBuilder {
     lags: BTreeMap<String, LagEstimator>,
-    /// Lease TTL of each cluster whose primary is not reliably fenced by the kernel.
+    /// Lease duration of each cluster whose primary has only best-effort fencing, and so may keep
+    /// running after its lease expires.
     unfenced: BTreeMap<String, Duration>,
 }
 
@@ -81,8 +82,9 @@ impl RouteBuilder {
         }
     }
 
-    /// Returns the routes that remain safe after the leader has been unreachable for the given
-    /// time.
+    /// Returns the routes to use after the control plane's leader has been unreachable for the
+    /// given time. Drops each primary with best-effort fencing whose lease may have expired,
+    /// because another member may have been promoted.
     pub(super) fn without_leader(&self, current: &Routes, unreachable_for: Duration) -> Routes {
         let mut routes = current.clone();
         for (name, _) in self.unfenced.iter().filter(|(_, ttl)| unreachable_for > **ttl) {
@@ -99,7 +101,8 @@ impl RouteBuilder {
     }
 }
 
-/// Checks whether this operation is about to stop the primary of `epoch`.
+/// Checks whether a cluster operation, such as a switchover, is about to stop the primary of
+/// `epoch`.
 fn stops_primary(operation: &v1::Operation, epoch: u64) -> bool {
     let is_stopping = match operation.kind() {
         OperationKind::Switchover | OperationKind::RestartPrimary => true,

@@ -102,8 +102,9 @@ impl RouteWatcher {
         self.publish(routes);
     }
 
-    /// Stops routing new clients to a primary that only its own agent fences while the leader is
-    /// unreachable, because it may keep running beside its successor.
+    /// Stops routing new clients to a primary with best-effort fencing once the Raft leader has
+    /// been unreachable for longer than the primary's lease. Such a primary may keep running after
+    /// another member was promoted.
     fn expire_unfenced_primaries(&mut self) {
         let current = self.routes.borrow().clone();
         let routes = self.translator.without_leader(&current, self.last_message_at.elapsed());

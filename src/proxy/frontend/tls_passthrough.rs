@@ -1,8 +1,8 @@
 //! TLS passthrough: the client encrypts with the server itself, and the proxy forwards bytes that
 //! it cannot read.
 //!
-//! The proxy can send such a client no messages, and its session cannot migrate. The connection is
-//! closed when the server's epoch ends.
+//! The proxy can send such a client no messages, and its session cannot migrate to another server.
+//! The connection is closed when the server's epoch (its term as primary) ends.
 
 use std::future::poll_fn;
 use std::io;
@@ -76,7 +76,8 @@ pub(crate) async fn open(
 }
 
 impl TlsTunnel {
-    /// Forwards bytes until either side disconnects or the server's epoch ends.
+    /// Forwards the bytes of a TLS passthrough connection until either side disconnects or the
+    /// server's epoch (its term as primary) ends.
     pub(crate) async fn run(
         mut self,
         mut client: MessageStream,

@@ -167,8 +167,8 @@ impl Pools {
             .collect()
     }
 
-    /// The connections to these addresses: how many are in use, and how many another client could
-    /// get.
+    /// Counts the pooled server connections to these addresses. Returns how many are in use, and
+    /// how many another client could get.
     pub(crate) fn count_connections(&self, addresses: &[&str]) -> (usize, usize) {
         let registry = self.registry.lock_unpoisoned();
         let pools =

@@ -321,7 +321,8 @@ impl Pools {
         });
     }
 
-    /// Whether a pool has an open connection of this class that is not pinned.
+    /// Whether a pool has an open connection that is not pinned to a client and is of this class
+    /// (same startup message, role, database and default settings).
     pub(super) fn has_class(&self, pool: &Pool, class: &Arc<ConnectionClass>) -> bool {
         let registry = self.registry.lock_unpoisoned();
         let mut slots =
@@ -332,8 +333,9 @@ impl Pools {
         })
     }
 
-    /// Removes the least recently used free connection to a member, for the caller to close.
-    /// Prefers one from `pool` itself, since it counts against the same role and database.
+    /// Removes the least recently used free connection to the server of `pool`, for the caller to
+    /// close to make room for a new one. Prefers one from `pool` itself, since it counts against
+    /// the connection limits of the same role and database.
     pub(super) fn evict(&self, pool: &Pool) -> Option<Box<PooledServer>> {
         let mut registry = self.registry.lock_unpoisoned();
         let candidates = registry

@@ -74,30 +74,34 @@ pub(super) struct Attachment<'a> {
     client: &'a mut PooledClient,
     port: &'a ProxyPort,
     server: Box<PooledServer>,
-    /// Counts the client as load on a standby.
+    /// Counts the client toward its standby's session count, which read load balancing uses.
     _load_guard: Option<LoadGuard>,
     exchange: Exchange,
     to_server: WriteBuffer,
     phase: ClientPhase,
     /// The client's buffered input must be examined again.
     has_input: bool,
-    /// The client's next message is waiting for something other than more input.
+    /// Whether the client's next message has arrived but cannot be forwarded yet, for example until
+    /// the server has answered earlier requests.
     is_blocked: bool,
     /// The server's buffer has unprocessed replies.
     has_replies: bool,
     /// The part of the current batch received so far, kept while it could be retried on another
     /// connection.
     replay: Option<Vec<u8>>,
-    /// The primary is about to stop or is cut off, so no transaction begins.
+    /// Whether new transactions must wait, because the primary is about to stop or is cut off from
+    /// its cluster.
     is_held: bool,
     /// Whether the open transaction is read-only on a standby, and can still move to another server
     /// between two batches of messages.
     is_movable: bool,
-    /// The client has yet to learn that its transaction was lost with another primary.
+    /// Whether the client has yet to be told that its open transaction was lost with the previous
+    /// primary.
     is_lost: bool,
     /// Whether a cancel request has been sent for the client's current batch of messages.
     is_canceled: bool,
-    /// The backend has been seen to wait for synchronous standbys, and must not be canceled.
+    /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
+    /// It must not be canceled then.
     awaits_standbys: bool,
     /// The connection is known to be unusable.
     is_broken: bool,
@@ -309,7 +313,7 @@ impl<'a> Attachment<'a> {
         self.is_held = routes.holds_statements() && self.server.epoch.is_some();
     }
 
-    /// Whether the server was primary in an epoch that has ended.
+    /// Whether this connection's server was the primary, and its epoch (term as primary) has ended.
     fn is_epoch_over(&self) -> bool {
         self.server
             .epoch

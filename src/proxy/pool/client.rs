@@ -55,8 +55,8 @@ pub(super) enum ResumeTransaction {
     ReadOnly,
     /// A transaction that left a standby after an error.
     Failed,
-    /// A transaction that was lost with its primary. The client waits for this many ReadyForQuery
-    /// messages.
+    /// A transaction that was lost when its primary went away. The value is the number of
+    /// ReadyForQuery messages that the client still expects.
     Lost(u32),
 }
 
@@ -339,7 +339,8 @@ impl PooledClient {
         }
     }
 
-    /// Whether the client has chosen standbys for everything, by its port or by `quorate.route`.
+    /// Whether the client has asked for all its statements to run on standbys, by connecting to a
+    /// read-only port or by setting `quorate.route`.
     pub(super) fn has_chosen_standby(&self, port: &ProxyPort) -> bool {
         match self.session.custom_setting("quorate.route") {
             Some(b"standby") => true,

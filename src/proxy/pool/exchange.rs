@@ -45,8 +45,9 @@ enum PendingRequest {
     /// A Describe that the proxy sends for a placeholder (an empty prepared statement that only
     /// occupies a name). It fails if the client has deallocated the name.
     Exists,
-    /// The proxy's Describe of a missing statement, to abort the transaction as a changed result
-    /// type would.
+    /// A Describe that the proxy sends for a statement that it has just closed, to provoke an
+    /// error. That aborts the transaction, as PostgreSQL does when a prepared statement's result
+    /// type has changed.
     Reject,
     /// The proxy's Close, with the name if it closes a statement of the client.
     Unload(Option<Name>),
@@ -132,7 +133,8 @@ pub(super) struct Exchange {
     /// The client's next message is delayed while the statements that it uses are prepared on this
     /// backend.
     is_loading: bool,
-    /// A reloaded statement whose result columns have changed.
+    /// Name of a prepared statement whose result columns turned out to have changed when the proxy
+    /// prepared it again on this backend.
     stale: Option<Name>,
     /// The backend's unnamed statement is the client's.
     has_unnamed: bool,

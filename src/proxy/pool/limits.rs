@@ -22,7 +22,7 @@ impl SharedLimit {
     }
 }
 
-/// Whether a group has this user and this database, where `None` stands for any.
+/// Whether a group of connection pools is for this user and this database. `None` matches any.
 pub(super) fn matches(user: Option<&str>, database: Option<&str>, group: &PoolGroup) -> bool {
     user.is_none_or(|user| user == group.user) && database.is_none_or(|name| name == group.database)
 }

@@ -44,8 +44,9 @@ const TICKETS_MAX: usize = 16;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(20);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The password verifier, and everything else that decides the outcome of a login. No row if only a
-/// login can tell: with a connection limit, and where it would fail or fire a trigger.
+/// Query for a role's password verifier and the other catalog data that decides whether its login
+/// succeeds. Returns no row if only a real login can tell: if a connection limit applies, or the
+/// login would fail or fire a login trigger.
 const LOGIN_FACTS_QUERY: &str = "SELECT r.rolpassword, concat_ws(' ', r, d.oid, pg_conf_load_time(), \
     ARRAY(SELECT s::text FROM pg_db_role_setting s \
       WHERE setrole IN (0, r.oid) AND setdatabase IN (0, d.oid) ORDER BY setdatabase, setrole), \
@@ -136,8 +137,8 @@ pub(crate) async fn log_in_pooled(
         .map(Some)
 }
 
-/// Admits a client that has authenticated with a server itself, in a way that lets the proxy log in
-/// for it again.
+/// Admits a client to a pool after it has authenticated directly with a server. Requires that this
+/// login yielded SCRAM keys, with which the proxy can open further connections for the client.
 pub(crate) async fn adopt_authenticated(
     wire: &mut MessageStream,
     port: &ProxyPort,

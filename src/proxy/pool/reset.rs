@@ -14,8 +14,9 @@ use super::statements::LoadedStatement;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PreviousClient {
     Unused,
-    /// The client being attached, if it has used no other connection to this member since. Its
-    /// statements and sequence values are still current.
+    /// The backend was last used by the client that is now being attached, and that client has used
+    /// no other connection to this server since. The backend's prepared statements and sequence
+    /// values are therefore still current.
     SameClient,
     OtherClient,
 }

@@ -81,8 +81,8 @@ pub(super) enum Route {
     Primary,
     /// The batch executes nothing, or only ends the transaction.
     Anywhere,
-    /// The batch may run on a standby, provided that the table and function names in it pass the
-    /// catalog lookup in [`check`].
+    /// The batch may run on a standby, provided that the catalog lookup in [`check`] finds all its
+    /// tables and functions safe to use there.
     Standby(Names),
 }
 

@@ -178,7 +178,7 @@ pub(super) struct PooledServer {
     pub(super) cancel_key: Option<CancelKey>,
     pub(super) keys: ScramKeys,
     pub(super) initial_role: Vec<u8>,
-    /// The reported `session_authorization` of the new session.
+    /// The `session_authorization` that the server reported when this connection was opened.
     pub(super) initial_user: Vec<u8>,
     pub(super) is_superuser: bool,
     /// The client that last used this server connection.

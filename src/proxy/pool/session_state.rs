@@ -63,7 +63,8 @@ pub(super) struct SessionState {
     pub(super) channels: Vec<Vec<u8>>,
     pub(super) isolation: Isolation,
     pub(super) mobility: Mobility,
-    /// Hashes of all setting values that are known to agree with `settings`, one per member.
+    /// Hashes over all of a backend's setting values, one per cluster member, taken when `settings`
+    /// was known to be current. A matching hash shows that no setting has changed.
     pub(super) digests: Vec<u64>,
     /// The session has called `lastval` or `currval` for an earlier transaction, which no other
     /// connection could answer.
@@ -97,7 +98,8 @@ pub(super) struct BackendState {
     /// The proxy's own statements.
     pub(super) internal: PreparedSet,
     pub(super) parameters: ReportedParameters,
-    /// Whether `parameters` may differ from what the client was told.
+    /// Whether the backend's ParameterStatus values (`parameters`) may differ from those last sent
+    /// to the client.
     pub(super) parameters_changed: bool,
     /// The client has changed settings that affect how constants are parsed, so cached function
     /// plans may reflect either value.

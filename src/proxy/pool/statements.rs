@@ -158,7 +158,8 @@ pub(super) struct Statement {
     pub(super) id: u64,
     pub(super) source: Arc<StatementSource>,
     pub(super) description: Option<StatementDescription>,
-    /// The reported parameters at the time of its Parse.
+    /// The server's ParameterStatus values, such as the time zone, when the statement was first
+    /// prepared.
     parsed_under: Arc<ReportedParameters>,
     /// The `prepare_time` from `pg_prepared_statements`, if the statement was created by SQL
     /// `PREPARE`.
@@ -178,8 +179,9 @@ impl Statement {
         message(frontend::PARSE, &[name, b"\0", text, b"\0", types].concat())
     }
 
-    /// Returns two queries that apply the settings of the statement's first Parse and revert them,
-    /// if that is necessary.
+    /// Returns two queries to run before and after preparing this statement again. The first
+    /// applies the settings, such as the time zone, under which its string constants were first
+    /// parsed; the second reverts them. `None` if no setting needs to change.
     pub(super) fn settings_swap(
         &self,
         current: Option<&ReportedParameters>,

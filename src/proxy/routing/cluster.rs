@@ -103,8 +103,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns the read watermark shared by all clients with this user and database, on any port.
-    /// `None` if each session has its own.
+    /// Returns the read watermark (the LSN that a standby must have replayed to serve reads) shared
+    /// by all clients with this user and database, on any port. `None` if each session has its own.
     pub(crate) fn user_watermark(
         &self,
         start: &StartupMessage,
@@ -242,8 +242,8 @@ impl Drop for LoadGuard {
     }
 }
 
-/// Pauses a cluster's new transactions while a switchover drains the old primary. It closes once
-/// per switchover.
+/// Pauses a cluster's new transactions while a switchover waits for the open ones on the old
+/// primary to finish. There is one such pause per switchover.
 #[derive(Debug, Clone, Copy)]
 struct SwitchoverGate {
     /// Epoch of the outgoing primary.

@@ -246,8 +246,8 @@ pub(crate) struct ReadWatermark {
     min_lsn: u64,
     /// Number of consecutive reads that went to the primary because all standbys lagged.
     primary_reads: u8,
-    /// Number of other proxy processes on the same port that had exited when this read watermark
-    /// was last checked.
+    /// Number of other proxy processes on the same port that had exited at the last check. If it
+    /// changes, the user may have written through one of them without this proxy knowing.
     departed_siblings: Option<usize>,
 }
 
@@ -279,7 +279,8 @@ impl ReadWatermark {
         }
     }
 
-    /// Advances the watermark from the latest LSN samples, and returns the eligible standbys.
+    /// Updates from the latest LSN samples how far a standby must have replayed to serve this
+    /// client, and returns the eligible standbys.
     fn advance(&mut self, tracker: &LsnTracker, cluster: &ClusterRoutes) -> EligibleStandbys<'_> {
         if self.epoch != cluster.epoch {
             // The new primary's WAL may continue from an earlier LSN.
@@ -359,8 +360,8 @@ pub(crate) async fn lagging_standbys(
     wait_for_standby(handle, before, CATCH_UP_TIMEOUT, |_| true).await
 }
 
-/// Waits until the standby that a session is pinned to has reached the watermark. Returns whether
-/// it did within `limit`.
+/// Waits until the standby that a session is pinned to has replayed everything that the client has
+/// already seen. Returns whether it did within `limit`.
 pub(crate) async fn wait_for_catch_up(
     handle: &ClusterHandle,
     watermark: &Mutex<ReadWatermark>,
@@ -397,7 +398,9 @@ pub(crate) async fn wait_for_catch_up(
     true
 }
 
-/// Locks the watermark, after accounting for what the user may have seen through sibling proxies.
+/// Locks a read watermark (the LSN that a standby must have replayed to serve reads). If the user
+/// may have written through another proxy process on the same port, first advances it as after a
+/// statement on the primary.
 fn lock_watermark<'a>(
     handle: &ClusterHandle,
     watermark: &'a Mutex<ReadWatermark>,
@@ -415,8 +418,8 @@ fn lock_watermark<'a>(
     watermark
 }
 
-/// Waits until some standby has reached the watermark and `is_acceptable` holds for the list of
-/// lagging ones. Returns that list.
+/// Waits until some standby has replayed everything that the client has already seen, and
+/// `is_acceptable` holds for the list of lagging standbys. Returns that list.
 async fn wait_for_standby(
     handle: &ClusterHandle,
     mut watermark: ReadWatermark,

@@ -16,12 +16,13 @@ pub struct Routes {
 /// Routing information for one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterRoutes {
-    /// The highest granted epoch; 0 before the first.
+    /// The cluster's latest epoch: the number of a primary's term, equal to its timeline ID. 0
+    /// before the first primary is chosen.
     pub epoch: u64,
-    /// Whether the cluster's highest granted epoch has ended, so that its primary is no longer
-    /// valid.
+    /// Whether the lease of the cluster's latest primary is no longer renewed, so that sessions
+    /// must leave that server.
     pub ended: bool,
-    /// The primary of the cluster's highest granted epoch, once it accepts writes.
+    /// The cluster's latest primary, once it accepts writes.
     pub primary: Option<ServerEndpoint>,
     /// Whether a switchover is about to happen.
     pub switchover_pending: bool,

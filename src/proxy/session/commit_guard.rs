@@ -332,8 +332,9 @@ impl CommitGuard {
         self.held = None;
     }
 
-    /// Handles a cancel request for a statement whose replies are held, by shortening the wait for
-    /// them.
+    /// Handles a cancel request for a statement that the server has already answered, but whose
+    /// replies the proxy is withholding until the commit is replicated. It only shortens the
+    /// timeout of that wait.
     pub(crate) fn cancel_held(&mut self) {
         if let Some(held) = self.held.take() {
             let deadline = held.deadline.min(Instant::now() + COMMIT_TIMEOUT);

@@ -202,7 +202,8 @@ pub(crate) struct Relay {
     pub(crate) is_held: bool,
     /// Tracks session state, if the session can migrate to another server.
     pub(crate) tracker: Option<SessionTracker>,
-    /// The user's read watermark, if other sessions must read this session's writes.
+    /// The read watermark (the LSN that a standby must have replayed to serve reads) shared by this
+    /// user's sessions, if they must see this session's writes.
     pub(crate) watermark: Option<Arc<Mutex<ReadWatermark>>>,
     /// Whether the proxy must query the session's state before the next transaction, however soon
     /// that starts.
@@ -552,9 +553,10 @@ impl Relay {
         }
     }
 
-    /// Switches to another server, on which the client is already authenticated. If `loss` is a
-    /// transaction, that server is in a failed transaction. The client gets an error at once for
-    /// each outstanding request, or else with its next request.
+    /// Switches the session to another server, on which the client is already authenticated. If
+    /// `loss` says that an open transaction was lost, the new backend must be in a failed
+    /// transaction. The client then gets an error at once for each outstanding request, or else
+    /// with its next request.
     pub(crate) fn switch_server(
         &mut self,
         server: MessageStream,
@@ -681,17 +683,18 @@ impl Relay {
         }
     }
 
-    /// Checks whether forwarding from the client is paused: the session is held and no request is
-    /// in progress.
+    /// Checks whether forwarding from the client is paused: new transactions have to wait, as
+    /// during a switchover, and no request is in progress.
     fn is_paused(&self) -> bool {
         let silent = self.to_server.is_at_boundary()
             && (self.to_server.needs_scan || self.to_server.pending.is_empty());
         self.is_held && !self.is_canceled && silent && self.protocol.is_idle()
     }
 
-    /// Ends the session of a client that has left. The outcome of its cancel request is read first:
-    /// without it the guard would need a barrier, which stalls all clients while standbys are
-    /// missing.
+    /// Ends the session of a client that has disconnected. First reads the outcome of its cancel
+    /// request, which may have interrupted a commit's wait for standbys. Otherwise the proxy would
+    /// have to hold all clients' replies until a synchronous commit of its own completes, which
+    /// stalls them while standbys are missing.
     pub(crate) async fn close(self) {
         let Self { client, mut server, to_client: mut down, mut protocol, mut guard, .. } = self;
         drop(client);

@@ -717,7 +717,9 @@ mod tests {
         assert!(!touches(&mut tracker, b"\0s1\0"));
     }
 
-    /// Text that may precede a call in a query, and that resembles the context of a table name.
+    /// Regular expression that generates test SQL to put before a function call. It imitates
+    /// keywords that precede a table name, such as `INTO` or `UPDATE`, inside strings, quoted
+    /// identifiers and comments.
     const BEFORE: &str = "('as', |\"update\", |x AS \"table\", |/\\* into \\*/ |-- as\n|'a/\\*', |'--', |t\\.a, ){0,4}";
     /// Text that may separate a function name from its parenthesis.
     const GAP: &str = "( |\n|\x0b|/\\* a /\\* b \\*/ \\*/|-- c\n){0,3}";

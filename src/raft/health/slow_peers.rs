@@ -113,7 +113,8 @@ impl Acknowledgements {
         });
     }
 
-    /// Records whether the reply that openraft is about to get belongs to an earlier heartbeat.
+    /// Records whether the heartbeat reply from `peer` that openraft is about to get is a late
+    /// reply to an earlier heartbeat, substituted for the current one.
     pub(crate) fn note_heartbeat(&self, peer: u64, substituted: bool) {
         self.0.send_if_modified(|record| {
             if substituted {

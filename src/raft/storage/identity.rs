@@ -43,7 +43,8 @@ pub(crate) struct StoreIdentity {
     /// joined one.
     #[serde(default)]
     pub(crate) generation: Generation,
-    /// Feature level that the store's state may use.
+    /// Highest feature level (the compatibility number for rolling upgrades) that the stored state
+    /// may use. Versions that do not support it refuse the store.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     pub(crate) level: FeatureLevel,
     /// Set once the store is permanently out of service.
@@ -55,14 +56,15 @@ pub(crate) struct StoreIdentity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndOfService {
-    /// The operator retired the store without naming a controller to recover on, so the retirement
-    /// cannot serve as proof for any control plane recovery.
+    /// The operator permanently disabled this Raft store without naming the controller on which the
+    /// control plane is to be recovered. It therefore does not count toward the majority of retired
+    /// stores that makes a recovery safe.
     Retired,
-    /// The operator retired the store for a control plane recovery on the given controller. It
-    /// never counts toward a recovery on any other, so that at most one recovery of a generation is
-    /// ever proven.
+    /// The operator permanently disabled this Raft store so that the control plane can be recovered
+    /// on the given controller. It counts toward a majority only for that controller, so that two
+    /// recoveries of the same Raft group cannot both have a majority.
     RetiredFor(RecoveringController),
-    /// A higher generation of the control plane exists.
+    /// A recovered control plane with a higher generation has replaced this store's Raft group.
     Superseded { by: Generation },
 }
 
@@ -127,7 +129,8 @@ impl IdentityManager {
         self.identity.lock_unpoisoned()
     }
 
-    /// The generation of the store's group.
+    /// The control plane generation (raised by each recovery from a lost majority) of the Raft
+    /// group that this store belongs to.
     pub(crate) fn generation(&self) -> Generation {
         self.lock().as_ref().map_or(Generation::NONE, |identity| identity.generation)
     }
@@ -140,8 +143,9 @@ impl IdentityManager {
         check_level(level, self.supported_level)
     }
 
-    /// Durably records a feature level before any state uses it. Fails with
-    /// [`IdentityError::Level`] if this version does not support it.
+    /// Durably records a feature level (the compatibility number for rolling upgrades) before any
+    /// state uses it, so that older versions refuse the store. Fails with [`IdentityError::Level`]
+    /// if this version does not support it.
     pub(crate) async fn raise_level<RT: AsyncRuntime>(
         &self,
         level: FeatureLevel,
@@ -153,7 +157,8 @@ impl IdentityManager {
         self.update::<RT>(|identity| identity.raise_level(level)).await
     }
 
-    /// Durably records the generation of the store's group.
+    /// Durably records the control plane generation (raised by each recovery from a lost majority)
+    /// of the Raft group that this store belongs to.
     pub(crate) async fn set_generation<RT: AsyncRuntime>(
         &self,
         generation: Generation,
@@ -235,9 +240,11 @@ pub enum IdentityError {
          with `hactl node add`"
     )]
     Superseded {
-        /// The control plane generation that this controller belongs to.
+        /// The control plane generation that this controller belongs to. Each recovery from a lost
+        /// majority starts a higher one.
         own: Generation,
-        /// The newer control plane generation that superseded this controller's.
+        /// The higher generation of a recovered control plane that has replaced this controller's
+        /// Raft group.
         by: Generation,
     },
     #[error(

@@ -39,7 +39,8 @@ pub struct StoreContents {
     /// Name of the control plane.
     pub control_plane: String,
     pub store: StoreId,
-    /// Generation of the store's Raft group.
+    /// Control plane generation of the store's Raft group. Each recovery from a lost majority
+    /// starts a higher one.
     pub generation: Generation,
     /// Set if the store may never participate again, with the reason.
     pub ended: Option<EndOfService>,
@@ -171,9 +172,9 @@ pub fn is_used(engine: &dyn KvEngine) -> Result<bool, OfflineError> {
     Ok(StoreIdentity::load(engine)?.is_some())
 }
 
-/// Marks a store so that it never votes or leads again, for a recovery on `beneficiary` only.
-/// Idempotent. A mark for another controller is never changed, because its receipt may have been
-/// used.
+/// Marks a Raft store so that it never votes or leads again, allowing the control plane to be
+/// recovered on the controller `beneficiary` only. Idempotent. Fails if the store was retired for
+/// another controller, because the receipt for that may already have been used in a recovery.
 pub fn retire(
     engine: &dyn KvEngine,
     beneficiary: &RecoveringController,
@@ -212,7 +213,8 @@ pub struct NewGeneration {
     pub state: ControlState,
 }
 
-/// Makes the store the only voter of a new generation, replacing all its contents.
+/// Replaces all contents of the store with a recovered control plane: a new Raft group, with a
+/// higher generation, whose only voter is this node.
 pub fn begin_generation(
     engine: &dyn KvEngine,
     initial: &NewGeneration,

@@ -243,7 +243,8 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         }
     }
 
-    /// Refuses a deposed leader that the core would accept because it has forgotten a later term.
+    /// Refuses a Raft leader if a later term is known to have committed entries. The Raft core
+    /// would accept that deposed leader if its store was reverted and has forgotten the later term.
     fn admit_leader(&self, core: &RaftCore<RT>, vote: &Vote) -> Result<(), PeerRefusal> {
         let term = vote.leader_id.term;
         if self.0.floor.admits_term(term) || core.metrics().borrow_watched().current_term > term {

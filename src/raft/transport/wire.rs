@@ -112,15 +112,16 @@ pub struct Header {
 pub enum PeerRefusal {
     #[error("the peer belongs to control plane {theirs:?}")]
     ControlPlane { theirs: String },
-    /// The peer belongs to another generation of the control plane.
+    /// The peer and the caller have different control plane generations: one of them belongs to a
+    /// Raft group that a recovery has replaced.
     #[error(
         "the peer belongs to control plane generation {own}, but the request is from generation \
          {got}"
     )]
     Generation {
-        /// The peer's generation.
+        /// The control plane generation of the peer that rejected the request.
         own: Generation,
-        /// The caller's generation.
+        /// The control plane generation of the node that sent the request.
         got: Generation,
     },
     /// The request was addressed to another node.
@@ -168,7 +169,8 @@ pub struct HelloReply {
     pub established: bool,
     /// The store ID under which the responder knows the caller.
     pub known: Option<StoreId>,
-    /// Generation of the responder's group.
+    /// Control plane generation (raised by each recovery from a lost majority) of the responder's
+    /// Raft group.
     #[serde(default)]
     pub generation: Generation,
     /// Digest of the initial members that the responder is configured with.
@@ -182,7 +184,8 @@ pub struct HelloReply {
     /// Program version of the responder.
     #[serde(default)]
     pub version: String,
-    /// Highest feature level that the responder supports.
+    /// Highest feature level (the compatibility number for rolling upgrades) that the responder
+    /// supports.
     #[serde(default)]
     pub level: FeatureLevel,
     /// Whether the responder's disk has just completed a write, if a probe was requested.

@@ -11,8 +11,9 @@ use sha2::{Digest, Sha256};
 
 /// Base version of the checksummed file format of control plane snapshots and retirement receipts.
 pub(super) const VERSION: u32 = 1;
-/// Format version for a state above the first feature level. Versions that predate feature levels
-/// reject it, instead of silently dropping unknown fields.
+/// File format version for a control plane state that uses features beyond the first feature level.
+/// Releases that predate feature levels reject this version, instead of silently dropping unknown
+/// fields.
 pub(super) const VERSION_WITH_LEVELS: u32 = 2;
 /// Maximum size of a control plane snapshot file or retirement receipt, in bytes.
 pub(super) const BYTES_MAX: u64 = 256 << 20;

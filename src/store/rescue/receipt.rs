@@ -20,7 +20,8 @@ const KIND: &str = "receipt";
 pub struct Receipt {
     /// Name of the control plane.
     pub control_plane: String,
-    /// The generation that the controller belonged to.
+    /// The control plane generation (raised by each recovery from a lost majority) that the retired
+    /// controller belonged to.
     pub generation: Generation,
     /// Node ID of the controller.
     pub id: u64,
@@ -60,7 +61,8 @@ impl Receipt {
         }
     }
 
-    /// Creates the receipt of a store that is retired for `beneficiary`.
+    /// Creates the receipt showing that a Raft store is permanently disabled, for use in recovering
+    /// the control plane on the controller `beneficiary`.
     pub fn new(
         contents: &StoreContents,
         beneficiary: RecoveringController,

@@ -1,10 +1,12 @@
-//! Plans a new generation from the store of a surviving controller.
+//! Plans the recovery of a control plane that has lost its majority: a new Raft group, built from
+//! the store of a surviving controller.
 //!
-//! Every other voter of the old group must be accounted for: either a receipt shows that its store
-//! is retired, or the operator states that its machine is permanently off. With receipts from a
-//! majority, counting this node, the newest state is among them and the old group can never commit
-//! again, whichever nodes are alive. Without such a majority both guarantees rest on the operator's
-//! statement, and the state is in doubt.
+//! Every other voter of the old group must be accounted for: either a receipt from `hactl retire`
+//! shows that its store never votes again, or the operator states that its machine is permanently
+//! off. With receipts from a majority, counting this node, the newest state is among them and the
+//! old group can never commit again, whichever nodes are alive. Without such a majority both
+//! guarantees rest on the operator's statement, and the recovered state is in doubt (possibly
+//! stale).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! Plans a new generation from a snapshot file, after all controllers are lost.
+//! Plans the restore of a control plane from a snapshot file, as a new Raft group, after all
+//! controllers are lost.
 //!
-//! The state may be arbitrarily stale, so it is always in doubt: every member is queried before any
-//! epoch is granted. See `quorate_domain::state::recovery`.
+//! The restored state may be arbitrarily stale, so it is never trusted as is: every cluster member
+//! is queried before any is made primary. See `quorate_domain::state::recovery`.
 
 use std::collections::BTreeSet;
 
@@ -20,9 +21,9 @@ use super::snapshot_file::{ControllerInfo, SavedSnapshot};
 /// Generation numbers are timestamps, and a typo would use up those that later recoveries need.
 const CLOCK_SKEW_MAX_SECS: u64 = 24 * 60 * 60;
 
-/// Validates and plans a restore of `saved` on the controller `node`. `store` is a new store ID.
-/// The old store of `node` needs no statement, because a state is restored only where no store
-/// exists.
+/// Validates and plans a restore of the control plane snapshot `saved` on the controller `node`.
+/// `store` is a new store ID. The operator need not declare the old Raft store of `node` retired or
+/// lost, because a snapshot is restored only where no store exists.
 pub fn plan(
     saved: &SavedSnapshot,
     node: &ControllerInfo,

@@ -1,4 +1,4 @@
-//! Tests of the rules for starting a new generation.
+//! Tests of the rules for recovering a control plane from a surviving Raft store or a snapshot.
 
 use std::sync::Arc;
 

@@ -150,7 +150,8 @@ async fn every_statement_works_and_has_its_effect_once() {
                     } else {
                         query_value(&client, &sql).await
                     };
-                    // A read falls back to the primary if the standby is slow to accept a connection.
+                    // A read falls back to the primary if the standby is slow to accept a
+                    // connection.
                     if !reads || port == b.port.to_string() || started.elapsed() > TEST_TIMEOUT {
                         break port;
                     }

@@ -31,7 +31,8 @@ use crate::repositories::configuration;
 use crate::wal::{IDLE_UPLOAD_INTERVAL, now, timelines};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// After another member's promotion, replay that does not advance for this long is complete.
+/// After another member of this standby cluster was promoted, WAL replay counts as complete once it
+/// has not advanced for this long.
 const END_OF_WAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Bounds of the interval between searches for a WAL gap. Each search lists all archived WAL.
 const GAP_INTERVAL_MIN: Duration = Duration::from_secs(60);
@@ -49,8 +50,9 @@ pub(super) struct SpecSources {
 }
 
 impl SpecSources {
-    /// The configuration that a promotion would give the cluster. Without both sources the hba
-    /// rules are unknown.
+    /// Returns the configuration that promoting this standby cluster would give it: the one in the
+    /// backup repository merged with the local control plane's. `None` unless both are known,
+    /// because the `pg_hba.conf` rules depend on both.
     pub(super) fn merged(&self) -> Option<ClusterSpec> {
         Some(self.stored.as_ref()?.merge_into(self.local.as_ref()?.destination()).spec)
     }
@@ -62,7 +64,7 @@ struct MonitorState {
     sources: SpecSources,
     /// The cluster configuration, merged from the backup repository and the local control plane.
     spec: Option<ClusterSpec>,
-    /// The control plane that owns the repository.
+    /// Name of the control plane that is allowed to write to the backup repository.
     owner: String,
     polling: PollSchedule,
     progress: ReplayProgress,

@@ -44,7 +44,8 @@ fn check_value(key: &Key) -> [u8; 4] {
         .expect("the key is long enough")
 }
 
-/// The generation of a key; 0 for format 1.
+/// Returns a key's generation, a sequence number that each rotation raises; 0 for a key in the old
+/// format 1.
 pub(crate) fn generation(key: &Key) -> u32 {
     let generation = *key[GENERATION_AT..].first_chunk().expect("the key is long enough");
     if key[CHECK_AT..] == check_value(key) { u16::from_be_bytes(generation).into() } else { 0 }

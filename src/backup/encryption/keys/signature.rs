@@ -13,14 +13,15 @@ fn message(name: &str, content: &[u8]) -> Vec<u8> {
     [b"quorate backup control\0", name.as_bytes(), b"\0", content].concat()
 }
 
-/// Returns the digest under which a key record lists a control object that is valid without a
-/// signature.
+/// Returns the digest of an unencrypted object (`id` or `timeline/`). The record stored with an
+/// encryption key lists such digests for the objects that need no signature.
 pub(crate) fn unsigned_digest(name: &str, content: &[u8]) -> String {
     hex::encode(&digest::digest(&digest::SHA256, &message(name, content)).as_ref()[..16])
 }
 
 impl Keys {
-    /// The signature of a control object: `NUMBER:MAC` for each key, separated by spaces.
+    /// Signs an unencrypted repository object (`id` or `timeline/`): `NUMBER:MAC` for each
+    /// encryption key, separated by spaces.
     pub(crate) fn sign(&self, name: &str, content: &[u8]) -> String {
         let message = message(name, content);
         let macs = self.cipher.keys().into_iter().map(|key| {
@@ -42,9 +43,9 @@ impl Keys {
         })
     }
 
-    /// Checks whether a control object is valid without a signature: there are only format 1 keys,
-    /// so versions that do not sign may be writing, or it had this content when the first format 2
-    /// key was created.
+    /// Checks whether an unencrypted object (`id` or `timeline/`) is valid without a signature. It
+    /// is if all keys have the old format 1, because releases that do not sign may still be
+    /// writing, or if the object already had this content when the first format 2 key was created.
     pub(crate) fn allows_unsigned(&self, name: &str, content: &[u8]) -> bool {
         self.generation() == 0 || self.state().unsigned.contains(&unsigned_digest(name, content))
     }

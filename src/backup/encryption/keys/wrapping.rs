@@ -17,7 +17,8 @@ const WRAPPING_PREFIX: &str = "secret-";
 pub(super) enum KeyObject<'a> {
     /// The key, wrapped for the secret with this fingerprint.
     Wrapping(&'a str),
-    /// The record of a format 2 key, with its generation.
+    /// The metadata record of a format 2 key, with the key's generation (its rotation sequence
+    /// number).
     Record(u32),
     /// The marker that the key was printed.
     Printed,
@@ -40,7 +41,8 @@ pub(super) fn wrapping_name(key: &Key, fingerprint: &str) -> String {
     format!("key/{}/{prefix}{fingerprint}", key_id(key))
 }
 
-/// The name of a key's record; `None` for a format 1 key, which has none.
+/// The object name of an encryption key's metadata record; `None` for a key in the old format 1,
+/// which has no record.
 pub(crate) fn record_name(key: &Key) -> Option<String> {
     let generation = generation(key);
     (generation > 0).then(|| format!("key/{}/{RECORD_PREFIX}{generation:08}", key_id(key)))

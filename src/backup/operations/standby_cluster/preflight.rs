@@ -129,8 +129,8 @@ impl PromotionConfig {
     }
 }
 
-/// Refuses a member that the control plane would not grant an epoch, or that could not open for
-/// writes.
+/// Refuses the promotion if the control plane would not make this member the primary, or if the
+/// member could not accept writes for lack of synchronous standbys.
 pub(super) fn check_members(
     cluster: &v1::Cluster,
     member: &str,
@@ -156,8 +156,8 @@ fn member_problem(cluster: &v1::Cluster, member: &str, spec: &ClusterSpec) -> Op
         .then_some(Refusal::TooFewStandbys { needed, standbys })
 }
 
-/// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the token's
-/// LSN.
+/// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the LSN to
+/// reach: the end of the demoted cluster's WAL, from its demotion token.
 pub(super) async fn rehearse(
     local: &LocalClusterMember<'_>,
     configuration: &PromotionConfig,
@@ -189,7 +189,8 @@ pub(super) async fn rehearse(
     })
 }
 
-/// Checks that the control plane could adopt the stopped standby's data directory.
+/// Checks that the control plane could start managing the stopped standby's data directory as its
+/// cluster.
 pub(super) async fn check_adoption(
     client: &mut Client,
     local: &LocalClusterMember<'_>,

@@ -140,7 +140,8 @@ impl Fixture {
         }
     }
 
-    /// A repository with a format 1 key and unsigned control objects.
+    /// A repository in the old format 1: its key has that format, and its `id` and `timeline/`
+    /// objects are unsigned.
     async fn with_format_1(self) -> Self {
         let repositories =
             self.open_repositories().with_prefix("main/7").claim(owner("north")).await.unwrap();

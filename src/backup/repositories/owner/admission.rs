@@ -1,9 +1,9 @@
-//! The checks before a write: the location holds the known repository, the cluster owns it, and it
-//! has all keys.
+//! The checks before a write to a backup repository: its location holds the expected repository,
+//! that repository names this cluster as its owner, and it has all encryption keys.
 //!
-//! A bucket charges for requests, so a check holds for a few seconds. A directory's file system can
-//! be mounted or unmounted at any time, so its check also ends as soon as its `id` or the names of
-//! its keys change.
+//! A bucket charges for requests, so a check stays valid for a few seconds. A directory's file
+//! system can be mounted or unmounted at any time, so its check also expires as soon as its `id` or
+//! the names of its keys change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -371,8 +371,8 @@ impl Repositories {
         }
     }
 
-    /// Returns whether a repository that an operator accepted has replaced a known one since the
-    /// last call.
+    /// Returns whether, since the last call, a known repository was replaced by another that an
+    /// operator has approved for its location.
     pub(crate) fn take_replacement(&self) -> bool {
         self.claim.as_ref().is_some_and(|claim| std::mem::take(&mut claim.admissions().is_replaced))
     }

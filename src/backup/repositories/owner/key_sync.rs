@@ -48,8 +48,8 @@ impl OwnershipClaim {
         Ok(listed)
     }
 
-    /// Reads the records of all keys: printed keys come without them, and one repository may have a
-    /// damaged copy.
+    /// Reads the metadata records of all encryption keys from the repositories. Keys imported from
+    /// their printed form come without records, and one repository may have a damaged copy.
     async fn load_records(&self, repository: &Repository, keys: &Keys) -> Result<(), StoreError> {
         for key in keys.cipher().keys() {
             if let Some(name) = record_name(&key) {
@@ -59,8 +59,8 @@ impl OwnershipClaim {
         Ok(())
     }
 
-    /// Writes the wrappings and records that a repository lacks or has damaged, and then removes
-    /// obsolete wrappings.
+    /// Writes the wrapped encryption keys and their metadata records that are missing or damaged in
+    /// a repository, and then removes the copies wrapped with obsolete secrets.
     pub(super) async fn store_keys(
         &self,
         repository: &Repository,

@@ -86,8 +86,9 @@ impl Repository {
 }
 
 impl Repositories {
-    /// Deletes `first`, and then `rest` except in repositories that have kept `first`. This keeps
-    /// the data of a backup whose manifest cannot be deleted yet.
+    /// Deletes the objects `first`, and then the objects `rest`, except in repositories that did
+    /// not allow deleting `first`. A backup whose manifest cannot be deleted yet thus keeps its
+    /// data.
     ///
     /// # Errors
     /// As with [`Repositories::remove`].

@@ -27,7 +27,8 @@ pub struct TimelineInfo {
     /// Time of the promotion that began this timeline; `None` for the first timeline, or if that
     /// WAL has expired.
     pub began: Option<WallMicros>,
-    /// The period before `began` in which the cluster committed on other timelines.
+    /// The period just before this timeline began in which the cluster committed on other
+    /// timelines, so that a restore along this one cannot reach it.
     pub(super) skipped: Option<Range<WallMicros>>,
     /// Whether the parent timeline has commits after this timeline forked from it.
     pub(super) abandons_parent: bool,

@@ -102,7 +102,8 @@ pub(crate) async fn first_time(
     search(repositories, cipher, from, time).await
 }
 
-/// A time up to which all commits are before a fork: that of the last commit found before it.
+/// Returns the time of the last commit found before a timeline fork. All commits up to that time
+/// precede the fork.
 ///
 /// Both timelines are searched, since the child's first segment repeats the end of the parent.
 /// Upload times are the last resort, because archiving may have lagged behind the commits.

@@ -263,8 +263,9 @@ fn higher_known_epoch_closes_an_inactive_epoch() {
     assert!(bench.state().verify.is_some());
 }
 
-/// A recovered member list that may be incomplete requires accepting data loss: `a b c` report, but
-/// a member `d` that joined later could have the acknowledged commits.
+/// After a control plane recovery, a failover requires accepting data loss if the recovered member
+/// list may be incomplete: `a b c` report, but a member `d` that joined later could have the
+/// acknowledged commits.
 #[test]
 fn incomplete_member_list_requires_accepting_data_loss() {
     let mut bench = Bench::active("a b c", 1);

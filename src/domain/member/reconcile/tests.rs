@@ -543,8 +543,8 @@ fn promotion_steps_run_in_order() {
     assert_eq!(next_action(&active, &state), expired);
 }
 
-/// Opening for writes can take so long that a synchronous standby change is committed meanwhile,
-/// and any step can fail. Neither ever waits for the other.
+/// Opening a primary for writes can take so long that a synchronous standby change is committed
+/// meanwhile, and any step can fail. The opening and the change never wait for each other.
 #[test]
 fn opening_writes_and_sync_change_never_block_each_other() {
     let (first, second) = (config(1, "b c"), config(2, "b"));
@@ -578,7 +578,8 @@ fn opening_writes_and_sync_change_never_block_each_other() {
     assert_eq!(act_with(&both, &[], false), confirms);
 }
 
-/// Preparing a handover can take minutes, and a switchover can be due at the moment of activation.
+/// Preparing a switchover can take minutes, and one can be due just as the new primary is to open
+/// for writes.
 #[test]
 fn primary_opens_and_confirms_while_preparing_handover() {
     let (first, second) = (config(1, "b c"), config(2, "b"));

@@ -43,8 +43,8 @@ fn uncounted(s: &SealedState) -> MemberReport {
     report
 }
 
-/// Builds a cluster in which `b` has reported its restored data and epoch 2 is closed for the
-/// restore.
+/// Builds a cluster in which `b` has reported its restored data, and the primary of epoch 2 has
+/// been deposed for the restore.
 fn closed() -> (Bench, TestLeader) {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(start(&bench, "b"));

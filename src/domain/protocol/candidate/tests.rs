@@ -8,7 +8,8 @@ use crate::state::CloseReason;
 use crate::state::command::Change;
 use crate::state::observation::SealedState;
 
-/// Builds a cluster of three members. Epoch 2, with primary `a` and `ANY 1 (b c)`, is closed.
+/// Builds a cluster of three members whose primary `a` of epoch 2, with synchronous standbys `ANY 1
+/// (b c)`, has been deposed.
 fn closed_cluster() -> Bench {
     let mut bench = Bench::active("a b c", 1);
     bench.close(CloseReason::LeaseLost, false);

@@ -21,8 +21,8 @@ use crate::state::membership::MembershipChange;
 use crate::state::observation::SealedState;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode, Tenure};
 
-/// Builds a cluster in which `a` is active in epoch 2, granted with failsafe and `ANY 2 (b c)`.
-/// Either standby alone is a read quorum.
+/// Builds a cluster in which `a` is the running primary of epoch 2, with failsafe mode enabled and
+/// `ANY 2 (b c)`. Either standby alone is a read quorum.
 fn bench() -> Bench {
     active("a b c", true)
 }
@@ -71,7 +71,8 @@ fn lapsed(state: &ClusterState, tenure: &Tenure, evidence: &[SealedState]) -> bo
     is_lapsed(state, tenure, &sealed_promises(evidence, &Witnesses::new()))
 }
 
-/// Evidence of `b`, sealed for epoch 3 with all WAL of epoch 2.
+/// Builds the failover report of standby `b`, which has all WAL of epoch 2 and has stopped
+/// streaming to await epoch 3.
 fn sealed_b() -> SealedState {
     let lineage =
         crate::protocol::lineage::Lineage::root(Epoch(1)).with(Epoch(2), quorate_types::Lsn(200));
@@ -365,8 +366,8 @@ fn a_member_that_is_removed_is_no_peer_any_more() {
     assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b"));
 }
 
-/// A manually recovered control plane may not know the newest epoch, or that it was granted with
-/// failsafe.
+/// A manually recovered control plane may not know the newest epoch, or that its primary may keep
+/// running without controllers (failsafe mode).
 #[test]
 fn recovered_state_assumes_failsafe() {
     let mut bench = active("a b c", false);

@@ -14,7 +14,8 @@ fn covered(in_force: &[SyncConfig], evidence: &[SealedState]) -> bool {
     uncovered(in_force, &evidence.iter().collect::<Vec<_>>()).is_empty()
 }
 
-/// Builds sealed members with only old WAL, so that only their number counts toward a quorum.
+/// Builds failover participants that have only WAL of an old epoch, so that only their number
+/// counts toward a read quorum.
 fn sealed_standbys(list: &str) -> Vec<SealedState> {
     list.split_whitespace().map(|n| sealed(n, 9, 1, 100)).collect()
 }

@@ -31,8 +31,8 @@ fn subset(bits: u8, without: &MemberName) -> Vec<MemberName> {
     chosen.filter(|x| x != without).collect()
 }
 
-/// Builds mostly valid failover evidence: the sealed states, for the next epoch, of the members in
-/// `bits` and of `who`.
+/// Builds mostly valid input for a failover: the final WAL positions (sealed states) that the
+/// members in `bits` and `who` report for the next epoch.
 fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<SealedState> {
     let epoch = bench.state().epoch;
     let holder = bench.state().tenure.as_ref().map(|t| t.member.clone());
@@ -57,8 +57,8 @@ fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<SealedSt
     names.into_iter().map(one).collect()
 }
 
-/// Builds a command from random numbers. With `fits`, its expectations match the state; otherwise
-/// they are arbitrary.
+/// Builds a command from random numbers. With `fits`, the command's preconditions match the cluster
+/// state; otherwise they are arbitrary.
 fn change(bench: &Bench, (kind, who, bits, number, fits, flag): Dice) -> Change {
     let state = bench.state();
     let member = m(NAMES[usize::from(who)]);

@@ -105,8 +105,8 @@ fn tagged_member_does_not_count_toward_min_quorum() {
     bench.ok(finish("c"));
 }
 
-/// Every failover requires the commits that only c acknowledged, until a barrier shows that b has
-/// them.
+/// While `c` is being removed, no failover may proceed without the commits that only `c`
+/// acknowledged, until `b` is confirmed to have flushed them.
 #[test]
 fn a_removal_loses_no_acknowledged_commit() {
     let lost_holder = |bench: &Bench, name: &str| {

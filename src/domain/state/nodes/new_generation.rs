@@ -1,4 +1,5 @@
-//! Resets the control plane membership for a new generation, after a recovery.
+//! Resets the control plane membership for the new Raft group (generation) that a recovery from a
+//! lost majority creates.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use quorate_types::{NodeId, WallMillis};
 
 use super::{Nodes, RaftMember};
 
-/// Upper bound on the node IDs that a lost majority may have assigned after the recovered state.
+/// Upper bound on the number of node IDs that the lost controllers may have assigned after the
+/// recovered state was saved.
 const RECOVERY_ID_GAP: u64 = 1000;
 
 impl Nodes {
@@ -28,9 +30,9 @@ impl Nodes {
         }
     }
 
-    /// Starts a new generation with a single voter. All other nodes are removed, and their IDs are
-    /// never reused. Unless this state is `proven` to be the newest, IDs may have been assigned
-    /// that it does not know, so a range of IDs is skipped.
+    /// Resets the membership to a single voter after a control plane recovery. All other nodes are
+    /// removed, and their IDs are never reused. Unless this state is `proven` to be the newest, IDs
+    /// may have been assigned that it does not know, so a range of IDs is skipped.
     pub fn start_new_generation(
         &mut self,
         id: NodeId,

@@ -160,7 +160,8 @@ impl GroupModel {
         self.configs.last().unwrap().clone()
     }
 
-    /// Applies one half of a Raft membership step to the simulated group.
+    /// Applies a Raft membership step to the simulated group. Entering and leaving joint consensus
+    /// are separate calls.
     fn apply_step(&mut self, step: MembershipStep) {
         match step {
             MembershipStep::AddLearner(id) => _ = self.learners.insert(id),

@@ -1,4 +1,5 @@
-//! Doctor checks of failsafe mode: whether it can help, and which peers it depends on.
+//! Doctor checks of failsafe mode, in which the other members keep the primary running while no
+//! controller responds: whether it can help, and which members it depends on.
 
 use std::collections::BTreeSet;
 
@@ -47,8 +48,8 @@ pub(super) fn failsafe(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Warns about controllers that share hosts with members. Failsafe cannot cover their loss, because
-/// the primary continues only while all members respond.
+/// Warns about controllers that share hosts with members. Failsafe mode cannot keep the primary
+/// running when those hosts fail, because it needs a response from every member.
 fn shared_hosts(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let voters = input.voters.len();
     let nodes: BTreeSet<&str> = input.state.members.values().map(|m| m.node.as_str()).collect();
@@ -78,8 +79,8 @@ fn shared_hosts(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Checks that every failsafe peer can give the promise that extends the primary's lease, and that
-/// enough peers remain for a failover.
+/// Checks that every failsafe peer (another member) can extend the primary's lease by promising to
+/// stay out of failovers, and that enough peers remain for a failover.
 fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>) {
     for peer in &tenure.peers {
         let Some(reason) = peer_problem(input, tenure, peer) else { continue };
@@ -117,8 +118,8 @@ fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>
     }
 }
 
-/// Returns the known reason, if any, why this failsafe peer would not give the promise that extends
-/// the primary's lease.
+/// Returns the known reason, if any, why this member would not extend the primary's lease in
+/// failsafe mode by promising to stay out of failovers.
 fn peer_problem(input: &DoctorInput<'_>, tenure: &Tenure, peer: &MemberName) -> Option<String> {
     if input.state.members.get(peer).is_none_or(|m| m.agent_address.is_none()) {
         return Some(

@@ -32,7 +32,8 @@ pub(super) fn for_write_quorum(input: &DoctorInput<'_>, primary: &MemberName) ->
     })
 }
 
-/// Joins the hints of all standbys. If nothing is wrong with any of them, there are too few.
+/// Joins the hints for all standbys. If none has a hint, suggests `hactl explain` or adding a
+/// standby.
 fn each_standby(
     input: &DoctorInput<'_>,
     primary: &MemberName,

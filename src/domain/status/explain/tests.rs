@@ -11,7 +11,7 @@ use crate::state::observation::MemberReport;
 use crate::status::doctor::Voter;
 
 /// Builds a cluster of three members that has lost `a`, the primary of epoch 2. The epoch is
-/// closed.
+/// closed, so a failover has begun.
 fn without_primary() -> (Bench, TestLeader) {
     let mut bench = Bench::active("a b c", 1);
     let mut leader = TestLeader::new();

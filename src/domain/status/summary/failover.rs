@@ -8,40 +8,42 @@ use crate::state::{CloseReason, ClusterState, OperationKind};
 /// Maximum number of recent failovers and switchovers that are listed, newest first.
 pub const FAILOVERS_MAX: usize = 12;
 
-/// One failover or switchover, from the close of an epoch until the next primary accepts writes.
-/// Offsets are in milliseconds from the close, by the leaders' wall clocks, and are for display
-/// only.
+/// One failover or switchover, from the close of the old epoch (when its primary's lease stops
+/// being renewed) until the next primary accepts writes. Offsets are in milliseconds from the
+/// close, by the leaders' wall clocks, and are for display only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailoverRecord {
-    /// The epoch that was closed.
+    /// The old primary's epoch, which the failover or switchover ended.
     pub closed: Epoch,
     /// The old primary.
     pub from: MemberName,
     pub reason: CloseReason,
     /// Who requested the switchover or failover; empty for an automatic failover.
     pub by: String,
-    /// When the epoch was closed.
+    /// Start of the failover or switchover: when the old epoch was closed, so that its primary's
+    /// lease was no longer renewed.
     pub started: WallMillis,
-    /// Milliseconds before its epoch was closed during which the old primary was already stepping
-    /// down: since the request, or since its last lease renewal.
+    /// Milliseconds for which the old primary was already stepping down before the failover or
+    /// switchover began (its epoch was closed): since the request, or since its last lease renewal.
     pub before_ms: Option<u64>,
-    /// Milliseconds from the close of the epoch until the old primary was proven stopped. Without
-    /// that proof, its lease had to expire.
+    /// Milliseconds from the start of the failover (the close of the old epoch) until the old
+    /// primary was proven stopped. Without that proof, its lease had to expire.
     pub stopped_ms: Option<u64>,
-    /// Milliseconds from the close of the old epoch until the next was granted. With several
-    /// grants, the last one counts.
+    /// Milliseconds from the start of the failover (the close of the old epoch) until a member was
+    /// chosen as the next primary. If several were chosen in turn, the last one counts.
     pub granted_ms: Option<u64>,
     /// Member chosen as the new primary.
     pub to: Option<MemberName>,
-    /// Milliseconds from the close of the old epoch until the new primary was promoted.
+    /// Milliseconds from the start of the failover (the close of the old epoch) until the new
+    /// primary was promoted.
     pub promoted_ms: Option<u64>,
-    /// Milliseconds from the close of the old epoch until the new primary opened for writes; `None`
-    /// while the failover is in progress.
+    /// Milliseconds from the start of the failover (the close of the old epoch) until the new
+    /// primary accepted writes; `None` while the failover is in progress.
     pub active_ms: Option<u64>,
-    /// Number of epochs granted during the failover. More than one if a chosen member failed to
-    /// become the active primary.
+    /// Number of times that a member was chosen as primary during the failover. More than one if a
+    /// chosen member failed to become the active primary.
     pub grants: u32,
-    /// Whether an epoch was granted although acknowledged commits may be missing.
+    /// Whether a new primary was chosen although it may lack acknowledged commits.
     pub loss_accepted: bool,
 }
 

@@ -29,7 +29,8 @@ pub fn losses_survived(input: &DoctorInput<'_>) -> usize {
     (1..=most.min(nodes.len())).take_while(holds).last().unwrap_or(0)
 }
 
-/// Whether `holds` is true for every way to extend `chosen` by `more` of `nodes`.
+/// Checks whether the predicate `holds` is true for every set made of `chosen` plus `more`
+/// additional nodes from `nodes`.
 fn all_combinations<'a>(
     nodes: &[&'a str],
     more: usize,

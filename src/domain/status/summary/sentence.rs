@@ -14,8 +14,8 @@ use crate::state::live_status::{DISCONNECT_GRACE, PrimaryStatus};
 use crate::state::{ClusterPhase, ClusterState, Tenure, TenureStage};
 use crate::status::doctor::{self, DoctorInput, Severity};
 
-/// Time after which an unfinished failover counts as an outage. One that waits for the old lease
-/// takes four seconds.
+/// Time after which an unfinished failover counts as an outage. A failover that waits for the old
+/// primary's lease to expire takes four seconds.
 const FAILOVER_GRACE: Duration = Duration::from_secs(10);
 
 /// Summarizes a cluster as the leader sees it. `findings` are the planner's latest.
@@ -156,7 +156,7 @@ fn summarize_failover(
     ClusterSummary::new(urgency, format!("{head}: {step}"))
 }
 
-/// Describes what a failover is waiting for before it can grant the next epoch.
+/// Describes what a failover is waiting for before it can choose the next primary.
 fn next_step(input: &DoctorInput<'_>, tenure: &Tenure, findings: &[Finding]) -> String {
     let awaited_lease = |finding: &Finding| match finding {
         Finding::AwaitingExpiry { member, remaining } => Some((member.clone(), *remaining)),

@@ -13,13 +13,15 @@ use crate::process::os_user::OsUser;
 /// Maximum number of saved versions of one original configuration file of an adopted server.
 pub(super) const SAVED_VERSIONS_MAX: usize = 9;
 
-/// Saves the configuration and its includes in `dir`. An included file is named after its path,
-/// with `%` for `/`. Existing copies are never overwritten: different content, from a server that
-/// was adopted before, gets a numeric suffix.
+/// Saves an existing server's configuration files and their includes in `dir`, before Quorate takes
+/// the server over. An included file is named after its path, with `%` for `/`. Existing copies are
+/// never overwritten: different content, from a server that was taken over before, gets a numeric
+/// suffix.
 ///
 /// The files are read as `postgres`, because that user may have placed symlinks there. The copies
 /// belong to `owner`. An undo script next to them restores the files of the data directory, and
-/// runs the `controldata` program to find the limits that the data needs at that time.
+/// runs the `controldata` program to find the minimum `max_*` settings that the data needs at that
+/// time.
 ///
 /// # Errors
 /// A file has too many saved versions, or cannot be read or saved.

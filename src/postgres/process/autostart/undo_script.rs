@@ -1,5 +1,6 @@
-//! Generates the undo script for an adoption. The operator runs it as root to re-enable the
-//! distribution's autostart and restore the data directory's original configuration.
+//! Generates the script that undoes an adoption (Quorate taking over an existing data directory).
+//! The operator runs it as root to re-enable the distribution's autostart and restore the data
+//! directory's original configuration.
 
 use std::path::Path;
 
@@ -78,8 +79,9 @@ pub(crate) enum UndoStep<'a> {
     Unmask(&'a str),
     /// Restores the data directory's file `path` from its saved copy.
     File { saved: &'a Path, path: &'a Path, by: &'a OsUser },
-    /// Sets the limits that the data in `pgdata` needs to start, as reported by `pg_controldata`
-    /// (`program`). Must come after the files are restored.
+    /// Sets the `max_*` parameters, such as `max_connections`, to the values that the data in
+    /// `pgdata` needs to start, as reported by `pg_controldata` (`program`). Must come after the
+    /// configuration files are restored.
     Limits { program: &'a Path, pgdata: &'a Path, by: &'a OsUser },
 }
 

@@ -33,14 +33,16 @@ pub(crate) enum Authenticator {
     Proxy,
 }
 
-/// The result of checking a client against `pg_hba.conf`. The default demands nothing.
+/// The result of checking a client against `pg_hba.conf`: the authentication that its rule
+/// requires. The default value imposes no requirement.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Admission(Option<Arc<HbaDecision>>);
 
 #[derive(Debug)]
 struct HbaDecision {
-    /// The authentication method of the client's `pg_hba.conf` rule, or the error to send unless
-    /// PostgreSQL applies that rule to the proxy's connection too.
+    /// The authentication method that the client's `pg_hba.conf` rule requires. `Err` if the proxy
+    /// cannot enforce the rule: the client then gets this error, unless PostgreSQL applies the same
+    /// rule to the proxy's connection.
     method: Result<AuthMethod, ErrorResponse>,
     rules: Arc<HbaRules>,
     candidates: CandidateRules,

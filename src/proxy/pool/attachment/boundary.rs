@@ -46,8 +46,8 @@ struct BackendRef {
 }
 
 impl BackendRef {
-    /// Runs the proxy's own work on a server connection, and aborts it after [`INTERNAL_TIMEOUT`]
-    /// or when the server's epoch ends.
+    /// Runs the proxy's own queries on a server connection, and aborts them after
+    /// [`INTERNAL_TIMEOUT`] or when the server's epoch (its term as primary) ends.
     async fn with_timeout<T>(
         self,
         port: &ProxyPort,
@@ -281,8 +281,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// Lends the client's idle server connection to the commit guard, if that cannot open one of
-    /// its own to run its WAL barrier.
+    /// Runs a barrier (a synchronous commit that proves earlier WAL is replicated) on the client's
+    /// idle server connection, if the proxy needs one and cannot open a separate connection for it.
     pub(super) async fn offer_barrier(&mut self) -> Result<(), AttachmentEnd> {
         // The client may be waiting for this very barrier. It would lose notifications that arrive
         // during it.
@@ -399,8 +399,9 @@ impl Attachment<'_> {
         self.stay_pinned().await
     }
 
-    /// Admits the next batch of a pinned session. A standby must first replay the WAL that the
-    /// session's user has seen.
+    /// Lets the next batch of messages run on the server connection that the session is pinned to.
+    /// With per-user read consistency, first waits until a standby has replayed the WAL that the
+    /// session's user has already seen.
     async fn stay_pinned(&mut self) -> Result<(), AttachmentEnd> {
         let (cluster, wait) = (&self.port.cluster, self.port.wait_timeout);
         let may_lag =

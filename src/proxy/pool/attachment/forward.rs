@@ -37,7 +37,8 @@ thread_local! {
 pub(super) enum ForwardEvent {
     Signals(u8),
     Timer,
-    /// A transaction has ended, and the session needs attention before the next one.
+    /// A transaction has ended, and the next one cannot start yet: the proxy must first query the
+    /// session's state, handle DDL, or wait while new transactions are paused.
     TransactionEnd,
     /// The pool's allocator asks the client to release its server connection.
     Release,
@@ -326,7 +327,9 @@ impl Attachment<'_> {
             .is_some_and(|sharing| sharing.standby_routing != StandbyRouting::Nothing)
     }
 
-    /// Whether a client that pipelines has to stop at the next batch boundary.
+    /// Whether the proxy must stop forwarding a client's pipelined messages at the end of the
+    /// current batch, for example to query the session's state or give the connection to a waiting
+    /// client.
     fn wants_boundary(&self) -> bool {
         let slot = &self.server.slot;
         let is_wanted =

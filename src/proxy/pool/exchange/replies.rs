@@ -34,9 +34,10 @@ pub(crate) enum Interruption {
 }
 
 impl Exchange {
-    /// Moves the replies in `input` that are meant for the client to `out`, and returns how many
-    /// bytes are consumed. An error with one of the SQLSTATEs in `refusals` interrupts. `observe`
-    /// is shown the messages that the commit guard needs.
+    /// Moves the server's replies in `input` that are meant for the client to `out`, and returns
+    /// how many bytes are consumed. Stops with an error at an ErrorResponse whose SQLSTATE is in
+    /// `refusals`. `observe` is called with the messages that the commit guard needs to detect
+    /// unreplicated commits.
     pub(crate) fn receive(
         &mut self,
         input: &[u8],

@@ -24,7 +24,8 @@ pub(super) struct HoldId(u64);
 /// that a failover would lose.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyGate {
-    /// Replies from primaries of lower epochs are held. This is all that the hot path reads.
+    /// The lowest epoch (a primary's term number) whose replies may be sent to clients. Replies
+    /// from primaries of lower epochs are withheld. Forwarding a reply reads only this field.
     lowest_open_epoch: AtomicU64,
     pub(super) state: watch::Sender<GateState>,
     pub(super) side_connections: SideConnections,
@@ -32,10 +33,11 @@ pub(crate) struct ReplyGate {
 
 #[derive(Debug, Default)]
 pub(super) struct GateState {
-    /// The latest epoch in which the primary's replies were held. Replies from all earlier epochs
-    /// stay held.
+    /// The latest epoch (a primary's term number) in which the primary's replies were withheld from
+    /// clients. Replies from all earlier epochs stay withheld.
     pub(super) epoch: u64,
-    /// Whether `epoch` has ended, in which case its holds are never released.
+    /// Whether the primary of `epoch` has lost its role, in which case its withheld replies are
+    /// never sent to clients.
     pub(super) has_ended: bool,
     is_cut_off: bool,
     /// The active reasons to hold replies, each with the earliest start time of a barrier commit
@@ -52,7 +54,8 @@ pub(super) struct GateState {
 }
 
 impl GateState {
-    /// Advances the reply gate to `epoch`. Returns `false` if that epoch has already ended.
+    /// Advances the gate that withholds the primary's replies to `epoch` (a primary's term number).
+    /// Returns `false` if the gate is already at a later epoch.
     fn enter(&mut self, epoch: u64) -> bool {
         if epoch > self.epoch {
             *self = Self { epoch, next_hold: self.next_hold, ..Self::default() };
@@ -68,12 +71,15 @@ impl GateState {
         self.connectors.push(connector.clone());
     }
 
-    /// When the next barrier is due; `None` if nothing is waiting for one.
+    /// When the next barrier (a synchronous commit that proves earlier WAL is replicated) must
+    /// start; `None` if no withheld replies are waiting for one.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.holds.values().min().copied()
     }
 
-    /// Releases the holds on replies that were due when the completed barrier commit `started`.
+    /// Records that a barrier (a synchronous commit that proves earlier WAL is replicated) has
+    /// completed. Removes each reason to withhold replies for which a barrier begun at `started` is
+    /// recent enough.
     pub(super) fn barrier_completed(&mut self, started: Instant) {
         self.holds.retain(|_, due| *due > started);
     }
@@ -86,7 +92,7 @@ impl GateState {
 }
 
 impl ReplyGate {
-    /// Whether replies from the primary of `epoch` pass.
+    /// Whether replies from the primary of `epoch` may be sent to clients now.
     #[inline]
     pub(super) fn is_open(&self, epoch: u64) -> bool {
         epoch >= self.lowest_open_epoch.load(Ordering::SeqCst)
@@ -106,7 +112,9 @@ impl ReplyGate {
         result
     }
 
-    /// Updates the gate from the cluster's current state.
+    /// Updates from the cluster's routing state whether the primary's replies are withheld from
+    /// clients. They are while the primary is cut off, and those still withheld when its epoch
+    /// (term as primary) ends are never released.
     pub(crate) fn apply_cluster_state(&self, cluster: &ClusterRoutes) {
         self.update(|state| {
             // The cluster was removed and created again.
@@ -178,8 +186,9 @@ impl ReplyGate {
         }
     }
 
-    /// Returns `true` to exactly one session when a barrier commit has to run on a client's own
-    /// server connection.
+    /// Picks one session to run a barrier (a synchronous commit that proves earlier WAL is
+    /// replicated) on its own server connection, when that is needed. Returns `true` to exactly one
+    /// caller.
     pub(super) fn accept_volunteer(&self, epoch: u64) -> bool {
         let is_wanted = |state: &GateState| state.epoch == epoch && state.wants_volunteer;
         if self.is_open(epoch) || !is_wanted(&self.state.borrow()) {

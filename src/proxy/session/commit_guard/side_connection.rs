@@ -189,8 +189,9 @@ impl<'a> BackendInspector<'a> {
         }
     }
 
-    /// Uses the proxy's superuser connection, if the local member is this primary: an epoch is a
-    /// timeline ID.
+    /// Looks up a backend's activity over the proxy's superuser connection to the local server. The
+    /// query returns rows only if that server is the expected primary, which it checks by comparing
+    /// the server's timeline ID with the primary's epoch.
     async fn query_local_member(&self, sql: &str) -> BackendActivity {
         let Some(local) = &self.connector.cluster.verifiers else {
             return BackendActivity::Unknown;
