@@ -330,7 +330,7 @@ async fn repmgr_cluster_is_adopted_and_rolled_back() {
     }
 
     cluster.nodes.iter().for_each(Node::start);
-    let expected = ["parameter work_mem = 7MB", "not imported: shared_preload_libraries: repmgr"];
+    let expected = ["parameter work_mem = 7MB", "not imported: shared_preload_libraries: Quorate"];
     adopt(cluster, &expected).await;
     assert!(into.join("a-file-of-the-standby").exists(), "the standby was not copied anew");
     for node in &cluster.nodes {
