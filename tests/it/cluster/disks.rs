@@ -143,7 +143,7 @@ async fn member_waits_for_a_late_mounted_volume() {
     node.start();
     poll_until("old data is known", HEAL_TIMEOUT, || {
         let log = std::fs::read_to_string(node.log_path()).ok()?;
-        log.contains("it is older than it was").then_some(())
+        log.contains("data is older than it was").then_some(())
     })
     .await;
     cluster.wait_healthy().await;
@@ -200,7 +200,7 @@ async fn reverting_all_members_requires_a_forced_failover() {
     for node in &cluster.nodes {
         poll_until("old data is known", HEAL_TIMEOUT, || {
             let log = std::fs::read_to_string(node.log_path()).ok()?;
-            log.contains("it is older than it was").then_some(())
+            log.contains("data is older than it was").then_some(())
         })
         .await;
     }
