@@ -16,7 +16,7 @@ fi
 exec unshare --ipc --mount sh -euc '
 	mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 	if [ -z "${QUORATE_TEST_KEEP:-}" ]; then
-		export QUORATE_TEST_DIR=/tmp/quo TMPDIR=/tmp/quo
+		export QUORATE_TEST_DIR=/tmp/quo
 		mkdir -p "$QUORATE_TEST_DIR"
 		mount -t tmpfs -o mode=1777 tmpfs "$QUORATE_TEST_DIR"
 	fi

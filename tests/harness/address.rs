@@ -49,8 +49,7 @@ impl ClusterPermit {
 
 /// Opens a lock file. The kernel releases its locks however the process exits.
 fn lock_file(name: &str) -> File {
-    // Not in TMPDIR, which is private to each test.
-    let dir = PathBuf::from("/tmp/quorate-test-locks");
+    let dir: PathBuf = std::env::temp_dir().join("quorate-test-locks");
     std::fs::create_dir_all(&dir).expect("a directory for locks");
     let mut options = File::options();
     options.write(true).create(true).truncate(false);
