@@ -384,7 +384,10 @@ impl Cluster {
 
     async fn answers_at(&self, host: &str, read_write: bool) -> Option<String> {
         let at = Endpoint { host: host.to_owned(), port: self.nodes[0].sql().port };
-        let conn = Conn::open(&client::application(&[at], read_write)).await.ok()?;
+        // `connect_timeout` covers only TCP. If a virtual IP moves during the login, the client
+        // hears nothing more.
+        let config = client::application(&[at], read_write);
+        let conn = tokio::time::timeout(STEP_TIMEOUT, Conn::open(&config)).await.ok()?.ok()?;
         let rows =
             tokio::time::timeout(STEP_TIMEOUT, conn.rows("SHOW cluster_name")).await.ok()?.ok()?;
         rows.first()?.first()?.strip_prefix("main/").map(str::to_owned)
