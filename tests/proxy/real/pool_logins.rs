@@ -78,9 +78,14 @@ async fn a_new_password_does_not_end_established_sessions() {
     assert_eq!(query_after_login(pooled.port, "SELECT 1").await, "28P01");
     // With one connection left and no way to open another, they take turns.
     let backend = value_or_sqlstate(&second, "COMMIT; SELECT pg_backend_pid()").await;
-    pooled.until_backends(1, "query = 'COMMIT'").await;
+    pooled.until_backends(1, "query = 'COMMIT' AND state = 'idle'").await;
     pooled.administer(&format!("SELECT pg_terminate_backend({backend})")).await;
-    pooled.until_backends(1, "true").await;
+    // A statement that the proxy sends before it notices the termination fails, as in PostgreSQL.
+    until("the pool drops the terminated connection", async || {
+        let pools = pooled.proxy.inner.stats().pools("main", &Default::default());
+        pools.iter().flat_map(|pool| &pool.servers).all(|server| server.pid.to_string() != backend)
+    })
+    .await;
     let (waited, _) =
         tokio::join!(value_or_sqlstate(&second, "SELECT 2"), value_or_sqlstate(&first, "COMMIT"));
     assert_eq!(
