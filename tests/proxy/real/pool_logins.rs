@@ -1,6 +1,8 @@
 //! Tests that a pooled login gets the result that PostgreSQL would give now, and that established
 //! sessions are unaffected.
 
+use quorate_proxy::ServerState;
+
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
@@ -78,14 +80,17 @@ async fn a_new_password_does_not_end_established_sessions() {
     assert_eq!(query_after_login(pooled.port, "SELECT 1").await, "28P01");
     // With one connection left and no way to open another, they take turns.
     let backend = value_or_sqlstate(&second, "COMMIT; SELECT pg_backend_pid()").await;
-    pooled.until_backends(1, "query = 'COMMIT' AND state = 'idle'").await;
-    pooled.administer(&format!("SELECT pg_terminate_backend({backend})")).await;
-    // A statement that the proxy sends before it notices the termination fails, as in PostgreSQL.
-    until("the pool drops the terminated connection", async || {
+    let state = || {
         let pools = pooled.proxy.inner.stats().pools("main", &Default::default());
-        pools.iter().flat_map(|pool| &pool.servers).all(|server| server.pid.to_string() != backend)
-    })
-    .await;
+        let mut servers = pools.iter().flat_map(|pool| &pool.servers);
+        servers.find(|server| server.pid.to_string() == backend).map(|server| server.state)
+    };
+    // The session outlives its backend only once the proxy has captured its state. That can take
+    // several transactions, during which the connection counts as active.
+    pooled.until_backends(1, "query = 'COMMIT'").await;
+    until("the session state is captured", async || state() == Some(ServerState::Idle)).await;
+    pooled.administer(&format!("SELECT pg_terminate_backend({backend})")).await;
+    until("the pool drops the terminated connection", async || state().is_none()).await;
     let (waited, _) =
         tokio::join!(value_or_sqlstate(&second, "SELECT 2"), value_or_sqlstate(&first, "COMMIT"));
     assert_eq!(
