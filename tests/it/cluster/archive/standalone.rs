@@ -157,8 +157,8 @@ async fn data_that_forbids_the_default_parameters_is_adopted() {
     let cluster =
         Cluster::prepare("large_segments", &Options { nodes: 1, member, ..Options::default() });
     let node = &cluster.nodes[0];
-    // On the cluster's file system, so that it can be renamed into place.
-    let made = cluster.dir().join("unmanaged");
+    let dir = restored::repository_dir();
+    let made = dir.path().join("data");
     let data = made.to_str().expect("UTF-8");
     shell(&format!(
         "install -d -o postgres {data}; runuser -u postgres -- {} -N --wal-segsize=64 -U postgres -D {data}
