@@ -143,12 +143,12 @@ differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=3
 	QUORATE_DIFFERENTIAL_SEEDS=$(or $(SEEDS),300) QUORATE_DIFFERENTIAL_FROM=$(FROM) QUORATE_DIFFERENTIAL_SEED=$(SEED) \
 		QUORATE_DIFFERENTIAL_FEATURES=$(FEATURES) cargo test $(ALL) --test differential -- --nocapture $(PORT)
 
-marathon: SELECTION = --test it -- --exact cluster::marathon::switchovers_leave_nothing_behind --ignored
+marathon: SELECTION = --test it -- --exact cluster::marathon::switchovers_leak_no_resources --ignored
 marathon: setup native ## run SWITCHOVERS=500 switchovers under load, and report resource leaks
 	$(call require-test,$(SELECTION))
 	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test $(ALL) $(SELECTION) --nocapture
 
-storm: SELECTION = --test it -- --exact cluster::storm::load_is_no_failure --ignored
+storm: SELECTION = --test it -- --exact cluster::storm::overload_causes_no_failover --ignored
 storm: setup native ## run MINUTES=60 of CPU and disk load, 2,000 sessions and backups; expects no failover
 	$(call require-test,$(SELECTION))
 	ulimit -n 8192 && QUORATE_STORM_MINUTES=$(or $(MINUTES),60) cargo test $(ALL) $(SELECTION) --nocapture

@@ -36,7 +36,7 @@ async fn expect_refusal(cluster: &Cluster, arguments: &[&str], rule: &str) -> Ha
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_are_restarted_reloaded_and_copied_anew() {
+async fn members_are_restarted_reloaded_and_reinitialized() {
     let cluster = Cluster::start("members_are_restarted", &Options::long_lease()).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -46,7 +46,7 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     let primary = cluster.primary().await.member.clone();
     let standby = cluster.standbys().await[0].member.clone();
 
-    eprintln!("-- a standby is restarted, and nothing else");
+    eprintln!("-- restart one standby; the other members keep running");
     let old = start_times(cluster).await;
     run_operation(cluster, &["restart", &standby, "--yes", "--timeout", "2m"]).await;
     let new = start_times(cluster).await;
@@ -55,7 +55,7 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     }
     assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch());
 
-    eprintln!("-- what cannot be is refused, and says the way out");
+    eprintln!("-- invalid operations are refused with a hint");
     let output =
         expect_refusal(cluster, &["restart", &primary, "--yes"], "operation.standby-only").await;
     assert!(output.stderr.contains("--in-place"), "{output:?}");
@@ -66,12 +66,12 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     expect_refusal(cluster, &["operation", "show", "9999"], "operation.exists").await;
     expect_refusal(cluster, &["operation", "cancel", "1"], "operation.exists").await;
     let unconfirmed = cluster.hactl(&["restart", &standby]).await;
-    assert_eq!(unconfirmed.code, 2, "nobody can be asked: {unconfirmed:?}");
+    assert_eq!(unconfirmed.code, 2, "confirmation requires a terminal: {unconfirmed:?}");
     let late = cluster.hactl(&["switchover", "--at", "1999-01-01T00:00Z", "--yes"]).await;
     assert_eq!(late.code, 2, "{late:?}");
     assert!(late.stderr.contains("past"), "{late:?}");
 
-    eprintln!("-- the primary is restarted where it is");
+    eprintln!("-- restart the primary in place");
     let old = start_times(cluster).await;
     let restarted = run_operation(cluster, &["restart", &primary, "--in-place", "--yes"]).await;
     assert_eq!(restarted["primary"], Value::String(primary.clone()), "{restarted}");
@@ -80,7 +80,7 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     assert!(after.epoch() > before.epoch());
     assert_ne!(start_times(cluster).await[&primary], old[&primary]);
 
-    eprintln!("-- all are restarted, the primary by a switchover");
+    eprintln!("-- rolling restart, with a switchover for the primary");
     let old = start_times(cluster).await;
     let rolled =
         run_operation(cluster, &["restart", "--rolling", "--yes", "--timeout", "5m"]).await;
@@ -90,24 +90,25 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     let new = start_times(cluster).await;
     assert!(new.iter().all(|(member, at)| *at != old[member]), "{old:?} {new:?}");
 
-    eprintln!("-- the configuration is read again, and what is wrong in it is said");
+    eprintln!("-- reload the configuration; invalid parameters are reported");
     let output = cluster.hactl(&["reload"]).await;
     assert_eq!(output.code, 0, "{output:?}");
     assert_eq!(output.stdout.lines().count(), 3, "{output:?}");
     let node = cluster.node_of(&standby);
     let auto = node.data_dir().join("postgresql.auto.conf");
     let good = std::fs::read_to_string(&auto).expect("postgresql.auto.conf");
-    std::fs::write(&auto, format!("{good}work_mem = 'nonsense'\n")).expect("a bad line");
+    std::fs::write(&auto, format!("{good}work_mem = 'nonsense'\n"))
+        .expect("write an invalid parameter");
     expect_refusal(cluster, &["reload", &standby], "work_mem").await;
-    std::fs::write(&auto, good).expect("the good lines");
+    std::fs::write(&auto, good).expect("restore postgresql.auto.conf");
     assert_eq!(cluster.hactl(&["reload", &standby]).await.code, 0);
 
-    eprintln!("-- a standby is copied anew, and its data kept");
+    eprintln!("-- reinitialize a standby; its old data is kept");
     let victim = cluster.standbys().await[0].member.clone();
     let copied = run_operation(cluster, &["reinit", &victim, "--yes", "--timeout", "5m"]).await;
     assert_eq!(copied["member"], Value::String(victim.clone()));
     cluster.wait_healthy().await;
-    let status = until("what is kept aside is shown", HEAL_TIMEOUT, || async {
+    let status = until("the status lists the old data directory", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let members = status.cluster()["members"].as_array()?;
         let shown = members.iter().find(|m| m["name"] == victim.as_str())?;
@@ -115,7 +116,7 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     })
     .await;
 
-    eprintln!("-- a switchover is scheduled, listed, and happens; another is called off");
+    eprintln!("-- a scheduled switchover is listed and runs; a scheduled restart is canceled");
     let epoch = status.epoch();
     let soon = ["switchover", "--at", "+5s", "--yes", "-o", "json"];
     let scheduled = cluster.hactl(&soon).await.json().expect("an operation");
@@ -123,7 +124,7 @@ async fn members_are_restarted_reloaded_and_copied_anew() {
     let id = scheduled["id"].to_string();
     let listed = cluster.hactl(&["operation", "list", "-o", "json"]).await.json().expect("a list");
     assert_eq!(listed["operations"][0]["id"], scheduled["id"], "{listed}");
-    until("it has begun and ended", HEAL_TIMEOUT, || async {
+    until("the scheduled switchover completes", HEAL_TIMEOUT, || async {
         let shown = cluster.hactl(&["operation", "show", &id, "-o", "json"]).await.json()?;
         (shown["state"] == "done").then_some(())
     })
@@ -158,7 +159,7 @@ async fn paused_cluster_does_not_fail_over() {
     expect_refusal(cluster, &["failover", "--accept-data-loss", "--yes"], "cluster.paused").await;
     expect_refusal(cluster, &["restart", "--rolling", "--yes"], "cluster.paused").await;
 
-    eprintln!("-- the whole control plane is restarted: the primary goes on");
+    eprintln!("-- restart the whole control plane: the primary keeps running");
     for node in &cluster.nodes {
         node.terminate_daemon().await;
         node.start();
@@ -167,41 +168,43 @@ async fn paused_cluster_does_not_fail_over() {
     cluster.wait_for_rows(10).await;
     let status = cluster.wait_healthy().await;
     assert_eq!(status.epoch(), before.epoch());
-    let by = status.cluster()["paused"]["by"].as_str().expect("it is paused still").to_owned();
+    let by =
+        status.cluster()["paused"]["by"].as_str().expect("the cluster is still paused").to_owned();
     assert!(by.contains('@'), "{by}");
     let shown = cluster.hactl(&["status"]).await;
     assert!(shown.stdout.contains("PAUSED by"), "{shown:?}");
 
-    eprintln!("-- the primary's PostgreSQL is killed: nobody takes over");
+    eprintln!("-- the primary's PostgreSQL is killed: no failover happens");
     let tree = primary.tree();
     tree.init.signal(libc::SIGKILL);
     tree.wait_for_exit(HEAL_TIMEOUT).await;
-    until("its end is known", HEAL_TIMEOUT, || async {
+    until("the status shows the primary as down", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         (status.member(&primary.member)?.role == "down").then_some(())
     })
     .await;
-    let explained = until("it is said why nothing happens", HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
-        let findings = output["findings"].as_array()?.clone();
-        let paused = findings.iter().any(|f| f["rule"] == "cluster.paused");
-        let stopped = findings.iter().any(|f| f["rule"] == "takeover.proven-stop");
-        (paused && stopped).then_some(findings)
-    })
-    .await;
+    let explained =
+        until("hactl explain reports that the cluster is paused", HEAL_TIMEOUT, || async {
+            let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
+            let findings = output["findings"].as_array()?.clone();
+            let paused = findings.iter().any(|f| f["rule"] == "cluster.paused");
+            let stopped = findings.iter().any(|f| f["rule"] == "takeover.proven-stop");
+            (paused && stopped).then_some(findings)
+        })
+        .await;
     let status = cluster.leader_status().await;
     assert!(!status.is_closed() && status.epoch() == before.epoch(), "{explained:?}");
 
-    eprintln!("-- the pause ends, and somebody does");
+    eprintln!("-- resume the cluster: the failover happens");
     assert_eq!(cluster.hactl(&["resume"]).await.code, 0);
     expect_refusal(cluster, &["resume"], "cluster.is-paused").await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(10).await;
     cluster.wait_healthy().await;
 
-    eprintln!("-- a pause with an end ends by itself");
+    eprintln!("-- a timed pause expires automatically");
     assert_eq!(cluster.hactl(&["pause", "--for", "2s", "--yes"]).await.code, 0);
-    until("it is resumed", HEAL_TIMEOUT, || async {
+    until("the pause expires", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         status.cluster()["paused"].is_null().then_some(())
     })

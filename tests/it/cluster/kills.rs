@@ -8,7 +8,7 @@ use quorate_harness::{
 
 /// A PostgreSQL crash ends the epoch, and the old primary rejoins automatically.
 #[tokio::test(flavor = "multi_thread")]
-async fn postgresql_is_killed() {
+async fn primary_rejoins_after_postgresql_is_killed() {
     let cluster = Cluster::start("postgresql_is_killed", &Options::default()).await;
 
     let mut failovers = 0;
@@ -26,7 +26,9 @@ async fn postgresql_is_killed() {
             "backend" => {
                 let conn = cluster.superuser(old.index).await;
                 let pid = conn.must("SELECT pg_backend_pid()").await.parse().expect("a number");
-                tree.find_by_inner_pid(pid).expect("a backend").signal(libc::SIGKILL);
+                tree.find_by_inner_pid(pid)
+                    .expect("find the backend process")
+                    .signal(libc::SIGKILL);
             }
             _ => tree.init.signal(libc::SIGKILL),
         }
@@ -45,7 +47,7 @@ async fn postgresql_is_killed() {
 /// Kills only the daemon. A restart within the lease causes no outage; otherwise the kernel fences
 /// the primary.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_daemon_is_killed() {
+async fn killed_daemon_causes_a_failover_only_after_the_lease() {
     let options = Options { timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("the_daemon_is_killed", &options).await;
 
@@ -60,32 +62,36 @@ async fn the_daemon_is_killed() {
     node.start();
     let after = cluster.wait_healthy().await;
     cluster.wait_for_rows(20).await;
-    assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
-    assert_eq!(node.tree().init, tree.init, "the same PostgreSQL goes on");
+    assert_eq!(after.epoch(), before.epoch(), "the epoch is unchanged");
+    assert_eq!(node.tree().init, tree.init, "PostgreSQL was not restarted");
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- the daemon of the primary is killed and stays away");
+    eprintln!("-- the daemon of the primary is killed and stays down");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let busy = tree.processes().len();
-    assert!(busy > 5, "a whole tree is fenced: {busy} processes");
+    assert!(busy > 5, "too few PostgreSQL processes to fence: {busy}");
     let end = tree.watch_exit();
     node.kill_daemon().await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(20).await;
     let gone_at = end.exit_time().await;
-    let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-    assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+    let taken_at =
+        cluster.journal.first_above(before.epoch()).expect("a row acknowledged in the new epoch");
+    assert!(
+        gone_at < taken_at,
+        "the old primary was still running when the new one acknowledged a row"
+    );
     node.start();
     cluster.verify_rows(writers, since).await;
 }
 
 /// Kills the guard, with and without the daemon. No PostgreSQL process is left behind.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guard_is_killed() {
+async fn killing_the_guard_stops_postgresql() {
     let cluster = Cluster::start("the_guard_is_killed", &Options::default()).await;
     for with_daemon in [false, true] {
         eprintln!("-- the guard of the primary is killed, with the daemon: {with_daemon}");
@@ -124,16 +130,16 @@ async fn the_guard_is_killed() {
     poll_until("the standby runs again", HEAL_TIMEOUT, || node.find_tree()).await;
     cluster.wait_for_rows(10).await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     cluster.verify_rows(vec![writer], since).await;
 }
 
 /// Kills whole nodes: the primary's, the Raft leader's, and both.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_lost() {
+async fn cluster_survives_node_failures() {
     let cluster = Cluster::start("a_node_is_lost", &Options::default()).await;
 
-    eprintln!("-- the node of the primary");
+    eprintln!("-- the primary's node is killed");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
@@ -146,7 +152,7 @@ async fn a_node_is_lost() {
     node.start();
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- the daemon that leads the control plane");
+    eprintln!("-- the Raft leader's daemon is killed");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
@@ -157,12 +163,10 @@ async fn a_node_is_lost() {
     leader.start();
     cluster.wait_for_rows(20).await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "an election is no outage");
+    assert_eq!(after.epoch(), before.epoch(), "a Raft election causes no failover");
     cluster.verify_rows(writers, since).await;
 
-    eprintln!(
-        "-- both other nodes: without a majority the primary ends itself, and has a way back"
-    );
+    eprintln!("-- both standby nodes are killed: the primary is fenced until a majority returns");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(20).await;
@@ -180,7 +184,7 @@ async fn a_node_is_lost() {
     cluster.wait_for_rows(20).await;
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- the nodes of the primary and of the Raft leader, one after the other");
+    eprintln!("-- the nodes of the Raft leader and the primary are killed in turn");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(20).await;

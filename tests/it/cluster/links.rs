@@ -27,7 +27,7 @@ fn only_blocked_replication_causes_a_failover() {
             DelayedLink::install(leader, Duration::from_millis(225), Duration::ZERO).unwrap();
         tokio::time::sleep(LEASE_EXPIRY_WAIT).await;
         drop(line);
-        assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "slow replies cost the primary");
+        assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "slow replies caused a failover");
 
         eprintln!("-- the link between the primary and the Raft leader is cut");
         let leader = cluster.stable_leader().await.index;
@@ -35,7 +35,7 @@ fn only_blocked_replication_causes_a_failover() {
         tokio::time::sleep(LEASE_EXPIRY_WAIT).await;
         cluster.wait_for_rows(20).await;
         let during = cluster.leader_status().await;
-        assert_eq!(during.epoch(), epoch, "one broken link cost the primary: {during:?}");
+        assert_eq!(during.epoch(), epoch, "one broken link caused a failover: {during:?}");
         assert!(!during.is_closed(), "{during:?}");
         cluster.network().heal(primary);
 
@@ -53,7 +53,7 @@ fn only_blocked_replication_causes_a_failover() {
         let after = cluster.wait_for_new_epoch(epoch).await;
         assert_ne!(after.primary(), Some(old.member.clone()));
         cluster.wait_for_rows(20).await;
-        until("the history gives the reason", HEAL_TIMEOUT, || async {
+        until("the history records that the primary was unreachable", HEAL_TIMEOUT, || async {
             let history = cluster.history().await;
             history
                 .iter()

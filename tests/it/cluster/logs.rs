@@ -10,11 +10,11 @@ use serde_json::Value;
 
 fn texts(lines: &Value) -> Vec<&str> {
     let lines = lines["lines"].as_array().expect("lines");
-    lines.iter().map(|line| line["text"].as_str().expect("a text")).collect()
+    lines.iter().map(|line| line["text"].as_str().expect("the text of a log line")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_are_read_from_anywhere() {
+async fn logs_are_readable_through_any_node() {
     // Make PostgreSQL log possible secrets and user statements.
     let parameters = ["archive_command = \"test of-the-archive\"", "log_statement = \"all\""];
     let parameters = parameters.map(str::to_owned).to_vec();
@@ -27,7 +27,7 @@ async fn logs_are_read_from_anywhere() {
     let conn = cluster.superuser(primary.index).await;
     let raise_log = |text: &str| format!("DO $$BEGIN RAISE LOG '%', '{text}'; END$$");
 
-    eprintln!("-- of a member: PostgreSQL and its daemon, by whichever node is asked");
+    eprintln!("-- every node returns a member's server log and daemon log");
     conn.must(&raise_log("the first of them")).await;
     poll_until("the logging collector has written the line", STEP_TIMEOUT, || {
         primary.postgres_log().contains("LOG:  the first of them").then_some(())
@@ -43,7 +43,7 @@ async fn logs_are_read_from_anywhere() {
         assert!(texts.iter().any(|text| text.contains("the first of them")), "{texts:?}");
         assert!(texts.iter().any(|text| text.contains("hanode is running")), "{texts:?}");
         let times = lines["lines"].as_array().unwrap().iter().map(|l| l["at_unix_ms"].as_u64());
-        let times: Vec<u64> = times.map(|at| at.expect("a time")).collect();
+        let times: Vec<u64> = times.map(|at| at.expect("the timestamp of a log line")).collect();
         assert!(times.is_sorted() && times[0] > 0, "{times:?}");
     }
     let last = cluster.hactl(&["logs", &primary.member, "--only", "postgres", "-n", "1"]).await;
@@ -53,13 +53,15 @@ async fn logs_are_read_from_anywhere() {
         assert!(all.stdout.contains(&format!("{} hanode", node.name)), "{all:?}");
     }
 
-    eprintln!("-- as it is written, over a restart of the daemon");
+    eprintln!("-- hactl logs -f continues across a daemon restart");
     let mut command = cluster.hactl_command(&["logs", &primary.member, "-f", "-n", "1"]);
     let mut follower = command.stdout(Stdio::piped()).spawn().expect("hactl");
     let (send, receive) = std::sync::mpsc::channel();
     let out = BufReader::new(follower.stdout.take().expect("piped"));
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|l| send.send(l)));
-    let mut shown = vec![poll_until("it follows", STEP_TIMEOUT, || receive.try_recv().ok()).await];
+    let mut shown = vec![
+        poll_until("hactl logs -f prints a line", STEP_TIMEOUT, || receive.try_recv().ok()).await,
+    ];
     for text in ["while it is followed", "after the daemon"] {
         if text == "after the daemon" {
             primary.terminate_daemon().await;
@@ -73,8 +75,8 @@ async fn logs_are_read_from_anywhere() {
         })
         .await;
     }
-    follower.kill().expect("a child");
-    follower.wait().expect("a child");
+    follower.kill().expect("kill hactl");
+    follower.wait().expect("wait for hactl");
     let once = shown.iter().filter(|line| line.contains("LOG:  while it is followed")).count();
     assert_eq!(once, 1, "{shown:#?}");
 
@@ -89,11 +91,11 @@ async fn logs_are_read_from_anywhere() {
     assert_eq!(switched.code, 0, "{switched:?}");
     cluster.wait_healthy().await;
 
-    eprintln!("-- a node that is away is named, and the others are shown");
+    eprintln!("-- an unreachable node is reported, and the other nodes' logs are shown");
     let standby = &cluster.standbys().await[0].member.clone();
     let down = cluster.node_of(standby);
     down.kill_everything().await;
-    until("the logs of the others", STEP_TIMEOUT, || async {
+    until("hactl logs shows the reachable nodes", STEP_TIMEOUT, || async {
         let rest = cluster.hactl(&["logs", "--timeout", "5s"]).await;
         let named = rest.stderr.contains(&format!("{}: ", down.name));
         (rest.code == 0 && named && rest.stdout.contains("hanode")).then_some(())
@@ -102,13 +104,13 @@ async fn logs_are_read_from_anywhere() {
     let none = cluster.hactl(&["logs", standby]).await;
     assert!(none.code != 0 && none.stderr.contains(&down.name), "{none:?}");
 
-    eprintln!("-- a report has everything of those that answer, and no secret");
+    eprintln!("-- hactl report covers all reachable nodes and contains no secret");
     let (dir, file) = (cluster.dir().join("report"), cluster.dir().join("report.tar.gz"));
     let written = cluster.hactl(&["report", file.to_str().unwrap(), "-o", "json"]).await;
     assert_eq!(written.code, 0, "{written:?}");
     let missing = written.json().expect("JSON")["missing"].to_string();
     assert!(missing.contains(&down.name), "{missing}");
-    std::fs::create_dir(&dir).expect("a directory");
+    std::fs::create_dir(&dir).expect("mkdir");
     let mut tar = std::process::Command::new("tar");
     let unpacked = tar.arg("-xzf").arg(&file).arg("-C").arg(&dir).args(["--strip-components", "1"]);
     assert!(unpacked.status().expect("tar").success());
@@ -170,7 +172,9 @@ fn files(dir: &Path) -> BTreeMap<String, String> {
     let (mut found, mut pending) = (BTreeMap::new(), vec![dir.to_owned()]);
     while let Some(path) = pending.pop() {
         if path.is_dir() {
-            pending.extend(std::fs::read_dir(&path).expect("readable").map(|e| e.unwrap().path()));
+            pending.extend(
+                std::fs::read_dir(&path).expect("read the directory").map(|e| e.unwrap().path()),
+            );
             continue;
         }
         let name = path.strip_prefix(dir).unwrap().display().to_string();

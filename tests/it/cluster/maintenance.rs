@@ -53,7 +53,7 @@ async fn manual_changes_are_detected_and_reverted() {
     let name = format!("quorate_{}", primary.member);
     // Wait until the agent has observed the slot.
     let count_sql = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
-    until("the slot is there", HEAL_TIMEOUT, || async {
+    until("the replication slot exists", HEAL_TIMEOUT, || async {
         (conn.must(&count_sql).await == "1").then_some(())
     })
     .await;
@@ -61,26 +61,27 @@ async fn manual_changes_are_detected_and_reverted() {
     // A slot is in use while the agent advances it.
     let drop_slot = format!("SELECT pg_drop_replication_slot('{name}')");
     until("the slot is dropped", STEP_TIMEOUT, || async { conn.rows(&drop_slot).await.ok() }).await;
-    until("the slot is made again", STEP_TIMEOUT, || async {
+    until("the slot is recreated", STEP_TIMEOUT, || async {
         (conn.must(&count_sql).await == "1").then_some(())
     })
     .await;
     wait_for_notice(&cluster, "slot", &primary.member).await;
 
-    eprintln!("-- who confirms commits is changed");
+    eprintln!("-- synchronous_standby_names is overridden");
     // All nodes run the current version, so standbys soon get private names.
-    let names = until("private names", HEAL_TIMEOUT, || async {
-        let names = on_primary.must("SHOW synchronous_standby_names").await;
-        names.contains('.').then_some(names)
-    })
-    .await;
+    let names =
+        until("synchronous_standby_names has the private standby names", HEAL_TIMEOUT, || async {
+            let names = on_primary.must("SHOW synchronous_standby_names").await;
+            names.contains('.').then_some(names)
+        })
+        .await;
     assert!(names.starts_with("ANY 1"), "{names}");
     for reload in [false, true] {
         on_primary.must("ALTER SYSTEM SET synchronous_standby_names = ''").await;
         if reload {
             on_primary.must("SELECT pg_reload_conf()").await;
         }
-        until("it is put right", HEAL_TIMEOUT, || async {
+        until("synchronous_standby_names is restored", HEAL_TIMEOUT, || async {
             let conn = cluster.superuser(primary.index).await;
             let overridden = "SELECT count(*) FROM pg_file_settings \
                  WHERE name = 'synchronous_standby_names' AND sourcefile LIKE '%auto.conf'";
@@ -91,16 +92,16 @@ async fn manual_changes_are_detected_and_reverted() {
     }
     wait_for_notice(&cluster, "settings", "synchronous_standby_names").await;
 
-    eprintln!("-- files are edited, on the primary and on a standby");
+    eprintln!("-- pg_hba.conf is edited on the primary and on a standby");
     let files = [primary, standby].map(|node| {
         let hba = node.data_dir().join("pg_hba.conf");
-        let good = fs::read_to_string(&hba).expect("the rules");
+        let good = fs::read_to_string(&hba).expect("read pg_hba.conf");
         // These rules would lock out every standby.
-        fs::write(&hba, "local all all scram-sha-256\n").expect("written");
+        fs::write(&hba, "local all all scram-sha-256\n").expect("write pg_hba.conf");
         (node, hba, good)
     });
     for (node, hba, good) in files {
-        until("the rules are written again", HEAL_TIMEOUT, || async {
+        until("pg_hba.conf is restored", HEAL_TIMEOUT, || async {
             (fs::read_to_string(&hba).ok()? == good).then_some(())
         })
         .await;
@@ -108,7 +109,7 @@ async fn manual_changes_are_detected_and_reverted() {
     }
     wait_for_notice(&cluster, "settings", "pg_hba.conf").await;
 
-    eprintln!("-- a role and the server give the promise up");
+    eprintln!("-- a role sets synchronous_commit = off");
     on_primary.must("CREATE ROLE lax").await;
     on_primary.must("ALTER ROLE lax IN DATABASE postgres SET synchronous_commit = off").await;
     wait_for_alarm(&cluster, "weakened", Some("role lax in database postgres")).await;
@@ -116,7 +117,7 @@ async fn manual_changes_are_detected_and_reverted() {
     wait_for_alarm(&cluster, "weakened", None).await;
 
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "nothing of that is an outage");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     cluster.verify_rows(writers, since).await;
 }
 
@@ -143,19 +144,19 @@ async fn slot_of_a_long_absent_member_expires() {
             absent.member
         )
     };
-    until("its slot holds what its queries need", HEAL_TIMEOUT, || async {
+    until("the standby's slot has an xmin", HEAL_TIMEOUT, || async {
         (conn.must(&slot("xmin")).await != "-").then_some(())
     })
     .await;
     absent.stop().await;
     let restart_lsn = conn.must(&slot("restart_lsn")).await;
-    until("dead rows are not held back", HEAL_TIMEOUT, || async {
+    until("the slot's xmin is cleared", HEAL_TIMEOUT, || async {
         (conn.must(&slot("xmin")).await == "-").then_some(())
     })
     .await;
-    assert_eq!(conn.must(&slot("restart_lsn")).await, restart_lsn, "its WAL is still kept");
+    assert_eq!(conn.must(&slot("restart_lsn")).await, restart_lsn, "the slot still retains WAL");
     wait_for_notice(&cluster, "slot-released", &absent.member).await;
-    until("its slot is dropped", HEAL_TIMEOUT, || async {
+    until("the stopped standby's slot is dropped", HEAL_TIMEOUT, || async {
         conn.must(&slot("slot_name")).await.is_empty().then_some(())
     })
     .await;
@@ -168,10 +169,10 @@ async fn slot_of_a_long_absent_member_expires() {
     }
     absent.start();
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     wait_for_notice(&cluster, "has already been removed on", &absent.member).await;
     wait_for_notice(&cluster, "slot-made", &absent.member).await;
-    until("its slot is used again", HEAL_TIMEOUT, || async {
+    until("the standby's slot is active again", HEAL_TIMEOUT, || async {
         (conn.must(&slot("active")).await == "true").then_some(())
     })
     .await;

@@ -8,7 +8,7 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, until};
 async fn manual_changes_are_detected_and_repaired() {
     let cluster = Cluster::start("things_are_changed_by_hand", &Options::long_lease()).await;
 
-    eprintln!("-- slots are dropped, and settings of ours overridden");
+    eprintln!("-- a standby's replication slots are dropped");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(10).await;
@@ -19,16 +19,16 @@ async fn manual_changes_are_detected_and_repaired() {
     // A slot is in use while the agent advances it.
     let drop_all = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
     until("the slots are dropped", HEAL_TIMEOUT, || async { conn.rows(drop_all).await.ok() }).await;
-    until("the slots are made again", HEAL_TIMEOUT, || async {
+    until("the slots are recreated", HEAL_TIMEOUT, || async {
         (conn.must("SELECT count(*) FROM pg_replication_slots").await == "2").then_some(())
     })
     .await;
     drop(conn);
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "nothing of that is an outage");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- a standby is promoted by hand: nothing that it takes is acknowledged");
+    eprintln!("-- a standby is promoted manually: none of its writes is acknowledged");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
@@ -38,16 +38,16 @@ async fn manual_changes_are_detected_and_repaired() {
     let conn = cluster.superuser(standby.index).await;
     conn.must_or_disconnect("SELECT pg_promote(false)").await;
     drop(conn);
-    until("it is noticed", HEAL_TIMEOUT, || async {
+    until("the history records the manual promotion", HEAL_TIMEOUT, || async {
         let events = cluster.history().await;
         events.iter().any(|event| event.to_string().contains("promoted-by-hand")).then_some(())
     })
     .await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.primary(), before.primary(), "the primary goes on");
+    assert_eq!(after.primary(), before.primary(), "the primary is unchanged");
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- a standby's and the primary's PostgreSQL are stopped by hand");
+    eprintln!("-- PostgreSQL is stopped manually on a standby and on the primary");
     for node in [cluster.standbys().await[0], primary] {
         let since = Instant::now();
         let writers = vec![cluster.writer(Mode::Fresh)];
@@ -62,7 +62,10 @@ async fn manual_changes_are_detected_and_repaired() {
         }
         cluster.wait_for_rows(10).await;
         let after = cluster.wait_healthy().await;
-        assert!(was_primary || after.epoch() == before.epoch(), "a standby is no outage");
+        assert!(
+            was_primary || after.epoch() == before.epoch(),
+            "stopping a standby caused a failover"
+        );
         cluster.verify_rows(writers, since).await;
     }
 }

@@ -33,9 +33,13 @@ fn dir_size_kib(path: &Path) -> usize {
 
 async fn node_usage(cluster: &Cluster, node: &Node) -> ResourceUsage {
     let pid = node.daemon().pid();
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process");
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))
+        .expect("read the daemon's status in /proc");
     let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a field");
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .expect("a field of the process status");
         line.split_ascii_whitespace().next().and_then(|n| n.parse().ok()).expect("a number")
     };
     let slots = "SELECT count(*) FROM pg_replication_slots";
@@ -43,7 +47,9 @@ async fn node_usage(cluster: &Cluster, node: &Node) -> ResourceUsage {
     ResourceUsage {
         memory_kib: field("VmRSS:"),
         threads: field("Threads:"),
-        files: std::fs::read_dir(format!("/proc/{pid}/fd")).expect("a process").count(),
+        files: std::fs::read_dir(format!("/proc/{pid}/fd"))
+            .expect("list the daemon's open files")
+            .count(),
         slots: slots.parse().expect("a number"),
         store_kib: dir_size_kib(&node.state_dir().join("raft")),
         state_kib: dir_size_kib(&node.state_dir().join("member")),
@@ -60,8 +66,8 @@ async fn cluster_usage(cluster: &Cluster) -> Vec<ResourceUsage> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes as long as somebody wants: make marathon"]
-async fn switchovers_leave_nothing_behind() {
+#[ignore = "long-running: make marathon"]
+async fn switchovers_leak_no_resources() {
     let count = std::env::var("QUORATE_SWITCHOVERS").ok().and_then(|n| n.parse().ok());
     let count: usize = count.unwrap_or(500);
     let cluster = Cluster::start("marathon", &Options::default()).await;
@@ -84,7 +90,7 @@ async fn switchovers_leave_nothing_behind() {
                 .filter(|a| !a.stderr.contains("switchover.target-streams"))
         };
         let output = until("the standby streams", STEP_TIMEOUT, taken).await;
-        assert_eq!(output.code, 0, "number {number}: {output:?}");
+        assert_eq!(output.code, 0, "switchover {number}: {output:?}");
         durations.push(started.elapsed());
         cluster.wait_for_rows(5).await;
     }

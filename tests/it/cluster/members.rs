@@ -28,7 +28,7 @@ async fn wait_for_slot_dropped(cluster: &Cluster, node: &Node, member: &str) {
     let conn = cluster.superuser(node.index).await;
     let count =
         format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate_{member}'");
-    until("its slot is gone", HEAL_TIMEOUT, || async {
+    until("the removed member's slot is dropped", HEAL_TIMEOUT, || async {
         (conn.must(&count).await == "0").then_some(())
     })
     .await;
@@ -37,11 +37,11 @@ async fn wait_for_slot_dropped(cluster: &Cluster, node: &Node, member: &str) {
 /// Waits until the member's PostgreSQL has stopped, and checks that its data is still in place.
 async fn wait_for_stop_with_data(node: &Node) {
     let dir = node.data_dir();
-    until("its PostgreSQL is stopped", HEAL_TIMEOUT, || async {
+    until("the removed member's PostgreSQL stops", HEAL_TIMEOUT, || async {
         (!dir.join("postmaster.pid").exists()).then_some(())
     })
     .await;
-    assert!(dir.join("PG_VERSION").exists(), "its data is kept");
+    assert!(dir.join("PG_VERSION").exists(), "the data directory is kept");
 }
 
 /// A standby is removed and added again, a dead one is removed, and the primary stays.
@@ -59,7 +59,7 @@ async fn standby_is_removed_and_added_again() {
     let standbys = cluster.standbys().await;
     let (gone, left) = (standbys[0], standbys[1]);
 
-    eprintln!("-- the primary is not removed");
+    eprintln!("-- removing the primary is refused");
     assert_refused(
         &cluster.hactl(&["member", "remove", "-y", &primary.member]).await,
         "member.remove-standby",
@@ -80,32 +80,32 @@ async fn standby_is_removed_and_added_again() {
     let listed = cluster.hactl(&["member", "list", "-o", "json"]).await.json().expect("JSON");
     assert_eq!(listed["removed"][0]["name"], gone.member.as_str(), "{listed}");
 
-    eprintln!("-- its agent does not bring it back by itself, also when it is started anew");
+    eprintln!("-- the removed member does not rejoin, even after a daemon restart");
     gone.kill_everything().await;
     gone.start();
-    until("its registration is refused", HEAL_TIMEOUT, || async {
+    until("the member's registration is refused", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
         let findings = output["findings"].as_array()?.clone();
         findings.into_iter().find(|f| f["rule"] == "member.removed").map(drop)
     })
     .await;
-    assert!(!gone.data_dir().join("postmaster.pid").exists(), "it stays down");
+    assert!(!gone.data_dir().join("postmaster.pid").exists(), "the member stays stopped");
 
-    eprintln!("-- it is permitted again, and follows with the data that it has");
+    eprintln!("-- the member is added again and streams with its existing data");
     let output = cluster.hactl(&["member", "add", "main", &gone.member]).await;
     assert_eq!(output.code, 0, "{output:?}");
     assert!(output.stdout.contains("[[member]]"), "{output:?}");
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "none of that was an outage");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     assert_refused(&cluster.hactl(&["member", "add", "main", &gone.member]).await, "member.new");
     let kinds_now = event_kinds(cluster).await;
     for kind in ["member_removal_started", "member_removed", "member_permitted"] {
         assert!(kinds_now.iter().any(|k| k == kind), "{kind}: {kinds_now:?}");
     }
 
-    eprintln!("-- one whose node is gone for ever is forgotten");
+    eprintln!("-- a member whose node is permanently lost is removed");
     gone.kill_everything().await;
-    until("its silence is seen", HEAL_TIMEOUT, || async {
+    until("the status shows that the member is not streaming", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         (!status.member(&gone.member)?.streaming).then_some(())
     })
@@ -115,7 +115,7 @@ async fn standby_is_removed_and_added_again() {
     wait_for_slot_dropped(cluster, primary, &gone.member).await;
     cluster.wait_for_rows(10).await;
 
-    eprintln!("-- with one standby left, the floor holds it");
+    eprintln!("-- write_quorum_min prevents removing the last standby");
     let output = cluster.hactl(&["member", "remove", "-y", &left.member]).await;
     assert_refused(&output, "write_quorum_min");
 
@@ -134,10 +134,10 @@ async fn two_clusters_on_one_control_plane() {
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
 
-    eprintln!("-- a second cluster is created before its members come");
+    eprintln!("-- a second cluster is created before its member registers");
     let spec = cluster.dir().join("second-spec.toml");
     write_file(&spec, "bootstrap_members = [\"x\"]\nwrong = 1\n", 0o644);
-    let path = spec.to_str().expect("a path");
+    let path = spec.to_str().expect("UTF-8");
     let wrong = cluster.hactl(&["cluster", "create", "second", "-f", path]).await;
     assert!(wrong.code == 2 && wrong.stderr.contains("wrong"), "{wrong:?}");
     write_file(&spec, "bootstrap_members = [\"x\"]\n[parameters]\nwork_mem = \"5MB\"\n", 0o644);
@@ -148,10 +148,10 @@ async fn two_clusters_on_one_control_plane() {
         "cluster.new",
     );
 
-    eprintln!("-- its member comes, beside a standby of the first");
+    eprintln!("-- the second cluster's member starts on a node of the first cluster");
     let node = cluster.standbys().await[0];
     let host = &node.host;
-    let text = std::fs::read_to_string(node.config()).expect("a configuration");
+    let text = std::fs::read_to_string(node.config()).expect("read the configuration");
     let more = format!(
         "\n[[cluster]]\nname = \"second\"\nbootstrap_members = [\"x\"]\n\
          \n[[member]]\ncluster = \"second\"\nname = \"x\"\naddress = \"{host}:5999\"\n\
@@ -173,7 +173,7 @@ async fn two_clusters_on_one_control_plane() {
     let shown = cluster.hactl(&["history", "-c", "second"]).await;
     assert!(shown.stdout.contains("cluster created by"), "{shown:?}");
 
-    eprintln!("-- it is not removed while it runs, and then by force");
+    eprintln!("-- removing a running cluster requires --force");
     // Another rule refuses it while the member's report is late.
     until("the running member prevents the removal", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["cluster", "remove", "-y", "second"]).await;
@@ -186,30 +186,30 @@ async fn two_clusters_on_one_control_plane() {
     assert_eq!(output.code, 0, "{output:?}");
     assert_eq!(second().await, None);
     let data = node.state_dir().join("second");
-    until("its PostgreSQL is stopped", HEAL_TIMEOUT, || async {
+    until("the removed cluster's PostgreSQL stops", HEAL_TIMEOUT, || async {
         (!data.join("postmaster.pid").exists()).then_some(())
     })
     .await;
-    assert!(data.join("PG_VERSION").exists(), "its data is kept");
+    assert!(data.join("PG_VERSION").exists(), "the data directory is kept");
 
-    eprintln!("-- it does not come back by itself, nor beside its data");
+    eprintln!("-- the removed cluster neither restarts nor bootstraps over its old data");
     node.kill_everything().await;
     node.start();
-    until("its registration is refused", HEAL_TIMEOUT, || async {
+    until("the member's registration is refused", HEAL_TIMEOUT, || async {
         node.daemon_log().contains("cluster.removed").then_some(())
     })
     .await;
     assert_eq!(second().await, None);
     let made = cluster.hactl(&["cluster", "create", "second", "-f", path]).await;
     assert_eq!(made.code, 0, "{made:?}");
-    until("its data is not bootstrapped beside", HEAL_TIMEOUT, || async {
+    until("the old data blocks the bootstrap", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-c", "second", "-o", "json"]).await.json()?;
         let findings = output["findings"].as_array()?.clone();
         findings.into_iter().find(|f| f["rule"] == "data.no-bootstrap-beside").map(drop)
     })
     .await;
 
-    eprintln!("-- with the data moved away it begins anew");
+    eprintln!("-- the cluster bootstraps after the old data is moved away");
     std::fs::rename(&data, node.state_dir().join("second.old")).expect("rename");
     node.kill_everything().await;
     node.start();
@@ -221,14 +221,14 @@ async fn two_clusters_on_one_control_plane() {
     assert!(list.stdout.contains("removed 20") && list.stdout.contains("forced"), "{list:?}");
 
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the first cluster knows nothing of it");
+    assert_eq!(after.epoch(), before.epoch(), "the first cluster is unaffected");
     cluster.verify_rows(writers, since).await;
 }
 
 /// A member's name is given to another host while it is down. It then stays stopped and keeps its
 /// data.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_went_to_another_host_is_not_taken_back() {
+async fn member_stays_stopped_after_its_name_moves_to_another_host() {
     let name = "a_name_that_went_to_another_host_is_not_taken_back";
     let cluster = Cluster::start(name, &Options::long_lease()).await;
     let cluster = &cluster;
@@ -238,7 +238,7 @@ async fn a_name_that_went_to_another_host_is_not_taken_back() {
     cluster.wait_healthy().await;
     let old = cluster.standbys().await[0];
     old.kill_everything().await;
-    until("it is removed", HEAL_TIMEOUT, || async {
+    until("the member is removed", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["member", "remove", "-y", &old.member]).await;
         (output.code == 0).then_some(())
     })
@@ -248,17 +248,17 @@ async fn a_name_that_went_to_another_host_is_not_taken_back() {
         .await;
 
     old.start();
-    until("it says whose the name is", HEAL_TIMEOUT, || async {
+    until("the daemon logs which node owns the member name", HEAL_TIMEOUT, || async {
         let log = std::fs::read(old.log_path()).ok()?;
         String::from_utf8_lossy(&log).contains("belongs to node elsewhere").then_some(())
     })
     .await;
     cluster.wait_for_rows(10).await;
-    assert!(!old.data_dir().join("postmaster.pid").exists(), "it stays down");
-    assert!(old.data_dir().join("PG_VERSION").exists(), "its data is kept");
+    assert!(!old.data_dir().join("postmaster.pid").exists(), "the member stays stopped");
+    assert!(old.data_dir().join("PG_VERSION").exists(), "the data directory is kept");
 
-    eprintln!("-- the other gives the name up: it comes back as any that was away");
-    until("the other is removed", HEAL_TIMEOUT, || async {
+    eprintln!("-- the other host releases the name: the original member rejoins");
+    until("the other host's member is removed", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["member", "remove", "-y", &old.member]).await;
         (output.code == 0).then_some(())
     })
@@ -270,7 +270,7 @@ async fn a_name_that_went_to_another_host_is_not_taken_back() {
 
 /// Registers the member of this node as another host would.
 async fn register_elsewhere(cluster: &Cluster, node: &Node) -> Option<()> {
-    let config = Config::load(&node.config()).expect("a configuration");
+    let config = Config::load(&node.config()).expect("read the configuration");
     let transport = GrpcTransport::new(node.identity(), DialOptions::default());
     let addresses: Vec<String> = cluster.nodes.iter().map(Node::api).collect();
     let attempts = addresses.len();
@@ -281,7 +281,7 @@ async fn register_elsewhere(cluster: &Cluster, node: &Node) -> Option<()> {
         cluster: own.cluster.clone(),
         spec: ClusterSpec::new(vec![own.name.clone()]),
         member: own.name.clone(),
-        node: NodeName::new("elsewhere").expect("a name"),
+        node: NodeName::new("elsewhere").expect("a valid node name"),
         address: "127.0.0.1:1".to_owned(),
         priority: 0,
         tags: Tags::default(),

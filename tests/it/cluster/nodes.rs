@@ -54,11 +54,11 @@ async fn one_node_grows_to_three_and_back_to_one() {
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     cluster.wait_for_rows(15).await;
-    wait_for_voters(cluster, "there is one voter", &[(1, "n1")]).await;
+    wait_for_voters(cluster, "n1 is the only voter", &[(1, "n1")]).await;
     assert_refused(&cluster.hactl(&["node", "remove", "n1", "--yes"]).await, "node.no-members");
     assert_refused(&cluster.hactl(&["node", "remove", "n9", "--yes"]).await, "node.exists");
 
-    eprintln!("-- the second: one change at a time, and nothing is lost when it is cut short");
+    eprintln!("-- add n2: concurrent changes are refused, and an interrupted one resumes");
     let file = add(cluster, n2, "controller").await;
     let other = ["node", "add", "n3", "--address", "127.0.0.1:1", "--out", "/dev/null/x"];
     let secret = cluster.dir().join("secret");
@@ -72,13 +72,13 @@ async fn one_node_grows_to_three_and_back_to_one() {
     // The leader's daemon dies during the change, which continues after its restart.
     n1.kill_daemon().await;
     n1.start();
-    wait_for_voters(cluster, "the second votes", &[(1, "n1"), (2, "n2")]).await;
+    wait_for_voters(cluster, "n2 is a voter", &[(1, "n1"), (2, "n2")]).await;
     cluster.wait_for_rows(15).await;
 
-    eprintln!("-- the third");
+    eprintln!("-- add n3");
     let file = add(cluster, n3, "controller").await;
     must_join(cluster, n3, &file, &[]).await;
-    wait_for_voters(cluster, "the third votes", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
+    wait_for_voters(cluster, "n3 is a voter", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
     until("the leader knows the version of every node", STEP_TIMEOUT, || async {
         let listed = nodes(cluster).await;
         listed.iter().all(|n| n["version"] == env!("CARGO_PKG_VERSION")).then_some(())
@@ -86,27 +86,28 @@ async fn one_node_grows_to_three_and_back_to_one() {
     .await;
     cluster.wait_for_rows(15).await;
 
-    eprintln!("-- all daemons restart: the first finds the others, though its file names none");
+    eprintln!("-- all daemons restart: n1 finds its peers although its configuration lists none");
     for node in &cluster.nodes {
         node.kill_daemon().await;
     }
     for node in &cluster.nodes {
         node.start();
     }
-    wait_for_voters(cluster, "they are three", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
+    wait_for_voters(cluster, "all three nodes are voters", &[(1, "n1"), (2, "n2"), (3, "n3")])
+        .await;
     cluster.wait_for_rows(15).await;
 
-    eprintln!("-- a wiped store does not vote again, whatever the file says");
+    eprintln!("-- a controller with a wiped Raft store does not vote again");
     n2.kill_daemon().await;
     std::fs::rename(n2.state_dir().join("raft"), n2.state_dir().join("raft.gone")).unwrap();
     n2.start();
-    until("it is refused", HEAL_TIMEOUT, || async {
+    until("n2 reports its wiped Raft store", HEAL_TIMEOUT, || async {
         n2.daemon_log().contains("its disk was wiped or replaced").then_some(())
     })
     .await;
     n2.wait_for_exit(HEAL_TIMEOUT).await;
     // Until two election timeouts have passed, the leader would accept the removal of the third.
-    until("the second no longer counts as reachable", HEAL_TIMEOUT, || async {
+    until("n2 counts as unreachable", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let controllers = status.0["raft"]["controllers"].as_array()?;
         let second = controllers.iter().find(|controller| controller["name"] == "n2")?;
@@ -114,23 +115,25 @@ async fn one_node_grows_to_three_and_back_to_one() {
     })
     .await;
     // The third node is alive and the second is not, so removing the third would lose the majority.
-    until("the dead one is noticed", HEAL_TIMEOUT, || async {
+    until("removing n3 is refused because n2 is down", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["node", "remove", "n3", "--yes"]).await;
         output.stderr.contains("node.majority").then_some(())
     })
     .await;
     assert_success(&cluster.hactl(&["node", "remove", "n2", "--yes"]).await);
-    wait_for_voters(cluster, "two are left", &[(1, "n1"), (3, "n3")]).await;
+    wait_for_voters(cluster, "n1 and n3 are the only voters", &[(1, "n1"), (3, "n3")]).await;
     cluster.wait_for_rows(15).await;
 
-    eprintln!("-- the leader goes: it hands over first, and ends for good");
+    eprintln!("-- remove n3: it transfers any Raft leadership and exits permanently");
     let leader = cluster.raft_leader().await;
-    eprintln!("   {} leads", leader.name);
+    eprintln!("   {} is the Raft leader", leader.name);
     assert_success(&cluster.hactl(&["node", "remove", "n3", "--yes"]).await);
-    wait_for_voters(cluster, "one is left", &[(1, "n1")]).await;
+    wait_for_voters(cluster, "n1 is the only voter again", &[(1, "n1")]).await;
     let message = "was removed from the control plane";
-    until("it says so", HEAL_TIMEOUT, || async { n3.daemon_log().contains(message).then_some(()) })
-        .await;
+    until("n3 logs its removal", HEAL_TIMEOUT, || async {
+        n3.daemon_log().contains(message).then_some(())
+    })
+    .await;
     n3.wait_for_exit(HEAL_TIMEOUT).await;
     let before = n3.daemon_log().len();
     n3.start();
@@ -169,7 +172,7 @@ async fn a_dead_node_is_replaced() {
     std::fs::remove_file(lost.config()).unwrap();
     std::fs::remove_dir_all(lost.state_dir()).unwrap();
     let remove = ["node", "remove", &lost.name, "--yes", "--force"];
-    until("it counts as dead", HEAL_TIMEOUT, || async {
+    until("the forced removal of the lost node succeeds", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&remove).await;
         (output.code == 0).then_some(())
     })
@@ -189,22 +192,22 @@ async fn a_dead_node_is_replaced() {
         .map(|n| (n.index as u64 + 1, n.name.as_str()))
         .collect();
     wanted.push((4, &lost.name));
-    wait_for_voters(cluster, "the new one votes", &wanted).await;
-    assert!(wanted.iter().all(|(i, _)| *i != id), "the old identity is gone");
+    wait_for_voters(cluster, "the replacement node is a voter", &wanted).await;
+    assert!(wanted.iter().all(|(i, _)| *i != id), "the old node ID is not reused");
     cluster.wait_for_rows(15).await;
 
-    eprintln!("-- it counts: the control plane survives the loss of another");
+    eprintln!("-- with the replacement, the control plane survives another node failure");
     cluster.wait_healthy().await;
     let leader = cluster.stable_leader().await;
     leader.terminate_daemon().await;
-    until("another leads", STEP_TIMEOUT, || async {
+    until("another controller is the Raft leader", STEP_TIMEOUT, || async {
         let leader_now = cluster.status().await.filter(|s| s.is_from_leader())?.raft_leader()?;
         (leader_now != leader.name).then_some(())
     })
     .await;
     leader.start();
     let peer_cache = lost.state_dir().join("controllers.toml");
-    until("it has heard of all", HEAL_TIMEOUT, || async {
+    until("the replacement node has cached all controllers", HEAL_TIMEOUT, || async {
         let text = std::fs::read_to_string(&peer_cache).ok()?;
         (text.matches("[[controller]]").count() == 3 && text.contains("id = 4")).then_some(())
     })
@@ -230,12 +233,12 @@ async fn controller_rejoins_after_losing_its_store() {
 
     node.stop().await;
     replace_controller(cluster, node).await;
-    until("it votes under a new id", HEAL_TIMEOUT, || async {
+    until("the controller is a voter with a new node ID", HEAL_TIMEOUT, || async {
         voters(&nodes(cluster).await).contains(&(4, node.name.clone())).then_some(())
     })
     .await;
     cluster.verify_rows(writers, since).await;
-    assert!(marker.exists(), "the member has its data still");
+    assert!(marker.exists(), "the member keeps its data directory");
 }
 
 /// A controller that also runs a member is removed. Its `hanode` keeps running for the member, even
@@ -253,14 +256,14 @@ async fn removed_controller_keeps_running_its_members() {
     assert_success(&cluster.hactl(&["member", "remove", "-y", &node.member]).await);
     assert_success(&cluster.hactl(&["node", "remove", &node.name, "--yes"]).await);
     let message = "this node's controller is permanently disabled";
-    until("it says so", HEAL_TIMEOUT, || async {
+    until("the daemon logs that its controller is disabled", HEAL_TIMEOUT, || async {
         node.daemon_log().contains(message).then_some(())
     })
     .await;
     let before = node.daemon_log().len();
     node.kill_everything().await;
     node.start();
-    until("it says so again", HEAL_TIMEOUT, || async {
+    until("the restarted daemon logs that its controller is disabled", HEAL_TIMEOUT, || async {
         node.daemon_log()[before..].contains(message).then_some(())
     })
     .await;

@@ -34,7 +34,7 @@ fn partitioned_primary_is_fenced_and_replaced() {
         let cluster =
             Cluster::start_on("the_primary_is_cut_off", network, &Options::default()).await;
         for partition in [Partition::FromPeers, Partition::Unplugged, Partition::OneWay] {
-            eprintln!("-- the primary is cut off: {partition:?}");
+            eprintln!("-- the primary is partitioned: {partition:?}");
             let since = Instant::now();
             let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
             writers.extend(cluster.probes());
@@ -47,8 +47,14 @@ fn partitioned_primary_is_fenced_and_replaced() {
             cluster.wait_for_new_epoch(before.epoch()).await;
             let gone_at = end.exit_time().await;
             cluster.wait_for_rows(20).await;
-            let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-            assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+            let taken_at = cluster
+                .journal
+                .first_above(before.epoch())
+                .expect("a row acknowledged in the new epoch");
+            assert!(
+                gone_at < taken_at,
+                "the old primary was still running when the new one acknowledged a row"
+            );
             cluster.network().heal(node.index);
             cluster.verify_rows(writers, since).await;
         }
@@ -62,7 +68,7 @@ fn partitions_of_other_nodes_cause_no_failover() {
         let cluster = Cluster::start_on("others_are_cut_off", network, &Options::default()).await;
         let cluster = &cluster;
         for scenario in ["Raft leader", "other standby", "link between the standbys"] {
-            eprintln!("-- cut: {scenario}");
+            eprintln!("-- partitioned: {scenario}");
             let since = Instant::now();
             let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
             cluster.wait_for_rows(20).await;
@@ -70,7 +76,7 @@ fn partitions_of_other_nodes_cause_no_failover() {
             // Any election may make the primary's node the Raft leader for a few seconds.
             let leader = cluster.stable_leader().await.index;
             let primary = cluster.primary().await.index;
-            let third = (0..3).find(|i| *i != leader && *i != primary).expect("a third");
+            let third = (0..3).find(|i| *i != leader && *i != primary).expect("a third node");
             match scenario {
                 "Raft leader" => cluster.network().unplug(leader),
                 "other standby" => cluster.network().unplug(third),
@@ -80,12 +86,12 @@ fn partitions_of_other_nodes_cause_no_failover() {
             tokio::time::sleep(Duration::from_secs(7)).await;
             cluster.wait_for_rows(20).await;
             let during = cluster.leader_status().await;
-            assert_eq!(during.epoch(), before.epoch(), "the primary goes on: {during:?}");
+            assert_eq!(during.epoch(), before.epoch(), "no failover happened: {during:?}");
             for i in [leader, third] {
                 cluster.network().heal(i);
             }
             let after = cluster.wait_healthy().await;
-            assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
+            assert_eq!(after.epoch(), before.epoch(), "no failover happened");
             cluster.verify_rows(writers, since).await;
         }
     });

@@ -6,11 +6,11 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Options, until};
 /// Restores the cluster in place from this member's node.
 async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutput {
     let file = cluster.node_of(member).config();
-    let file = file.to_str().expect("a path");
+    let file = file.to_str().expect("UTF-8");
     let command =
         [&["restore", "--in-place", "--config", file, "--cluster", "main"], target].concat();
     // The latest WAL may not have reached the repository yet.
-    until("the moment can be reached", HEAL_TIMEOUT, || async {
+    until("the recovery target is reachable", HEAL_TIMEOUT, || async {
         let dry_run = cluster.hactl(&[&command[..], &["--dry-run"]].concat()).await;
         (dry_run.code == 0).then(|| assert!(dry_run.stdout.contains("Unlogged"), "{dry_run:?}"))
     })
@@ -37,7 +37,7 @@ async fn wait_for_rows(cluster: &Cluster, rows: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_is_restored_in_place_to_a_point_in_time() {
-    let repository = tempfile::tempdir().expect("a directory");
+    let repository = tempfile::tempdir().expect("create a temporary directory");
     let backup =
         format!("[backup]\n[[backup.site]]\naddress = \"{}\"", repository.path().display());
     let options = Options { member: vec![backup], ..Options::default() };
@@ -45,18 +45,18 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     let primary = cluster.primary().await;
     let other = cluster.standbys().await[0].member.clone();
     let file = primary.config();
-    let file = file.to_str().expect("a path");
-    eprintln!("-- a first backup");
-    until("there is a backup", HEAL_TIMEOUT, || async {
+    let file = file.to_str().expect("UTF-8");
+    eprintln!("-- take the first base backup");
+    until("a base backup succeeds", HEAL_TIMEOUT, || async {
         let taken = cluster.hactl(&["backup", "now", "--fast", "--config", file]).await;
         (taken.code == 0).then_some(())
     })
     .await;
 
-    eprintln!("-- a member gets its data from there, and then follows the primary");
+    eprintln!("-- a member is cloned from the backup and then streams from the primary");
     let copied = cluster.hactl(&["reinit", &other, "--yes"]).await;
     assert_eq!(copied.code, 0, "{copied:?}");
-    until("it is told", HEAL_TIMEOUT, || async {
+    until("the history records the clone from the backup repository", HEAL_TIMEOUT, || async {
         let history = cluster.hactl(&["history", "-n", "60"]).await;
         history.stdout.contains("cloned from the backup repository").then_some(())
     })
@@ -73,7 +73,7 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     write("c").await;
     drop(conn);
 
-    eprintln!("-- back to the first moment, with a standby's node");
+    eprintln!("-- restore to the first commit, on a standby's node");
     restore(&cluster, &other, &["--time", &before]).await;
     wait_for_rows(&cluster, "a").await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
@@ -81,12 +81,12 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     drop(conn);
     wait_for_rows(&cluster, "a x").await;
 
-    eprintln!("-- and to what was given up, with the node of the first primary");
+    eprintln!("-- restore to the abandoned timeline, on the first primary's node");
     let epoch = first_epoch.to_string();
     restore(&cluster, &primary.member, &["--time", &between, "--timeline", &epoch]).await;
     wait_for_rows(&cluster, "a b").await;
 
-    eprintln!("-- and to a moment after the last commit");
+    eprintln!("-- restore to a time after the last commit");
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let now = conn.must("SELECT clock_timestamp() FROM pg_sleep(0.01)").await;
     drop(conn);

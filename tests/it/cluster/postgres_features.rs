@@ -38,7 +38,7 @@ async fn await_value(conn: &Conn, sql: &str, expected: &str) {
 
 /// Runs a PostgreSQL program in `dir` as the server's operating system user.
 fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), String> {
-    let user = OsUser::resolve(None).expect("the user of PostgreSQL");
+    let user = OsUser::resolve(None).expect("resolve PostgreSQL's OS user");
     let mut command = Command::new(postgres_program(program));
     command.args(arguments).current_dir(dir).env("PGPASSWORD", SUPERUSER_PASSWORD);
     let output = command.uid(user.uid()).gid(user.gid()).output().expect("the program starts");
@@ -50,8 +50,9 @@ fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), String> {
 
 /// Loads `pg_dumpall` of `node` into a fresh server, stopping at the first error.
 fn dump_and_restore(cluster: &Cluster, node: &Node) -> Result<(), String> {
-    let (dir, user) = (cluster.dir().join("dump"), OsUser::resolve(None).expect("the user"));
-    std::fs::create_dir(&dir).expect("a directory");
+    let (dir, user) =
+        (cluster.dir().join("dump"), OsUser::resolve(None).expect("resolve PostgreSQL's OS user"));
+    std::fs::create_dir(&dir).expect("mkdir");
     chown(&dir, Some(user.uid()), Some(user.gid())).expect("chown");
     let source =
         format!("host={} port={} user=postgres", node.socket_dir().display(), node.sql().port);
@@ -67,7 +68,7 @@ fn dump_and_restore(cluster: &Cluster, node: &Node) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dumps_load_and_failover_hazards_are_named() {
+async fn dumps_restore_and_failover_hazards_are_reported() {
     let options = Options { timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("dumps_load", &options).await;
     cluster.wait_healthy().await;
@@ -106,7 +107,7 @@ async fn dumps_load_and_failover_hazards_are_named() {
     })
     .await;
 
-    eprintln!("-- slots of the operator");
+    eprintln!("-- replication slots created by the operator");
     let count =
         |name| format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
     for standby in cluster.standbys().await {
@@ -124,7 +125,7 @@ async fn dumps_load_and_failover_hazards_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_opens_at_the_wraparound_stop() {
+async fn switchover_succeeds_at_the_xid_wraparound_limit() {
     let parameters = vec!["max_prepared_transactions = 2".to_owned()];
     let options = Options { parameters, timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("wraparound", &options).await;
@@ -153,7 +154,7 @@ async fn a_primary_opens_at_the_wraparound_stop() {
     await_value(&conn, "SHOW default_transaction_read_only", "off").await;
     assert!(
         conn.rows("SELECT txid_current()").await.is_err(),
-        "the new primary is at the stop too"
+        "the new primary is also at the wraparound limit"
     );
     let advice = ["wraparound: database postgres", "HINT: ", "pg_prepared_xacts"];
     await_output(&cluster, &["doctor"], &advice).await;
@@ -167,7 +168,7 @@ async fn a_primary_opens_at_the_wraparound_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_copy_changes_source_and_keeps_the_standby() {
+async fn failing_clone_changes_source_and_keeps_the_old_data() {
     // Only the standby's slot keeps the WAL that its old data needs.
     let parameters = vec!["wal_keep_size = 0".to_owned()];
     let options = Options { parameters, timing: restart_timing(), ..Options::default() };
@@ -177,7 +178,7 @@ async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     let (target, other) = (standbys[0], standbys[1]);
     let add_unreadable_file = |node: &Node| {
         let path = node.data_dir().join("unreadable.bak");
-        std::fs::write(&path, "x").expect("written");
+        std::fs::write(&path, "x").expect("write the unreadable file");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o000)).expect("chmod");
         path
     };
@@ -185,9 +186,9 @@ async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     let on_other = add_unreadable_file(other);
     await_output(&cluster, &["doctor"], &["copy-failing", "unreadable.bak"]).await;
 
-    eprintln!("-- no member can be copied: the standby streams again with its old data");
+    eprintln!("-- cloning fails from every member: the standby streams again with its old data");
     let marker = target.data_dir().join("old-data");
-    std::fs::write(&marker, "").expect("written");
+    std::fs::write(&marker, "").expect("write the marker file");
     let reinit = ["reinit", target.member.as_str(), "--yes"];
     let failed = cluster.hactl(&reinit).await;
     let output = format!("{}{}", failed.stdout, failed.stderr);
@@ -197,8 +198,8 @@ async fn a_failing_copy_changes_source_and_keeps_the_standby() {
     assert!(marker.exists());
     assert_eq!(target.daemon_log().matches("pg_basebackup attempt failed").count(), 4);
 
-    eprintln!("-- only the primary cannot be copied: the other standby is");
-    std::fs::remove_file(on_other).expect("removed");
+    eprintln!("-- cloning fails only from the primary: the other standby is used");
+    std::fs::remove_file(on_other).expect("remove the unreadable file");
     let copied = cluster.hactl(&reinit).await;
     assert_eq!(copied.code, 0, "{copied:?}");
     assert!(!marker.exists());

@@ -46,7 +46,7 @@ async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
     conn.must("CREATE TABLE acknowledged AS SELECT generate_series(1, 1000)").await;
     primary.kill_everything().await;
 
-    eprintln!("-- both are tried, and their errors are shown");
+    eprintln!("-- both promotions fail, and their errors are shown");
     wait_for_output(&cluster, &["doctor"], &["promotion failed", "before_promotion"]).await;
     wait_for_output(&cluster, &["explain"], &["promotion failed"]).await;
     until("an epoch is granted to the standby that was behind", HEAL_TIMEOUT, || async {
@@ -79,7 +79,7 @@ impl Installation {
         let own = match prefix.ancestors().nth(3).filter(|_| !prefix.join("share").exists()) {
             Some(usr) => {
                 std::fs::create_dir(&root).expect("mkdir");
-                symlink(usr.join("share"), root.join("share")).expect("a link");
+                symlink(usr.join("share"), root.join("share")).expect("create a symlink");
                 root.join(prefix.strip_prefix(usr).expect("an ancestor"))
             }
             None => root,
@@ -92,7 +92,7 @@ impl Installation {
         let server = own.join("bin/postgres");
         replace(&server);
 
-        let config = std::fs::read_to_string(node.config()).expect("a configuration");
+        let config = std::fs::read_to_string(node.config()).expect("read the configuration");
         let kept: Vec<&str> = config.lines().filter(|line| !line.starts_with("bin_dir")).collect();
         let config = format!("{}\nbin_dir = \"{}/bin\"\n", kept.join("\n"), own.display());
         write_file(&node.config(), &config, 0o644);
@@ -110,7 +110,7 @@ fn replace(file: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn standbys_prove_their_readiness_and_restart_after_an_update() {
+async fn standbys_check_readiness_and_restart_after_an_update() {
     let options = Options { prepared: false, timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::prepare("readiness", &options);
     let installations: Vec<_> =
@@ -137,7 +137,7 @@ async fn standbys_prove_their_readiness_and_restart_after_an_update() {
     let to_lacking = ["switchover", "--to", &lacking.member, "--dry-run"];
     wait_for_output(&cluster, &to_lacking, &["switchover.target-ready", "citext"]).await;
 
-    eprintln!("-- paused replay refuses a switchover until it is resumed");
+    eprintln!("-- a switchover is refused while the target's replay is paused");
     let conn = cluster.superuser(paused.index).await;
     conn.must("SELECT pg_wal_replay_pause()").await;
     let to_paused = ["switchover", "--to", &paused.member, "--dry-run"];
@@ -148,9 +148,7 @@ async fn standbys_prove_their_readiness_and_restart_after_an_update() {
     })
     .await;
 
-    eprintln!(
-        "-- a rolling restart finishes the update, and hands over to the standby that is ready"
-    );
+    eprintln!("-- a rolling restart finishes the update and switches over to the ready standby");
     assert!(servers[primary.index].is_alive(), "the primary was restarted automatically");
     let answer = cluster.hactl(&["restart", "--rolling", "--pending", "--yes"]).await;
     assert_eq!(answer.code, 0, "{answer:?}");

@@ -29,11 +29,11 @@ async fn primary_that_refuses_clients_is_replaced() {
     conn.must("ALTER SYSTEM SET session_preload_libraries = 'gone'").await;
     conn.must("SELECT pg_reload_conf()").await;
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
-    assert_ne!(after.primary(), before.primary(), "another takes over");
+    assert_ne!(after.primary(), before.primary(), "another member is promoted");
     cluster.wait_for_rows(10).await;
     // The old primary rejoins as a standby although it still refuses clients.
     let healed = cluster.wait_healthy().await;
-    assert_eq!(healed.epoch(), after.epoch(), "and there it ends");
+    assert_eq!(healed.epoch(), after.epoch(), "no second failover happened");
     let conn = connect_as_agent(old).await;
     conn.must("ALTER SYSTEM RESET session_preload_libraries").await;
     conn.must("SELECT pg_reload_conf()").await;
@@ -58,7 +58,7 @@ async fn failover_works_after_logins_are_revoked() {
     ] {
         conn.must(sql).await;
     }
-    until("the roles are put right", HEAL_TIMEOUT, || async {
+    until("the internal roles are repaired", HEAL_TIMEOUT, || async {
         let sql = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'quorate%' \
                    AND (rolconnlimit <> -1 OR rolvaliduntil < now())";
         (conn.must(sql).await == "0").then_some(())

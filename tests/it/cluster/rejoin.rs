@@ -16,9 +16,9 @@ async fn start_with_tags(name: &str, options: &Options, tags: &[(usize, &str)]) 
     let cluster = Cluster::prepare(name, options);
     for (i, line) in tags {
         let path = cluster.nodes[*i].config();
-        let mut file = fs::File::options().append(true).open(path).expect("a configuration");
+        let mut file = fs::File::options().append(true).open(path).expect("read the configuration");
         // `[[member]]` is the last section of the file.
-        writeln!(file, "{line}").expect("written");
+        writeln!(file, "{line}").expect("append the member tag");
     }
     cluster.bring_up(options).await;
     cluster
@@ -72,7 +72,7 @@ async fn wait_for_event(cluster: &Cluster, member: &str, words: &[&str]) {
 }
 
 fn log_since(node: &Node, log_offset: usize) -> String {
-    let log = fs::read(node.log_path()).expect("a log");
+    let log = fs::read(node.log_path()).expect("read the daemon log");
     String::from_utf8_lossy(&log[log_offset.min(log.len())..]).into_owned()
 }
 
@@ -93,13 +93,13 @@ async fn cascading_standby_follows_its_upstream() {
     let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
     wait_for_upstream(&cluster, "c", "b").await;
 
-    eprintln!("-- its upstream dies, and comes back");
+    eprintln!("-- the upstream standby is killed and restarted");
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
     cluster.wait_for_rows(15).await;
     b.kill_everything().await;
     wait_for_upstream(&cluster, "c", "").await;
-    until("that is an alarm", HEAL_TIMEOUT, || async {
+    until("the upstream-lost alarm is raised", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await.0.to_string();
         status.contains("upstream-lost").then_some(())
     })
@@ -110,7 +110,7 @@ async fn cascading_standby_follows_its_upstream() {
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
 
-    eprintln!("-- its upstream becomes the primary");
+    eprintln!("-- the upstream standby becomes the primary");
     let log_offset = log_size(c);
     a.kill_everything().await;
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
@@ -120,14 +120,14 @@ async fn cascading_standby_follows_its_upstream() {
     a.start();
     cluster.wait_healthy().await;
 
-    eprintln!("-- and is its upstream again afterwards");
+    eprintln!("-- cascading resumes after a switchover back");
     make_primary(&cluster, "a").await;
     wait_for_upstream(&cluster, "c", "b").await;
     cluster.verify_rows(vec![writer], since).await;
     let log = log_since(c, log_offset);
     assert!(!log.contains("action=Clone") && !log.contains("action=Rewind"), "{log}");
 
-    eprintln!("-- its upstream is promoted by hand: what that writes goes nowhere");
+    eprintln!("-- the upstream standby is promoted manually: its writes are discarded");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
@@ -137,7 +137,7 @@ async fn cascading_standby_follows_its_upstream() {
     wait_for_event(&cluster, "b", &["promoted-by-hand"]).await;
     wait_for_upstream(&cluster, "c", "b").await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     cluster.verify_rows(writers, since).await;
 }
 
@@ -158,16 +158,16 @@ async fn member_is_cloned_from_a_standby() {
     let before = cluster.wait_healthy().await;
     let wipe = || async {
         c.stop().await;
-        fs::remove_dir_all(c.data_dir()).expect("it is removed");
+        fs::remove_dir_all(c.data_dir()).expect("remove the data directory");
         c.start();
     };
 
-    eprintln!("-- the standby serves");
+    eprintln!("-- clone from the tagged standby");
     wipe().await;
     cluster.wait_healthy().await;
     wait_for_event(&cluster, "c", &["cloned from b"]).await;
 
-    eprintln!("-- the standby dies in the middle");
+    eprintln!("-- the source standby crashes during the clone");
     let logs = LogWatch::new([c]);
     let tree = b.tree();
     wipe().await;
@@ -177,14 +177,14 @@ async fn member_is_cloned_from_a_standby() {
     cluster.wait_healthy().await;
     wait_for_event(&cluster, "c", &["cloned from a"]).await;
 
-    eprintln!("-- the daemon is killed in the middle");
+    eprintln!("-- the daemon is killed during the clone");
     let logs = LogWatch::new([c]);
     wipe().await;
     logs.wait_for(&["cloning started"]).daemon().signal(libc::SIGKILL);
     c.wait_for_exit(STEP_TIMEOUT).await;
     c.start();
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     cluster.verify_rows(vec![writer], since).await;
 }
 
@@ -196,7 +196,7 @@ async fn manually_promoted_standby_is_rewound() {
     let options = Options { timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("a_standby_is_promoted_by_hand", &options).await;
     for daemon_running in [true, false] {
-        eprintln!("-- the daemon is there: {daemon_running}");
+        eprintln!("-- the daemon is running: {daemon_running}");
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
@@ -225,7 +225,7 @@ async fn manually_promoted_standby_is_rewound() {
         wait_for_event(&cluster, &standby.member, &["promoted"]).await;
         wait_for_event(&cluster, &standby.member, &["rewound"]).await;
         let after = cluster.wait_healthy().await;
-        assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
+        assert_eq!(after.epoch(), before.epoch(), "no failover happened");
         cluster.wait_for_rows(15).await;
         cluster.verify_rows(writers, since).await;
         let log = log_since(standby, log_offset);

@@ -24,7 +24,7 @@ fn data_dir(node: &Node) -> String {
 
 /// Waits until `hactl explain` has a finding for `rule`, and returns its text.
 async fn wait_for_finding(cluster: &Cluster, rule: &str) -> String {
-    until(&format!("the rule {rule} is explained"), HEAL_TIMEOUT, || async {
+    until(&format!("hactl explain reports {rule}"), HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain", "-o", "json"]).await.json()?;
         let findings = answer["findings"].as_array()?.clone();
         let found = findings.into_iter().find(|f| f["rule"] == rule)?;
@@ -45,7 +45,7 @@ fn has_logged(node: &Node, what: &str) -> bool {
 
 async fn wait_for_log(node: &Node, what: &str) {
     let check = || async { has_logged(node, what).then_some(()) };
-    until(&format!("{} says {what:?}", node.name), HEAL_TIMEOUT, check).await;
+    until(&format!("{} logs {what:?}", node.name), HEAL_TIMEOUT, check).await;
 }
 
 /// Two of three nodes are lost. After the operator's recovery the third continues with every row.
@@ -64,10 +64,10 @@ async fn recovery_after_losing_two_of_three_nodes() {
     let standbys = cluster.standbys().await;
     let (survivor, lost) = (standbys[0], [cluster.primary().await, standbys[1]]);
 
-    eprintln!("-- two nodes are lost: what is left says so, and decides nothing");
+    eprintln!("-- two nodes are lost: the survivor reports the quorum loss and makes no decision");
     // Both at once, so that no failover fits in between.
     tokio::join!(lost[0].kill_everything(), lost[1].kill_everything());
-    let explained = until("nobody leads", HEAL_TIMEOUT, || async {
+    let explained = until("hactl explain reports the quorum loss", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "explain"]).await;
         answer.stdout.contains("1 of 3 controllers reachable from here").then_some(answer)
     })
@@ -80,7 +80,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
     let reader = cluster.superuser(survivor.index).await;
     reader.must("SELECT count(*) FROM q_rows").await;
 
-    eprintln!("-- a recovery is refused where anything is missing");
+    eprintln!("-- hactl recover is refused until its preconditions are met");
     let dir = data_dir(survivor);
     let names: Vec<&str> = lost.iter().map(|n| n.name.as_str()).collect();
     let all = ["recover", "--data-dir", &dir, "--lost", names[0], "--lost", names[1]];
@@ -94,7 +94,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
     let dry = hactl_ok(cluster, &[&all[..], &["--dry-run"]].concat()).await;
     assert!(dry.stdout.contains("may not be the newest"), "{dry:?}");
 
-    eprintln!("-- it is recovered: nobody is promoted over what the lost members may hold");
+    eprintln!("-- after the recovery, no promotion happens: the lost members may have more WAL");
     hactl_ok(cluster, &[&all[..], &["--yes"]].concat()).await;
     survivor.start();
     let reason = wait_for_finding(cluster, "recovery.members-complete").await;
@@ -106,14 +106,12 @@ async fn recovery_after_losing_two_of_three_nodes() {
     assert_eq!(events[0]["lost"].as_array().map(Vec::len), Some(2), "{events:?}");
     assert!(events[0]["by"].as_str().is_some_and(|by| by.contains('@')), "{events:?}");
 
-    eprintln!("-- the operator accepts it");
+    eprintln!("-- the operator accepts the possible data loss");
     hactl_ok(cluster, &["failover", "--accept-data-loss", "--yes"]).await;
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_eq!(after.primary().as_deref(), Some(survivor.member.as_str()));
 
-    eprintln!(
-        "-- the two come back with the stores of before: a majority of the old control plane"
-    );
+    eprintln!("-- the lost nodes return with their old Raft stores, a majority of the old group");
     for node in lost {
         node.start();
     }
@@ -123,10 +121,10 @@ async fn recovery_after_losing_two_of_three_nodes() {
     cluster.wait_healthy().await;
     cluster.wait_for_rows(20).await;
     let final_status = cluster.leader_status().await;
-    assert_eq!(final_status.primary(), after.primary(), "nobody else was promoted");
+    assert_eq!(final_status.primary(), after.primary(), "no other member was promoted");
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- they have ended for good, and say by which rule");
+    eprintln!("-- the old controllers stay disabled after a restart, and log why");
     for node in lost {
         node.terminate_daemon().await;
         node.start();
@@ -156,7 +154,7 @@ async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     let file = path_string(cluster.dir().join("old.snapshot"));
     hactl_ok(cluster, &["snapshot", "save", &file]).await;
 
-    eprintln!("-- the witnesses are lost; one of two that are left is retired");
+    eprintln!("-- the witnesses are lost; one of the two remaining controllers is retired");
     for node in rest {
         node.kill_everything().await;
     }
@@ -187,13 +185,16 @@ async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     let raised = events(cluster, "epoch_raised").await;
     assert_eq!(raised.len(), 1, "{raised:?}");
     let lost = events(cluster, "granted").await;
-    assert!(lost.iter().all(|g| g["data_loss_accepted"] != true), "nothing was given up: {lost:?}");
+    assert!(
+        lost.iter().all(|g| g["data_loss_accepted"] != true),
+        "no data loss was accepted: {lost:?}"
+    );
 
-    eprintln!("-- the last controller is lost, and the file is of the time before all that");
+    eprintln!("-- the last controller is lost; restore a snapshot from before the recovery");
     let recovered = cluster.wait_healthy().await;
     n1.terminate_daemon().await;
     std::fs::rename(n1.state_dir().join("raft"), n1.state_dir().join("raft.broken"))
-        .expect("moved");
+        .expect("move the Raft store away");
     let mut arguments = vec!["snapshot", "restore", &file, "--data-dir", &dir, "--node", "n1"];
     let refused = cluster.hactl(&[&arguments[..], &["--yes"]].concat()).await;
     assert!(refused.stderr.contains("rule recovery.all-controllers"), "{refused:?}");

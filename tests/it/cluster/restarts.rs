@@ -24,17 +24,17 @@ async fn rolling_daemon_restart_causes_no_outage() {
     let inits: Vec<_> = cluster.nodes.iter().map(|n| n.tree().init).collect();
     for node in &cluster.nodes {
         node.terminate_daemon().await;
-        assert!(node.tree().init.is_alive(), "PostgreSQL goes on without the daemon");
+        assert!(node.tree().init.is_alive(), "PostgreSQL keeps running without the daemon");
         node.start();
         cluster.wait_healthy().await;
         cluster.wait_for_rows(10).await;
     }
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
+    assert_eq!(after.epoch(), before.epoch(), "the epoch is unchanged");
     let now: Vec<_> = cluster.nodes.iter().map(|n| n.tree().init).collect();
-    assert_eq!(now, inits, "the same PostgreSQL go on");
+    assert_eq!(now, inits, "no PostgreSQL server was restarted");
     let verdict = cluster.verify_rows(writers, since).await;
-    assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
+    assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client saw an error");
 }
 
 /// All nodes shut down cleanly at once, leave no process behind, and restart with their data. The
@@ -43,7 +43,7 @@ async fn rolling_daemon_restart_causes_no_outage() {
 async fn cluster_survives_full_shutdown_and_power_loss() {
     let cluster = Cluster::start("everything_stops", &Options::default()).await;
     for clean in [true, false] {
-        eprintln!("-- everything stops, in order: {clean}");
+        eprintln!("-- all nodes stop, cleanly: {clean}");
         let since = Instant::now();
         let writer = cluster.writer(Mode::Fresh);
         cluster.wait_for_rows(20).await;
@@ -53,7 +53,7 @@ async fn cluster_survives_full_shutdown_and_power_loss() {
             let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
             tokio::join!(a.stop(), b.stop(), c.stop());
             for node in &cluster.nodes {
-                assert!(node.find_tree().is_none(), "PostgreSQL of {} is left", node.name);
+                assert!(node.find_tree().is_none(), "PostgreSQL is still running on {}", node.name);
                 assert!(!node.data_dir().join("postmaster.pid").exists(), "{}", node.name);
             }
         } else {
@@ -75,8 +75,8 @@ async fn cluster_survives_full_shutdown_and_power_loss() {
         }
         cluster.wait_for_rows(15).await;
         let after = cluster.wait_healthy().await;
-        assert_eq!(after.system_id(), before.system_id(), "the same data");
-        assert!(after.epoch() > before.epoch(), "another epoch");
+        assert_eq!(after.system_id(), before.system_id(), "the system identifier is unchanged");
+        assert!(after.epoch() > before.epoch(), "a new epoch has started");
         cluster.verify_rows(vec![writer], since).await;
     }
 }
@@ -90,18 +90,18 @@ async fn lost_or_foreign_data_is_detected() {
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
 
-    eprintln!("-- PGDATA of a standby is lost: it is copied anew");
+    eprintln!("-- PGDATA of a standby is lost: the standby is re-cloned");
     let standby = cluster.standbys().await[0];
     standby.stop().await;
-    fs::remove_dir_all(standby.data_dir()).expect("it is removed");
+    fs::remove_dir_all(standby.data_dir()).expect("remove the directory");
     standby.start();
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary is not disturbed");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
 
     eprintln!("-- PGDATA of a standby is another cluster's: it is left alone");
     standby.stop().await;
     let own = standby.state_dir().join("own");
-    fs::rename(standby.data_dir(), &own).expect("it is moved away");
+    fs::rename(standby.data_dir(), &own).expect("move the data directory away");
     let foreign = init_foreign_cluster(&standby.data_dir());
     standby.start();
     let problem = until("the foreign data is reported", STEP_TIMEOUT, || async {
@@ -110,30 +110,30 @@ async fn lost_or_foreign_data_is_detected() {
         member.problems.into_iter().find(|p| p.contains("system identifier"))
     })
     .await;
-    assert!(problem.contains(&before.system_id().expect("an identifier")), "{problem}");
+    assert!(problem.contains(&before.system_id().expect("a system identifier")), "{problem}");
     let identifier = system_identifier(&standby.data_dir());
     assert_eq!(identifier, foreign, "the foreign data is still there");
-    assert!(standby.find_tree().is_none(), "it was not even started");
+    assert!(standby.find_tree().is_none(), "PostgreSQL was not started on the foreign data");
     standby.stop().await;
-    fs::remove_dir_all(standby.data_dir()).expect("it is removed");
-    fs::rename(&own, standby.data_dir()).expect("it is moved back");
+    fs::remove_dir_all(standby.data_dir()).expect("remove the directory");
+    fs::rename(&own, standby.data_dir()).expect("move the data directory back");
     standby.start();
     cluster.wait_healthy().await;
 
     eprintln!("-- a whole node is wiped, its Raft store too: it must not vote again");
     let wiped = standby;
     wiped.stop().await;
-    fs::remove_dir_all(wiped.state_dir()).expect("it is removed");
+    fs::remove_dir_all(wiped.state_dir()).expect("remove the directory");
     wiped.start();
     let ended = poll_until("the wiped node is refused", HEAL_TIMEOUT, || wiped.exit_status()).await;
     assert!(!ended.success(), "{ended}");
-    let log = fs::read_to_string(wiped.log_path()).expect("a log");
+    let log = fs::read_to_string(wiped.log_path()).expect("read the daemon log");
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("wiped or replaced"), "{last}");
-    assert!(last.contains("assigns a new ID"), "what is to be done about it: {last}");
+    assert!(last.contains("assigns a new ID"), "the error has a hint: {last}");
     cluster.wait_for_rows(20).await;
     let primary = cluster.primary().await.member.clone();
-    assert_eq!(Some(primary), before.primary(), "the others go on");
+    assert_eq!(Some(primary), before.primary(), "the primary is unchanged");
     writer.stop().await;
 }
 
@@ -141,15 +141,15 @@ async fn lost_or_foreign_data_is_detected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_control_plane_does_not_bootstrap_over_data() {
     let cluster = Cluster::start("the_control_plane_is_wiped", &Options::default()).await;
-    let before = cluster.wait_healthy().await.system_id().expect("an identifier");
+    let before = cluster.wait_healthy().await.system_id().expect("a system identifier");
     let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
     tokio::join!(a.stop(), b.stop(), c.stop());
     for node in &cluster.nodes {
-        fs::remove_dir_all(node.state_dir().join("raft")).expect("it is removed");
+        fs::remove_dir_all(node.state_dir().join("raft")).expect("remove the directory");
         node.start();
     }
     for node in &cluster.nodes {
-        let what = format!("{} says what stands against a bootstrap", node.name);
+        let what = format!("{} logs why the bootstrap is refused", node.name);
         poll_until(&what, HEAL_TIMEOUT, || {
             fs::read_to_string(node.log_path())
                 .ok()?
@@ -162,7 +162,7 @@ async fn wiped_control_plane_does_not_bootstrap_over_data() {
     assert_eq!((status.epoch(), status.system_id()), (0, None), "{status:?}");
     for node in &cluster.nodes {
         assert_eq!(system_identifier(&node.data_dir()), before, "{}", node.name);
-        assert!(node.find_tree().is_none(), "nothing runs that nobody granted");
+        assert!(node.find_tree().is_none(), "PostgreSQL must stay stopped");
     }
 }
 
@@ -180,7 +180,7 @@ async fn clone_survives_loss_of_its_source() {
     cluster.wait_healthy().await;
     let standby = cluster.standbys().await[0];
     standby.stop().await;
-    fs::remove_dir_all(standby.data_dir()).expect("it is removed");
+    fs::remove_dir_all(standby.data_dir()).expect("remove the directory");
     let logs = LogWatch::new([standby]);
     standby.start();
     logs.wait_for(&["action=Clone"]);
@@ -191,7 +191,7 @@ async fn clone_survives_loss_of_its_source() {
 
 /// Runs `initdb` in `pgdata` to create an unrelated cluster, and returns its system identifier.
 fn init_foreign_cluster(pgdata: &std::path::Path) -> String {
-    fs::create_dir(pgdata).expect("a directory");
+    fs::create_dir(pgdata).expect("mkdir");
     let user = lookup_user("postgres");
     std::os::unix::fs::chown(pgdata, Some(user.0), Some(user.1)).expect("chown");
     use std::os::unix::process::CommandExt;
@@ -213,8 +213,8 @@ fn init_foreign_cluster(pgdata: &std::path::Path) -> String {
 /// Returns a file with a throwaway password.
 fn password_file() -> fs::File {
     use std::io::{Seek, Write};
-    let mut file = tempfile::tempfile().expect("a file");
-    file.write_all(b"another password\n").and_then(|()| file.rewind()).expect("it is written");
+    let mut file = tempfile::tempfile().expect("create a temporary file");
+    file.write_all(b"another password\n").and_then(|()| file.rewind()).expect("write the password");
     // `initdb` opens the file as `/dev/stdin`, under another user.
     use std::os::unix::fs::PermissionsExt;
     file.set_permissions(fs::Permissions::from_mode(0o644)).expect("chmod");
@@ -235,7 +235,10 @@ fn system_identifier(pgdata: &std::path::Path) -> String {
 /// Looks up the UID and GID of a user in `/etc/passwd`.
 fn lookup_user(name: &str) -> (u32, u32) {
     let text = fs::read_to_string("/etc/passwd").expect("/etc/passwd");
-    let line = text.lines().find(|l| l.split(':').next() == Some(name)).expect("the user");
+    let line = text
+        .lines()
+        .find(|l| l.split(':').next() == Some(name))
+        .expect("find the user in /etc/passwd");
     let fields: Vec<&str> = line.split(':').collect();
     (fields[2].parse().expect("a number"), fields[3].parse().expect("a number"))
 }

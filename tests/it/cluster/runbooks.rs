@@ -10,7 +10,7 @@ use quorate_harness::{
 /// Runs a statement on the primary as a user with a shell on this node and no password.
 async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> HactlOutput {
     let config = node.config();
-    let config = config.to_str().expect("a path");
+    let config = config.to_str().expect("UTF-8");
     let arguments = ["psql", "--config", config, "--", "-qAtc", sql];
     cluster.hactl_with(&arguments, &[("HOME", "/nonexistent")]).await
 }
@@ -28,7 +28,7 @@ async fn restart_daemons(cluster: &Cluster) {
 
 /// Appends lines to the node's member section, which is the last in its file.
 fn add_to_member(node: &Node, lines: &str) {
-    let text = std::fs::read_to_string(node.config()).expect("a configuration");
+    let text = std::fs::read_to_string(node.config()).expect("read the configuration");
     write_file(&node.config(), &format!("{text}\n{lines}\n"), 0o644);
 }
 
@@ -38,7 +38,7 @@ async fn stop_all(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_password_is_changed() {
+async fn all_passwords_can_be_rotated() {
     let options = Options { timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("every_password_is_changed", &options).await;
     let cluster = &cluster;
@@ -46,7 +46,7 @@ async fn every_password_is_changed() {
     let writers = vec![cluster.writer(Mode::Fresh)];
     let before = cluster.wait_healthy().await;
 
-    eprintln!("-- the superuser's, there and back");
+    eprintln!("-- change the superuser's password, and change it back");
     for password in ["another-of-tests", SUPERUSER_PASSWORD] {
         let node = cluster.standbys().await[0];
         let sql = format!("ALTER ROLE postgres PASSWORD '{password}'");
@@ -58,7 +58,7 @@ async fn every_password_is_changed() {
         assert_eq!((output.code, output.stdout.as_str()), (0, "postgres\n"), "{output:?}");
     }
 
-    eprintln!("-- those of the roles that members log in as");
+    eprintln!("-- change the passwords of the replication and rewind roles");
     for name in ["replication", "rewind"] {
         write_file(&cluster.dir().join(name), &format!("{name}-of-tests\n"), 0o600);
     }
@@ -68,14 +68,14 @@ async fn every_password_is_changed() {
         add_to_member(node, lines);
     }
     restart_daemons(cluster).await;
-    assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch(), "the same primary goes on");
+    assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch(), "no failover happened");
     let standby = &cluster.standbys().await[0].member;
     let copied = cluster.hactl(&["reinit", standby, "--yes"]).await;
-    assert_eq!(copied.code, 0, "it logs in with the new ones: {copied:?}");
+    assert_eq!(copied.code, 0, "the standby logs in with the new passwords: {copied:?}");
 
-    eprintln!("-- the shared secret, with all nodes stopped; the others hang on it again");
+    eprintln!("-- change the shared secret with all nodes stopped; role passwords derive from it");
     for node in &cluster.nodes {
-        let text = std::fs::read_to_string(node.config()).expect("a configuration");
+        let text = std::fs::read_to_string(node.config()).expect("read the configuration");
         let kept =
             text.lines().filter(|l| !l.starts_with("replication_") && !l.starts_with("rewind_"));
         write_file(&node.config(), &kept.collect::<Vec<_>>().join("\n"), 0o644);

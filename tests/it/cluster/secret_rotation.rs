@@ -62,7 +62,7 @@ async fn secret_is_rotated_while_clients_write() {
     })
     .await;
     // A rotation can start only after all nodes support it.
-    until("the first one is agreed on", HEAL_TIMEOUT, || async {
+    until("the initial secret is committed", HEAL_TIMEOUT, || async {
         any_node_logged(&cluster, "committed the shared secret").then_some(())
     })
     .await;
@@ -72,25 +72,25 @@ async fn secret_is_rotated_while_clients_write() {
         Err(TransportError::Malformed(_)) | Ok(_)
     ));
 
-    eprintln!("-- node after node gets the new one: until the last, both hold");
+    eprintln!("-- distribute the new secret: both are valid until the last node has it");
     let new = "fedcba9876543210".repeat(4);
     let leader = cluster.stable_leader().await;
     write_file(&secret_path(&cluster, leader), &new, 0o600);
     let others: Vec<&Node> = cluster.nodes.iter().filter(|n| n.name != leader.name).collect();
     for (i, node) in others.iter().enumerate() {
         let waits: Vec<String> = others[i..].iter().map(|node| node.name.clone()).collect();
-        until("the others are waited for", HEAL_TIMEOUT, || async {
+        until("the rotation waits for the remaining nodes", HEAL_TIMEOUT, || async {
             (pending_nodes(&cluster).await? == waits).then_some(())
         })
         .await;
         cluster.wait_for_rows(10).await;
         write_file(&secret_path(&cluster, node), &new, 0o600);
     }
-    until("the new one is in force", HEAL_TIMEOUT, || async {
+    until("the secret rotation completes", HEAL_TIMEOUT, || async {
         pending_nodes(&cluster).await.is_none().then_some(())
     })
     .await;
-    until("the former one opens nothing any more", HEAL_TIMEOUT, || async {
+    until("every node rejects the old secret", HEAL_TIMEOUT, || async {
         let mut refused = 0;
         for node in &cluster.nodes {
             let response = call_with_secret(node, &former).await;
@@ -103,7 +103,7 @@ async fn secret_is_rotated_while_clients_write() {
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "no lease was lost");
 
-    eprintln!("-- members get in with new passwords, over encrypted connections");
+    eprintln!("-- members log in with new passwords over TLS");
     let at = cluster.nodes.iter().position(|n| Some(&n.member) == after.primary().as_ref());
     let primary = cluster.superuser(at.unwrap()).await;
     until("the roles have new passwords", HEAL_TIMEOUT, || async {
@@ -112,33 +112,33 @@ async fn secret_is_rotated_while_clients_write() {
     .await;
     let streams = "SELECT coalesce(bool_and(s.ssl), false) AND count(*) = 2 FROM pg_stat_replication r \
                    JOIN pg_stat_ssl s USING (pid) WHERE r.state = 'streaming'";
-    until("all standbys stream encrypted", HEAL_TIMEOUT, || async {
+    until("all standbys stream over TLS", HEAL_TIMEOUT, || async {
         (primary.must(streams).await == "t").then_some(())
     })
     .await;
     primary.must("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication").await;
-    until("they come back", HEAL_TIMEOUT, || async {
+    until("the standbys reconnect over TLS", HEAL_TIMEOUT, || async {
         (primary.must(streams).await == "t").then_some(())
     })
     .await;
 
-    eprintln!("-- members refuse plain connections of each other");
+    eprintln!("-- members refuse unencrypted connections from each other");
     let answer = cluster.hactl(&["config", "set", "encryption_required=true", "--yes"]).await;
     assert_eq!(answer.code, 0, "{answer:?}");
     let rules = "SELECT count(*) > 0 FROM pg_hba_file_rules WHERE type = 'hostssl'";
-    until("there are rules for that", HEAL_TIMEOUT, || async {
+    until("pg_hba.conf has hostssl rules", HEAL_TIMEOUT, || async {
         (primary.must(rules).await == "t").then_some(())
     })
     .await;
     primary.must("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication").await;
-    until("they come back", HEAL_TIMEOUT, || async {
+    until("the standbys reconnect over TLS", HEAL_TIMEOUT, || async {
         (primary.must(streams).await == "t").then_some(())
     })
     .await;
     let answer = cluster.hactl(&["config", "set", "ssl=off", "--yes"]).await;
     assert!(answer.code != 0 && answer.stderr.contains("encryption_required"), "{answer:?}");
 
-    eprintln!("-- a core dump of the daemon holds nothing of its memory; one of PostgreSQL does");
+    eprintln!("-- core dumps exclude the daemon's memory, but not PostgreSQL's");
     let coredump_filter = |pid: i32| {
         let filter = std::fs::read_to_string(format!("/proc/{pid}/coredump_filter")).unwrap();
         u32::from_str_radix(filter.trim(), 16).unwrap()

@@ -11,7 +11,7 @@ trait SpecCommands {
     async fn config(&self, arguments: &[&str]) -> HactlOutput;
     async fn spec(&self) -> Value;
     /// Returns the current value of `setting` on each member. Retries members that are restarting.
-    async fn running(&self, setting: &str) -> Vec<String>;
+    async fn current_values(&self, setting: &str) -> Vec<String>;
     async fn wait_for_setting(&self, setting: &str, wanted: &str);
     /// Waits until `holds` accepts the per-member status in `hactl config show`, and returns that
     /// status.
@@ -20,7 +20,7 @@ trait SpecCommands {
         what: &str,
         holds: impl Fn(&[Value]) -> bool,
     ) -> Vec<Value>;
-    async fn kinds(&self, kind: &str) -> Vec<Value>;
+    async fn events_of_kind(&self, kind: &str) -> Vec<Value>;
 }
 
 impl SpecCommands for Cluster {
@@ -37,7 +37,7 @@ impl SpecCommands for Cluster {
         answer.json().unwrap_or_else(|| panic!("{answer:?}"))
     }
 
-    async fn running(&self, setting: &str) -> Vec<String> {
+    async fn current_values(&self, setting: &str) -> Vec<String> {
         let mut values = Vec::new();
         for node in self.member_nodes() {
             let answer = || async {
@@ -53,7 +53,7 @@ impl SpecCommands for Cluster {
 
     async fn wait_for_setting(&self, setting: &str, wanted: &str) {
         until(&format!("every member has {setting} = {wanted}"), HEAL_TIMEOUT, || async {
-            self.running(setting).await.iter().all(|v| v == wanted).then_some(())
+            self.current_values(setting).await.iter().all(|v| v == wanted).then_some(())
         })
         .await;
     }
@@ -71,7 +71,7 @@ impl SpecCommands for Cluster {
         .await
     }
 
-    async fn kinds(&self, kind: &str) -> Vec<Value> {
+    async fn events_of_kind(&self, kind: &str) -> Vec<Value> {
         let all = self.history().await;
         all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
     }
@@ -85,7 +85,7 @@ fn pending_restart_names(member: &Value) -> Vec<&str> {
 /// Parameters, access rules and synchronous replication are changed while clients write. An invalid
 /// change is refused with the key, the value and a hint.
 #[tokio::test(flavor = "multi_thread")]
-async fn spec_is_changed_while_clients_write() {
+async fn configuration_is_changed_while_clients_write() {
     let options = Options { timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("it_is_changed", &options).await;
     let cluster = &cluster;
@@ -95,19 +95,19 @@ async fn spec_is_changed_while_clients_write() {
     let before = cluster.wait_healthy().await;
     let first = cluster.spec().await["revision"].as_u64().expect("a revision");
 
-    eprintln!("-- a parameter that takes a reload is on every member");
+    eprintln!("-- a reloadable parameter is applied on every member");
     let dry = cluster.config(&["set", "parameters.work_mem=64MB", "--dry-run"]).await;
     assert!(dry.stdout.contains("+ parameters.work_mem = 64MB"), "{dry:?}");
     assert_eq!(cluster.spec().await["revision"], first, "a dry run changes nothing");
     cluster.config(&["set", "parameters.work_mem=64MB", "--yes"]).await;
     cluster.wait_for_setting("work_mem", "64MB").await;
     cluster
-        .wait_for_member_specs("every member says so", |all| {
+        .wait_for_member_specs("every member reports the new revision", |all| {
             all.iter().all(|m| m["revision"] == first + 1)
         })
         .await;
 
-    eprintln!("-- rules of access are on every member");
+    eprintln!("-- pg_hba.conf and pg_ident.conf rules are applied on every member");
     let rules = "hba=[\"local all all scram-sha-256\", \"host all all all scram-sha-256\", \
                  \"host app all 10.99.0.0/16 reject\"]";
     let ident = "ident=[\"map /^(.*)@example$ postgres\"]";
@@ -115,18 +115,18 @@ async fn spec_is_changed_while_clients_write() {
     for node in cluster.member_nodes() {
         let conn = cluster.superuser(node.index).await;
         let sql = "SELECT count(*) FROM pg_hba_file_rules WHERE address = '10.99.0.0'";
-        until("the rule is read", HEAL_TIMEOUT, || async {
+        until("pg_hba.conf has the new rule", HEAL_TIMEOUT, || async {
             (conn.must(sql).await == "1").then_some(())
         })
         .await;
         let sql = "SELECT count(*) FROM pg_ident_file_mappings WHERE map_name = 'map'";
-        until("the map is read", HEAL_TIMEOUT, || async {
+        until("pg_ident.conf has the new map", HEAL_TIMEOUT, || async {
             (conn.must(sql).await == "1").then_some(())
         })
         .await;
     }
 
-    eprintln!("-- what is wrong is refused, and nothing of it is done");
+    eprintln!("-- invalid changes are refused and have no effect");
     let revision = cluster.spec().await["revision"].clone();
     for (assignment, message) in [
         ("parameters.work_men=1MB", "did you mean work_mem?"),
@@ -148,9 +148,9 @@ async fn spec_is_changed_while_clients_write() {
     }
     assert_eq!(cluster.spec().await["revision"], revision);
 
-    eprintln!("-- how commits wait changes by a joint change");
+    eprintln!("-- change write_quorum and the synchronous mode together");
     cluster.config(&["set", "write_quorum=2", "synchronous=priority", "--yes"]).await;
-    until("two standbys confirm in order", HEAL_TIMEOUT, || async {
+    until("two standbys are synchronous, by priority", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let syncs = status.cluster()["syncs"].as_array()?.clone();
         let [only] = syncs.as_slice() else { return None };
@@ -159,10 +159,10 @@ async fn spec_is_changed_while_clients_write() {
     .await;
     cluster.wait_for_rows(15).await;
 
-    eprintln!("-- an earlier revision comes back");
+    eprintln!("-- roll back to an earlier revision");
     let target = (first + 1).to_string();
     cluster.config(&["rollback", &target, "--yes"]).await;
-    until("one standby confirms", HEAL_TIMEOUT, || async {
+    until("the write quorum is one standby again", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let syncs = status.cluster()["syncs"].as_array()?.clone();
         let [only] = syncs.as_slice() else { return None };
@@ -171,12 +171,12 @@ async fn spec_is_changed_while_clients_write() {
     .await;
     let history = cluster.config(&["history"]).await;
     assert!(history.stdout.contains("write_quorum: 2 -> 1"), "{history:?}");
-    assert_eq!(cluster.kinds("spec_changed").await.len(), 4, "one event each");
+    assert_eq!(cluster.events_of_kind("spec_changed").await.len(), 4, "one event per change");
 
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "no change cost an epoch");
+    assert_eq!(after.epoch(), before.epoch(), "no change caused a failover");
     let verdict = cluster.verify_rows(writers, since).await;
-    assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
+    assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client saw an error");
 }
 
 /// A configuration file is applied as a whole. An edit is refused if a concurrent change was
@@ -189,27 +189,28 @@ async fn edit_of_a_stale_revision_is_refused() {
     let shown = cluster.config(&["show", "-o", "toml"]).await.stdout;
     // The parameters are the last section of the file.
     let path = cluster.dir().join("spec.toml");
-    let file = path.to_str().expect("a path");
-    std::fs::write(&path, format!("{}\nwork_mem = \"5MB\"\n", shown.trim_end())).expect("written");
+    let file = path.to_str().expect("UTF-8");
+    std::fs::write(&path, format!("{}\nwork_mem = \"5MB\"\n", shown.trim_end()))
+        .expect("write the file");
     let unknown = cluster.hactl(&["config", "apply", "-f", file]).await;
-    assert_eq!(unknown.code, 2, "nobody can be asked: {unknown:?}");
+    assert_eq!(unknown.code, 2, "confirmation requires a terminal: {unknown:?}");
     cluster.config(&["apply", "-f", file, "--yes"]).await;
     cluster.wait_for_setting("work_mem", "5MB").await;
     let same = cluster.config(&["apply", "-f", file, "--yes"]).await;
     assert!(same.stdout.contains("no changes"), "{same:?}");
 
-    eprintln!("-- an editor makes a change, and somebody else is faster");
+    eprintln!("-- a concurrent change is committed during hactl config edit");
     let editor = cluster.dir().join("editor.sh");
     let hactl = quorate_harness::hactl_bin();
     let script = format!(
         "#!/bin/sh\n{hactl} -c main config set parameters.work_mem=6MB --yes || exit 1\n\
          sed -i 's/5MB/7MB/' \"$1\"\n"
     );
-    std::fs::write(&editor, script).expect("written");
+    std::fs::write(&editor, script).expect("write the file");
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(&editor, mode).expect("chmod");
     let stale = cluster
-        .hactl_with(&["config", "edit", "--yes"], &[("EDITOR", editor.to_str().expect("a path"))])
+        .hactl_with(&["config", "edit", "--yes"], &[("EDITOR", editor.to_str().expect("UTF-8"))])
         .await;
     assert_eq!(stale.code, 1, "{stale:?}");
     assert!(stale.stderr.contains("rule: spec.current"), "{stale:?}");
@@ -219,7 +220,7 @@ async fn edit_of_a_stale_revision_is_refused() {
 /// A setting that is pending a restart is shown with both values. In any restart order, no standby
 /// is left with a lower value than its primary.
 #[tokio::test(flavor = "multi_thread")]
-async fn more_connections_are_rolled_out_in_any_order() {
+async fn max_connections_change_survives_any_restart_order() {
     let cluster = Cluster::start("more_connections", &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -230,7 +231,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
     assert!(dry.stdout.contains("requires a PostgreSQL restart"), "{dry:?}");
     cluster.config(&["set", "parameters.max_connections=150", "--yes"]).await;
     let waits = |all: &[Value]| all.iter().all(|m| pending_restart_names(m) == ["max_connections"]);
-    let members = cluster.wait_for_member_specs("all wait for a restart", waits).await;
+    let members = cluster.wait_for_member_specs("every member has a pending restart", waits).await;
     let shown = &members[0]["pending_restart"][0];
     assert_eq!((&shown["running"], &shown["wanted"]), (&"60".into(), &"150".into()));
     for (command, text) in [
@@ -243,7 +244,7 @@ async fn more_connections_are_rolled_out_in_any_order() {
         .await;
     }
 
-    eprintln!("-- the primary is restarted first, and becomes primary again with more");
+    eprintln!("-- the primary restarts first, and is promoted again with the higher limit");
     let old = cluster.primary().await;
     old.stop().await;
     cluster.wait_for_new_epoch(before.epoch()).await;
@@ -255,22 +256,26 @@ async fn more_connections_are_rolled_out_in_any_order() {
     cluster.wait_for_setting("max_connections", "150").await;
     cluster.wait_healthy().await;
     cluster
-        .wait_for_member_specs("nothing waits", |all| {
+        .wait_for_member_specs("no restart is pending", |all| {
             all.iter().all(|m| pending_restart_names(m).is_empty())
         })
         .await;
 
-    eprintln!("-- less: nobody starts with less than a primary has run with");
+    eprintln!("-- lower the limit: no standby starts with less than the primary's value");
     cluster.config(&["set", "parameters.max_connections=120", "--yes"]).await;
-    cluster.wait_for_member_specs("all wait for a restart", waits).await;
+    cluster.wait_for_member_specs("every member has a pending restart", waits).await;
     let standby = cluster.standbys().await[0];
     standby.stop().await;
     standby.start();
     cluster.wait_healthy().await;
     let conn = cluster.superuser(standby.index).await;
-    assert_eq!(conn.must("SHOW max_connections").await, "150", "its data needs as much");
+    assert_eq!(
+        conn.must("SHOW max_connections").await,
+        "150",
+        "the standby's WAL requires the higher limit"
+    );
     cluster
-        .wait_for_member_specs("it says why", |all| {
+        .wait_for_member_specs("the standby reports why the limit is not lowered", |all| {
             let own = all.iter().find(|m| m["member"] == standby.member.as_str());
             own.and_then(|m| m["pending_restart"][0]["first"].as_str())
                 .is_some_and(|s| s.contains("a restart does not lower it; set it to 150"))
@@ -293,23 +298,26 @@ async fn a_value_that_postgresql_refuses_is_rolled_back() {
     let before = cluster.wait_healthy().await;
     let good = cluster.spec().await["revision"].as_u64().expect("a revision");
     let applied = |all: &[Value]| all.iter().all(|m| m["revision"] == good);
-    cluster.wait_for_member_specs("all run with it", applied).await;
+    cluster.wait_for_member_specs("every member has applied the revision", applied).await;
 
-    eprintln!("-- more memory than there is: a standby that restarts comes back with what it had");
+    eprintln!("-- shared_buffers exceeds memory: a restarted standby falls back to its old value");
     cluster.config(&["set", "parameters.shared_buffers=4TB", "--yes"]).await;
     let waits = |all: &[Value]| all.iter().all(|m| pending_restart_names(m) == ["shared_buffers"]);
-    cluster.wait_for_member_specs("all wait for a restart", waits).await;
+    cluster.wait_for_member_specs("every member has a pending restart", waits).await;
     let standbys = cluster.standbys().await;
     standbys[0].stop().await;
     standbys[0].start();
     let refuses = |all: &[Value]| all.iter().any(|m| !m["refused"].is_null());
-    cluster.wait_for_member_specs("it refuses", refuses).await;
-    assert!(cluster.kinds("spec_rolled_back").await.is_empty(), "one standby takes nobody along");
+    cluster.wait_for_member_specs("a member rejects the revision", refuses).await;
+    assert!(
+        cluster.events_of_kind("spec_rolled_back").await.is_empty(),
+        "one failed standby causes no rollback"
+    );
     cluster.wait_healthy().await;
     standbys[1].stop().await;
     standbys[1].start();
-    let event = until("it is rolled back", HEAL_TIMEOUT, || async {
-        cluster.kinds("spec_rolled_back").await.pop()
+    let event = until("the configuration is rolled back", HEAL_TIMEOUT, || async {
+        cluster.events_of_kind("spec_rolled_back").await.pop()
     })
     .await;
     assert_eq!(event["to"], good);
@@ -318,10 +326,10 @@ async fn a_value_that_postgresql_refuses_is_rolled_back() {
     let reason = event["why"].as_str().expect("a reason");
     assert!(reason.contains("memory"), "{reason}");
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary went on");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     cluster.wait_for_setting("shared_buffers", "16MB").await;
     cluster
-        .wait_for_member_specs("nothing waits, and nothing is refused", |all| {
+        .wait_for_member_specs("no restart is pending and no revision is rejected", |all| {
             all.iter().all(|m| {
                 pending_restart_names(m).is_empty()
                     && m["refused"].is_null()
@@ -330,27 +338,27 @@ async fn a_value_that_postgresql_refuses_is_rolled_back() {
         })
         .await;
 
-    eprintln!("-- a value out of range, not checked: it never reaches the files");
+    eprintln!("-- an unvalidated out-of-range value is never written to the files");
     let unchecked =
         ["set", "parameters.shared_buffers=100TB", "--yes", "--no-validate", "--no-wait"];
     cluster.config(&unchecked).await;
-    until("it is rolled back", HEAL_TIMEOUT, || async {
-        (cluster.kinds("spec_rolled_back").await.len() == 2).then_some(())
+    until("the configuration is rolled back", HEAL_TIMEOUT, || async {
+        (cluster.events_of_kind("spec_rolled_back").await.len() == 2).then_some(())
     })
     .await;
-    eprintln!("-- what a reload would only log: no member writes it");
+    eprintln!("-- no member writes a value whose error a reload would only log");
     cluster.config(&["set", "parameters.ssl=on", "--yes", "--no-wait"]).await;
-    let event = until("it is rolled back", HEAL_TIMEOUT, || async {
-        let mut all = cluster.kinds("spec_rolled_back").await;
+    let event = until("the configuration is rolled back", HEAL_TIMEOUT, || async {
+        let mut all = cluster.events_of_kind("spec_rolled_back").await;
         if all.len() == 3 { all.pop() } else { None }
     })
     .await;
     assert!(event["why"].as_str().is_some_and(|reason| reason.contains("server.crt")), "{event}");
     cluster.wait_for_setting("work_mem", "9MB").await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary went on");
+    assert_eq!(after.epoch(), before.epoch(), "no failover happened");
     let verdict = cluster.verify_rows(writers, since).await;
-    assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client noticed");
+    assert_eq!((verdict.refused, verdict.unknown), (0, 0), "no client saw an error");
 }
 
 /// Declared roles, databases and extensions are created and never dropped. Failures are reported.
@@ -386,8 +394,8 @@ extensions = ["hstore", "pg_stat_statements"]
         password.display()
     );
     let path = cluster.dir().join("spec.toml");
-    std::fs::write(&path, format!("{}\n{objects}", shown.trim_end())).expect("written");
-    let file = path.to_str().expect("a path");
+    std::fs::write(&path, format!("{}\n{objects}", shown.trim_end())).expect("write the file");
+    let file = path.to_str().expect("UTF-8");
     cluster.config(&["apply", "-f", file, "--yes"]).await;
     let libraries = "parameters.shared_preload_libraries=pg_stat_statements";
     cluster.config(&["set", libraries, "--yes"]).await;
@@ -396,7 +404,7 @@ extensions = ["hstore", "pg_stat_statements"]
     let sql = "SELECT string_agg(g.rolname || '>' || r.rolname || '>' || r.rolcanlogin, ',') \
                FROM pg_auth_members m JOIN pg_roles g ON g.oid = m.roleid \
                JOIN pg_roles r ON r.oid = m.member WHERE r.rolname = 'web'";
-    until("the role is a member", HEAL_TIMEOUT, || async {
+    until("the role membership is granted", HEAL_TIMEOUT, || async {
         (conn.must(sql).await == "reader \"s>web>true").then_some(())
     })
     .await;
@@ -406,23 +414,26 @@ extensions = ["hstore", "pg_stat_statements"]
     })
     .await;
     let sql = "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = 'web'";
-    until("the database is there", HEAL_TIMEOUT, || async {
+    until("the database exists", HEAL_TIMEOUT, || async {
         (conn.must(sql).await == "web").then_some(())
     })
     .await;
     drop(conn);
 
-    eprintln!("-- what cannot be made is told, and what an extension waits for");
-    let status_text = until("the alarm says so", HEAL_TIMEOUT, || async {
+    eprintln!("-- an alarm reports the failed role and the pending extension");
+    let status_text = until("the objects-missing alarm is raised", HEAL_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let text = status.cluster().to_string();
         let parts = ["objects-missing", "/nonexistent/password", "cannot be created until"];
         parts.iter().all(|part| text.contains(part)).then_some(text)
     })
     .await;
-    assert!(!status_text.contains("a-password-of-a-test"), "no password is told");
+    assert!(
+        !status_text.contains("a-password-of-a-test"),
+        "the status must not contain a password"
+    );
 
-    eprintln!("-- every member restarts with the library: the extension is made");
+    eprintln!("-- every member restarts with the library: the extension is created");
     let primary = cluster.primary().await;
     for standby in cluster.standbys().await {
         standby.stop().await;
@@ -433,7 +444,7 @@ extensions = ["hstore", "pg_stat_statements"]
     cluster.wait_for_new_epoch(before.epoch()).await;
     primary.start();
     cluster.wait_healthy().await;
-    until("the extensions are there", HEAL_TIMEOUT, || async {
+    until("the extensions exist", HEAL_TIMEOUT, || async {
         let primary = cluster.primary().await;
         let mut config = quorate_harness::superuser(primary);
         config.dbname("web");
@@ -444,11 +455,13 @@ extensions = ["hstore", "pg_stat_statements"]
     })
     .await;
 
-    eprintln!("-- what is taken out of the specification stays");
-    std::fs::write(&path, &shown).expect("written");
+    eprintln!("-- objects removed from the cluster configuration are not dropped");
+    std::fs::write(&path, &shown).expect("write the file");
     cluster.config(&["apply", "-f", file, "--yes"]).await;
     cluster
-        .wait_for_member_specs("it is applied", |all| all.iter().all(|m| m["revision"] == 4))
+        .wait_for_member_specs("every member has applied the revision", |all| {
+            all.iter().all(|m| m["revision"] == 4)
+        })
         .await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     assert_eq!(conn.must("SELECT count(*) FROM pg_roles WHERE rolname = 'web'").await, "1");
@@ -463,13 +476,13 @@ async fn config_set_waits_until_applied_or_refused() {
     let cluster = &cluster;
     cluster.wait_healthy().await;
 
-    eprintln!("-- as everybody types it first, and done when it is done");
+    eprintln!("-- a bare parameter name works, and the command waits until it is applied");
     cluster.config(&["set", "work_mem=7MB", "--yes"]).await;
-    assert_eq!(cluster.running("work_mem").await, ["7MB", "7MB", "7MB"]);
+    assert_eq!(cluster.current_values("work_mem").await, ["7MB", "7MB", "7MB"]);
     cluster.config(&["set", "--unset", "work_mem", "--yes"]).await;
-    assert_eq!(cluster.running("work_mem").await, ["4MB", "4MB", "4MB"]);
+    assert_eq!(cluster.current_values("work_mem").await, ["4MB", "4MB", "4MB"]);
 
-    eprintln!("-- what PostgreSQL refuses is no success");
+    eprintln!("-- the command fails if PostgreSQL rejects the value");
     let refused = cluster.hactl(&["config", "set", "ssl=on", "--yes"]).await;
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(refused.stderr.contains("server.crt"), "{refused:?}");
@@ -479,12 +492,12 @@ async fn config_set_waits_until_applied_or_refused() {
     let restart = ["restart", "--rolling", "--pending", "--yes", "--timeout", "5m"];
     let restarted = cluster.hactl(&restart).await;
     assert_eq!(restarted.code, 0, "{restarted:?}");
-    assert_eq!(cluster.running("max_connections").await, ["70", "70", "70"]);
+    assert_eq!(cluster.current_values("max_connections").await, ["70", "70", "70"]);
 
-    eprintln!("-- the processes of a node are found by its configuration");
+    eprintln!("-- hactl ps finds a node's processes from its configuration file");
     let node = cluster.primary().await;
     let config = node.config();
-    let config = config.to_str().expect("a path");
+    let config = config.to_str().expect("UTF-8");
     let listed = cluster.hactl(&["ps", "--config", config]).await;
     assert!(listed.code == 0 && listed.stdout.contains("checkpointer"), "{listed:?}");
 }

@@ -67,11 +67,15 @@ async fn wait_for_result(node: &Node, port: u16, sql: &str, expected: &str) {
 }
 
 async fn http(node: &Node, path: &str) -> String {
-    let mut stream =
-        tokio::net::TcpStream::connect((node.host.as_str(), HTTP_PORT)).await.expect("a port");
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("a request");
+    let mut stream = tokio::net::TcpStream::connect((node.host.as_str(), HTTP_PORT))
+        .await
+        .expect("connect to the HTTP port");
+    stream
+        .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
+        .await
+        .expect("send the HTTP request");
     let mut response = String::new();
-    stream.read_to_string(&mut response).await.expect("an answer");
+    stream.read_to_string(&mut response).await.expect("read the HTTP response");
     response
 }
 
@@ -82,7 +86,7 @@ async fn checksums(cluster: &Cluster) -> String {
 /// Waits until the backup summary in the status starts with `prefix`, which says what the standby
 /// cluster follows.
 async fn wait_for_summary(cluster: &Cluster, prefix: &str) {
-    until(&format!("it follows {prefix}"), HEAL_TIMEOUT, || async {
+    until(&format!("the backup summary starts with {prefix:?}"), HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
         let summary = status["clusters"][0]["backups"]["summary"].as_str()?.to_owned();
         summary.starts_with(prefix).then_some(())
@@ -93,7 +97,10 @@ async fn wait_for_summary(cluster: &Cluster, prefix: &str) {
 /// Waits until the member that will be promoted replays WAL. The summary may describe another
 /// member.
 async fn wait_for_replay(cluster: &Cluster) {
-    wait_for_first_member(cluster, "it replays", |member| member["following"].is_object()).await;
+    wait_for_first_member(cluster, "the standby cluster replays WAL", |member| {
+        member["following"].is_object()
+    })
+    .await;
 }
 
 /// Demotes the cluster from its primary's node and returns the demotion token.
@@ -118,7 +125,7 @@ async fn promote(cluster: &Cluster, more: &[&str]) -> HactlOutput {
 async fn export_key(cluster: &Cluster, file: &Path) {
     let config = cluster.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
-    let printed = until("there is a key", HEAL_TIMEOUT, || async {
+    let printed = until("the encryption key is exported", HEAL_TIMEOUT, || async {
         let printed = cluster.hactl(&["backup", "key", "--config", config]).await;
         (printed.code == 0).then_some(printed.stdout)
     })
@@ -153,14 +160,14 @@ async fn cluster_moves_to_another_data_center_and_back() {
     export_key(&first, &key).await;
     // Once it exists, the first cluster may also become a standby cluster.
     for node in first.member_nodes() {
-        let text = std::fs::read_to_string(node.config()).expect("a file");
+        let text = std::fs::read_to_string(node.config()).expect("read the configuration file");
         write_file(&node.config(), &text.replace("[backup]", "follow = true\n[backup]"), 0o644);
         node.terminate_daemon().await;
         node.start();
     }
     first.wait_healthy().await;
 
-    eprintln!("-- the other one follows, and is not promoted while the first one leads");
+    eprintln!("-- the standby cluster replicates; promotion is refused before a demotion");
     for node in &second.nodes {
         node.start();
     }
@@ -178,7 +185,7 @@ async fn cluster_moves_to_another_data_center_and_back() {
     // A library that only the first data center has.
     let library = first.dir().join("library.so");
     let libdir = on_primary(&first, "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await;
-    std::fs::copy(Path::new(&libdir).join("pgoutput.so"), &library).expect("a library");
+    std::fs::copy(Path::new(&libdir).join("pgoutput.so"), &library).expect("copy the library");
     let (x, rule) = (&second.nodes[0], "host postgres all 127.0.0.0/8 scram-sha-256");
     until("the first rules allow every database", HEAL_TIMEOUT, || async {
         connect_reader(x, x.sql().port, "template1").await.ok()
@@ -223,18 +230,22 @@ async fn cluster_moves_to_another_data_center_and_back() {
     wait_for_summary(&second, "demoted to a standby cluster, no primary cluster yet").await;
     let refused = promote(&second, &["--token", "77:0/1"]).await;
     assert!(refused.code == 1 && refused.stderr.contains("no WAL of timeline 77"), "{refused:?}");
-    let demoted = std::fs::read(&owner).expect("an owner");
+    let demoted = std::fs::read(&owner).expect("read the repository's id object");
     let refused = promote(&second, &["--token", &token]).await;
     assert!(refused.code == 1 && refused.stderr.contains("library.so"), "{refused:?}");
-    assert_eq!(std::fs::read(&owner).expect("an owner"), demoted);
+    assert_eq!(std::fs::read(&owner).expect("read the repository's id object"), demoted);
     let possible = promote(&first, &["--token", &token, "--dry-run"]).await;
     assert_eq!(possible.code, 0, "{possible:?}");
-    wait_for_first_member(&second, "it follows again, and says why it serves no reads", |member| {
-        member["following"].is_object() && member["problems"].to_string().contains("library.so")
-    })
+    wait_for_first_member(
+        &second,
+        "the standby replays again and reports the missing library",
+        |member| {
+            member["following"].is_object() && member["problems"].to_string().contains("library.so")
+        },
+    )
     .await;
 
-    eprintln!("-- it moves");
+    eprintln!("-- promote the second data center");
     let promoted =
         promote(&second, &["--token", &token, "--set", "shared_preload_libraries="]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
@@ -247,7 +258,7 @@ async fn cluster_moves_to_another_data_center_and_back() {
     assert!(!shown.to_string().contains("ssl"), "{shown}");
     set_config(&second, &["work_mem=11MB"]).await;
 
-    eprintln!("-- the first one follows with the data that it has, and it moves back");
+    eprintln!("-- the first data center replicates with its existing data and is promoted again");
     wait_for_summary(&first, "standby cluster of two; recoverable from").await;
     wait_for_replay(&first).await;
     let writer = second.writer(Mode::Fresh);
@@ -259,20 +270,24 @@ async fn cluster_moves_to_another_data_center_and_back() {
     assert_eq!(promoted.code, 0, "{promoted:?}");
     first.wait_healthy().await;
     assert_eq!(checksums(&first).await, sums);
-    assert_eq!(on_primary(&first, "SHOW work_mem").await, "9MB", "it keeps its own configuration");
+    assert_eq!(
+        on_primary(&first, "SHOW work_mem").await,
+        "9MB",
+        "the first data center keeps its own configuration"
+    );
     let all = rows(&first).await;
     restored::assert_contains_acknowledged(&first, &all);
     restored::assert_contains_acknowledged(&second, &all);
     for node in first.member_nodes() {
-        let log = std::fs::read_to_string(node.log_path()).expect("a log");
+        let log = std::fs::read_to_string(node.log_path()).expect("read the daemon log");
         assert!(
             !log.contains("restoring a base backup for the standby cluster"),
-            "{} was copied",
+            "{} was restored from a backup",
             node.member
         );
     }
 
-    eprintln!("-- the first one is lost: the second one goes on with what it had sent");
+    eprintln!("-- the first data center is lost: the second is promoted with the archived WAL");
     wait_for_summary(&second, "standby cluster of one; recoverable from").await;
     let lost = first.wait_healthy().await.epoch();
     restored::wait_for_archive(&first).await;
@@ -289,11 +304,11 @@ async fn cluster_moves_to_another_data_center_and_back() {
     assert!(led > lost + 5, "{lost} and {led}");
     assert_eq!(checksums(&second).await, sums);
 
-    eprintln!("-- it comes back, ends by itself, and follows");
+    eprintln!("-- the first data center returns, stops automatically, and becomes a standby");
     for node in &first.nodes {
         node.start();
     }
-    until("no cluster is led there", HEAL_TIMEOUT, || async {
+    until("the first data center removes its cluster", HEAL_TIMEOUT, || async {
         let status = first.hactl(&["cluster", "list", "-o", "json"]).await.json()?;
         status["clusters"].as_array()?.is_empty().then_some(())
     })
@@ -328,7 +343,9 @@ async fn assert_serves_reads(cluster: &Cluster) {
     .await;
     wait_for_result(node, RO_PORT, "SELECT pg_is_in_recovery()", "t").await;
     let conn = connect_reader(node, port, "postgres").await.expect("a connection");
-    conn.rows("BEGIN READ WRITE; INSERT INTO q_rows (id) VALUES (-1)").await.expect_err("a write");
+    conn.rows("BEGIN READ WRITE; INSERT INTO q_rows (id) VALUES (-1)")
+        .await
+        .expect_err("a standby cluster must reject writes");
     assert_eq!(cluster.writes_at(&node.host).await, None);
     let status = until("both members serve reads", HEAL_TIMEOUT, || async {
         let status = cluster.status().await?;
@@ -379,7 +396,7 @@ async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
     set_config(&lost, &changes).await;
     on_primary(&lost, "CREATE TABLE kept AS SELECT generate_series(1, 1000)").await;
     restored::wait_for_archive(&lost).await;
-    until("the change is stored", HEAL_TIMEOUT, || async {
+    until("the configuration change is backed up", HEAL_TIMEOUT, || async {
         let printed = lost.hactl(&["backup", "config", "--config", config]).await;
         printed.stdout.contains("work_mem = \"9MB\"").then_some(())
     })
@@ -397,7 +414,7 @@ async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
     let done = restored::isolated_hactl(&restore).await;
     assert_eq!(done.code, 0, "{done:?}");
     std::fs::create_dir_all(data.parent().expect("a parent")).expect("mkdir");
-    std::fs::rename(into, &data).expect("it is moved");
+    std::fs::rename(into, &data).expect("move the restored data directory");
     new.nodes[0].start();
     let config = new.nodes[0].config();
     let resume = [
@@ -416,7 +433,7 @@ async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
         (early.code == 1 && early.stderr.contains("hactl cluster adopt")).then_some(())
     })
     .await;
-    until("it is adopted", HEAL_TIMEOUT, || async {
+    until("the restored cluster is adopted", HEAL_TIMEOUT, || async {
         (new.hactl(&["cluster", "adopt", "--primary", "x", "--yes"]).await.code == 0).then_some(())
     })
     .await;
@@ -442,8 +459,10 @@ async fn wait_for_streaming(cluster: &Cluster) {
         "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) \
          WHERE usename = 'centre' AND ssl AND sync_state = 'async' AND flush_lsn >= '{end}'"
     );
-    until("both stream", HEAL_TIMEOUT, || async { (conn.must(&query).await == "2").then_some(()) })
-        .await;
+    until("both standby cluster members stream and have caught up", HEAL_TIMEOUT, || async {
+        (conn.must(&query).await == "2").then_some(())
+    })
+    .await;
 }
 
 async fn on_primary(cluster: &Cluster, sql: &str) -> String {
@@ -460,7 +479,7 @@ async fn start_streaming_pair(dir: &Path, given: &str) -> (Cluster, Cluster) {
     let one = Options { member_names: "ad", ..options("one", backup.clone()) };
     let first = Cluster::prepare("a_data_centre_that_is_streamed", &one);
     for node in &first.nodes {
-        let text = std::fs::read_to_string(node.config()).expect("a file");
+        let text = std::fs::read_to_string(node.config()).expect("read the configuration file");
         let rule = "hba = [\"hostssl replication centre 127.0.0.0/8 scram-sha-256\", ";
         write_file(&node.config(), &text.replace("hba = [", rule), 0o644);
     }
@@ -491,7 +510,7 @@ async fn promotion_discards_wal_abandoned_by_the_other_data_center() {
     wait_for_streaming(&first).await;
     restored::wait_for_archive(&first).await;
     // The standby learns of the next epoch only during its promotion.
-    let scheduler = second.nodes[0].backup_scheduler().expect("a process for backups");
+    let scheduler = second.nodes[0].backup_scheduler().expect("find the backup process");
     scheduler.freeze().await;
     let config = first.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
@@ -501,7 +520,7 @@ async fn promotion_discards_wal_abandoned_by_the_other_data_center() {
     assert_eq!(back.code, 0, "{back:?}");
     first.wait_healthy().await;
     restored::wait_for_archive(&first).await;
-    let promoted = promote_unaware(&second, scheduler).await;
+    let promoted = promote_with_frozen_follower(&second, scheduler).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     second.wait_healthy().await;
     assert_eq!(on_primary(&second, "SELECT count(*) FROM kept").await, "0");
@@ -520,7 +539,7 @@ fn is_promoting(cluster: &Cluster) -> bool {
 }
 
 /// Promotes a member whose backup process is frozen until the promotion asks it to stop.
-async fn promote_unaware(cluster: &Cluster, scheduler: Proc) -> HactlOutput {
+async fn promote_with_frozen_follower(cluster: &Cluster, scheduler: Proc) -> HactlOutput {
     let thaws = until("the promotion has begun", HEAL_TIMEOUT, || async {
         is_promoting(cluster).then(|| scheduler.thaw())
     });
@@ -533,11 +552,11 @@ async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
     let (first, second) = start_streaming_pair(dir.path(), "wrong").await;
     let data = second.nodes[0].data_dir();
     wait_for_replay(&second).await;
-    let scheduler = second.nodes[0].backup_scheduler().expect("a process for backups");
+    let scheduler = second.nodes[0].backup_scheduler().expect("find the backup process");
     scheduler.freeze().await;
     let cluster_dir = repository_dir(&first, dir.path()).await;
 
-    eprintln!("-- log is lost that it has not got, and a backup follows");
+    eprintln!("-- archived WAL that the standby lacks is lost, and a later backup exists");
     for table in ["missed", "lost"] {
         on_primary(&first, &format!("CREATE TABLE {table} ()")).await;
         on_primary(&first, "SELECT pg_switch_wal()").await;
@@ -555,17 +574,20 @@ async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
     }
     lost.iter().for_each(|chunk| drop(std::fs::remove_file(chunk)));
 
-    eprintln!("-- the restore ends midway, for want of a pack");
+    eprintln!("-- the restore fails midway because a pack is missing");
     let is_pack = |file: &&PathBuf| file.components().any(|part| part.as_os_str() == "pack");
     let packs: Vec<_> =
         files(&cluster_dir).difference(&existing).filter(is_pack).cloned().collect();
-    let away = |pack: &Path| dir.path().join(pack.file_name().expect("a name"));
-    packs.iter().for_each(|pack| std::fs::rename(pack, away(pack)).expect("it is moved"));
-    let owner = std::fs::read(cluster_dir.join("id")).expect("an owner");
-    let broken = promote_unaware(&second, scheduler).await;
+    let away = |pack: &Path| dir.path().join(pack.file_name().expect("a file name"));
+    packs.iter().for_each(|pack| std::fs::rename(pack, away(pack)).expect("move the pack away"));
+    let owner = std::fs::read(cluster_dir.join("id")).expect("read the repository's id object");
+    let broken = promote_with_frozen_follower(&second, scheduler).await;
     assert!(broken.code == 1 && !data.join("global/pg_control").exists(), "{broken:?}");
-    assert_eq!(std::fs::read(cluster_dir.join("id")).expect("an owner"), owner);
-    packs.iter().for_each(|pack| std::fs::rename(away(pack), pack).expect("it is moved"));
+    assert_eq!(
+        std::fs::read(cluster_dir.join("id")).expect("read the repository's id object"),
+        owner
+    );
+    packs.iter().for_each(|pack| std::fs::rename(away(pack), pack).expect("move the pack back"));
     until("the follower completes the restore", HEAL_TIMEOUT, || async {
         data.join("global/pg_control").exists().then_some(())
     })
@@ -586,7 +608,7 @@ async fn promotion_killed_during_or_after_replay_can_be_repeated() {
         node.kill_everything().await;
     }
     // Also kill the backup process that was following, once it is too late for it to restart.
-    let scheduler = second.nodes[0].backup_scheduler().expect("a process for backups");
+    let scheduler = second.nodes[0].backup_scheduler().expect("find the backup process");
     scheduler.freeze().await;
     let (data, config) = (second.nodes[0].data_dir(), second.nodes[0].config());
     let replays = || {
@@ -606,15 +628,15 @@ async fn promotion_killed_during_or_after_replay_can_be_repeated() {
         let mut hactl = second.hactl_command(&arguments).arg(&config).spawn().expect("hactl");
         // Stop the process during each check, so that it barely gets past the target moment.
         let (process, started) = (Proc::find(hactl.id() as i32).expect("hactl"), Instant::now());
-        while !moment() && hactl.try_wait().expect("a child").is_none() {
-            assert!(started.elapsed() < HEAL_TIMEOUT, "the promotion does not get on");
+        while !moment() && hactl.try_wait().expect("poll hactl").is_none() {
+            assert!(started.elapsed() < HEAL_TIMEOUT, "the promotion makes no progress");
             process.thaw();
             std::thread::sleep(Duration::from_millis(2));
             process.signal(libc::SIGSTOP);
             std::thread::sleep(Duration::from_millis(2));
         }
-        hactl.kill().expect("a child");
-        let status = hactl.wait().expect("a child");
+        hactl.kill().expect("kill hactl");
+        let status = hactl.wait().expect("wait for hactl");
         assert!(status.code().is_none_or(|code| code == 0), "{status}");
         eprintln!("the promotion: {status}");
         ended = status.success();
@@ -645,8 +667,8 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     let backup = restored::backup_section(dir.path(), 24);
     let (first, second) = start_streaming_pair(dir.path(), "wrong").await;
 
-    eprintln!("-- it says why it does not stream, until that is mended");
-    until("it is told", HEAL_TIMEOUT, || async {
+    eprintln!("-- the status reports a wrong streaming password until it is fixed");
+    until("the status reports the failed authentication", HEAL_TIMEOUT, || async {
         let status = second.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("password authentication failed").then_some(())
     })
@@ -654,18 +676,18 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     write_file(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
     wait_for_summary(&second, "standby cluster of one, streaming; ").await;
 
-    eprintln!("-- it finds the next primary");
+    eprintln!("-- the standby cluster finds the new primary after a switchover");
     let writer = first.writer(Mode::Fresh);
     let switched = first.switchover(&first.standbys().await[0].member).await;
     assert_eq!(switched.code, 0, "{switched:?}");
     wait_for_streaming(&first).await;
 
     eprintln!(
-        "-- the sites get nothing more, and the first one is taken for lost while it goes on"
+        "-- WAL archiving stops; the standby cluster is promoted while the primary still runs"
     );
     restored::wait_for_archive(&first).await;
     for node in &first.nodes {
-        node.backup_scheduler().expect("a process for backups").freeze().await;
+        node.backup_scheduler().expect("find the backup process").freeze().await;
     }
     first.wait_for_rows(10).await;
     on_primary(&first, "SELECT pg_switch_wal()").await;

@@ -24,7 +24,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::prepare("a_daemon_does_not_start", &options);
     let node = &cluster.nodes[0];
-    let good = fs::read_to_string(node.config()).expect("a configuration");
+    let good = fs::read_to_string(node.config()).expect("read the configuration");
 
     // Text to replace, its replacement, and the words expected in the error.
     let table: &[(&str, &str, &[&str])] = &[
@@ -48,7 +48,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
     let mut failures = Vec::new();
     for (from, to, expected_words) in table {
         assert!(good.contains(from), "{from}");
-        fs::write(node.config(), good.replacen(from, to, 1)).expect("written");
+        fs::write(node.config(), good.replacen(from, to, 1)).expect("write the configuration file");
         let error_log = start_expecting_failure(node).await;
         let missing: Vec<&&str> =
             expected_words.iter().filter(|word| !error_log.contains(**word)).collect();
@@ -61,7 +61,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
         assert!(!output.status.success(), "hanode check accepts {to}");
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    fs::write(node.config(), &good).expect("written");
+    fs::write(node.config(), &good).expect("write the configuration file");
 
     let secret = cluster.dir().join("secret");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o644)).expect("chmod");
@@ -79,12 +79,12 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
     node.start();
     let lock = node.state_dir().join("hanode.pid");
     let pid = node.daemon().pid().to_string();
-    poll_until("the first one runs", Duration::from_secs(20), || {
+    poll_until("the first daemon holds the lock", Duration::from_secs(20), || {
         fs::read_to_string(&lock).ok().filter(|text| text.trim() == pid)
     })
     .await;
     let second = &cluster.nodes[1];
-    fs::write(second.config(), &good).expect("written");
+    fs::write(second.config(), &good).expect("write the configuration file");
     let error_log = start_expecting_failure(second).await;
     assert!(
         error_log.contains("another hanode or hactl process") && error_log.contains(&pid),
@@ -101,27 +101,30 @@ async fn member_cannot_be_claimed_by_two_nodes() {
     let before = cluster.wait_healthy().await;
     let third = cluster.standbys().await[1];
     let other = cluster.standbys().await[0];
-    let good = fs::read_to_string(third.config()).expect("a configuration");
+    let good = fs::read_to_string(third.config()).expect("read the configuration");
     third.stop().await;
 
-    eprintln!("-- a member that is another node's");
+    eprintln!("-- a node claims another node's member");
     let claim = format!("cluster = \"main\"\nname = \"{}\"", third.member);
     assert!(good.contains(&claim));
     let text = good
         .replace(&claim, &format!("cluster = \"main\"\nname = \"{}\"", other.member))
         .replace(&format!("\"{}/main\"", third.name), &format!("\"{}/other\"", third.name));
-    fs::write(third.config(), text).expect("written");
+    fs::write(third.config(), text).expect("write the configuration file");
     third.start();
     quorate_harness::until("the refusal is logged", quorate_harness::STEP_TIMEOUT, || async {
         let log = fs::read_to_string(third.log_path()).ok()?;
-        log.contains("registration refused").then_some(())
+        log.contains("member.node").then_some(())
     })
     .await;
     let status = cluster.leader_status().await;
-    let member = status.member(&other.member).expect("it is listed");
-    assert!(member.streaming && member.role == "standby", "the true one goes on: {member:?}");
+    let member = status.member(&other.member).expect("the member is in the status");
+    assert!(
+        member.streaming && member.role == "standby",
+        "the real member keeps streaming: {member:?}"
+    );
     third.stop().await;
-    fs::write(third.config(), good).expect("written");
+    fs::write(third.config(), good).expect("write the configuration file");
     third.start();
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch());

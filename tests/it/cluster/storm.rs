@@ -10,8 +10,8 @@ use quorate_harness::{Cluster, Conn, Mode, Options, application, restored, write
 const CONNECTIONS: usize = 2000;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes as long as somebody wants: make storm"]
-async fn load_is_no_failure() {
+#[ignore = "long-running: make storm"]
+async fn overload_causes_no_failover() {
     let minutes =
         std::env::var("QUORATE_STORM_MINUTES").map_or(60, |n| n.parse().expect("minutes"));
     let repository = restored::repository_dir();
@@ -22,7 +22,7 @@ async fn load_is_no_failure() {
     };
     let cluster = Cluster::prepare("storm", &options);
     for node in &cluster.nodes {
-        let text = std::fs::read_to_string(node.config()).expect("a configuration");
+        let text = std::fs::read_to_string(node.config()).expect("read the configuration");
         let setting = format!("max_connections = {}", CONNECTIONS + 60);
         write_file(&node.config(), &text.replace("max_connections = 60", &setting), 0o644);
     }
@@ -35,7 +35,11 @@ async fn load_is_no_failure() {
     let sessions: Vec<Conn> = open.map(|opened| opened.expect("a session")).collect().await;
     let mut faults = Vec::new();
     for fault in [Fault::ProcessorsBusy, Fault::DiskBusy] {
-        faults.push(nemesis::inject(&cluster, primary, fault, 0, &[]).await.expect("programs"));
+        faults.push(
+            nemesis::inject(&cluster, primary, fault, 0, &[])
+                .await
+                .expect("start the load generators"),
+        );
     }
 
     let end = Instant::now() + Duration::from_secs(60 * minutes);
@@ -60,7 +64,7 @@ async fn load_is_no_failure() {
     for fault in faults {
         fault.end(&cluster, &[]).await;
     }
-    assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "a false alarm");
+    assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "the load caused a failover");
     let verdict = cluster.verify_rows(writers, since).await;
-    eprintln!("{minutes} minutes, {backups} base backups, no false alarm: {verdict:?}");
+    eprintln!("{minutes} minutes, {backups} base backups, no failover: {verdict:?}");
 }

@@ -67,7 +67,7 @@ impl Drop for PgbenchLoad {
 /// Switches over and back under load. The old primary rejoins without a rewind, no commit is lost,
 /// and every pgbench transaction stays atomic.
 #[tokio::test(flavor = "multi_thread")]
-async fn there_and_back_under_load() {
+async fn switchover_and_back_under_load() {
     let options = Options { timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("there_and_back_under_load", &options).await;
     let load = PgbenchLoad::start(&cluster).await;
@@ -78,16 +78,17 @@ async fn there_and_back_under_load() {
     let first = cluster.wait_healthy().await.primary().expect("a primary");
     let second = cluster.standbys().await[0].member.clone();
     for target in [second, first] {
-        eprintln!("-- to {target}");
+        eprintln!("-- switch over to {target}");
         let before = cluster.wait_healthy().await;
         let old = cluster.primary().await;
-        let log_offset = std::fs::read_to_string(old.log_path()).expect("a log").len();
+        let log_offset =
+            std::fs::read_to_string(old.log_path()).expect("read the daemon log").len();
         let answer = cluster.switchover(&target).await;
         assert_eq!(answer.code, 0, "{answer:?}");
         let after = cluster.wait_healthy().await;
         assert_eq!(after.primary(), Some(target), "{after:?}");
-        assert_eq!(after.epoch(), before.epoch() + 1, "one epoch is enough");
-        let log = std::fs::read_to_string(old.log_path()).expect("a log");
+        assert_eq!(after.epoch(), before.epoch() + 1, "a switchover uses one epoch");
+        let log = std::fs::read_to_string(old.log_path()).expect("read the daemon log");
         for word in ["action=Rewind", "action=Clone"] {
             assert!(!log[log_offset..].contains(word), "{}: {word}", old.name);
         }
@@ -100,7 +101,7 @@ async fn there_and_back_under_load() {
                  pgbench_history) AND (SELECT sum(tbalance) FROM pgbench_tellers) = (SELECT \
                  sum(bbalance) FROM pgbench_branches) AND (SELECT sum(tbalance) FROM \
                  pgbench_tellers) = (SELECT sum(delta) FROM pgbench_history)";
-    assert_eq!(conn.must(whole).await, "t", "a transaction of the load is there by half");
+    assert_eq!(conn.must(whole).await, "t", "a pgbench transaction was partly applied");
 }
 
 /// Replication slots of clients exist on the new primary, however soon a switchover follows their
@@ -123,7 +124,7 @@ async fn client_slots_survive_quick_switchovers() {
     let more = if syncs_logical_slots { ", false, false, true" } else { "" };
     let make = format!("SELECT pg_create_logical_replication_slot('app', 'test_decoding'{more})");
     conn.must(&make).await;
-    let output = until("the slots are named", HEAL_TIMEOUT, || async {
+    let output = until("the dry run lists the client's slot", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["switchover", "--to", &second, "--dry-run"]).await;
         answer.stdout.contains("app").then_some(answer.stdout)
     })
@@ -143,7 +144,7 @@ async fn client_slots_survive_quick_switchovers() {
     };
     let changes = async {
         for target in [second, first] {
-            eprintln!("-- to {target}");
+            eprintln!("-- switch over to {target}");
             cluster.wait_healthy().await;
             let answer = switch_with_retries(&cluster, &target).await;
             assert_eq!(answer.code, 0, "{answer:?}");
@@ -200,7 +201,7 @@ async fn switchover_is_refused_or_ends_with_one_primary() {
     assert_eq!(failover.code, 1, "{failover:?}");
     assert!(failover.stderr.contains("failover.primary-gone"), "{failover:?}");
 
-    eprintln!("-- two at once");
+    eprintln!("-- two concurrent switchovers");
     let targets: Vec<String> = cluster.standbys().await.iter().map(|n| n.member.clone()).collect();
     let (a, b) = until("a target is ready", HEAL_TIMEOUT, || async {
         let (a, b) =
@@ -219,11 +220,15 @@ async fn switchover_is_refused_or_ends_with_one_primary() {
     eprintln!("-- the target's node is lost");
     let lost = cluster.standbys().await[0];
     lost.kill_everything().await;
-    until("its silence is noticed", quorate_harness::STEP_TIMEOUT, || async {
-        let status = cluster.leader_status().await;
-        let member = status.member(&lost.member)?;
-        (member.reachability != "reporting").then_some(())
-    })
+    until(
+        "the lost member no longer counts as reporting",
+        quorate_harness::STEP_TIMEOUT,
+        || async {
+            let status = cluster.leader_status().await;
+            let member = status.member(&lost.member)?;
+            (member.reachability != "reporting").then_some(())
+        },
+    )
     .await;
     let epoch = cluster.leader_status().await.epoch();
     let answer = switch_to(&cluster, &lost.member).await;
@@ -240,7 +245,7 @@ async fn switchover_is_refused_or_ends_with_one_primary() {
 async fn switchover_with_a_frozen_standby() {
     let cluster = Cluster::start("standby_stands_still", &Options::default()).await;
     for target_frozen in [false, true] {
-        eprintln!("-- the target stands still: {target_frozen}");
+        eprintln!("-- the target is frozen: {target_frozen}");
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());

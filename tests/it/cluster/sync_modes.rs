@@ -50,22 +50,26 @@ async fn two_members_and_a_witness() {
     let cluster = Cluster::start("two_members_and_a_witness", &options).await;
     let cluster = &cluster;
 
-    eprintln!("-- the primary's node is lost: the standby takes over, and writes alone");
+    eprintln!("-- the primary's node is lost: the standby is promoted and commits alone");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
-    assert_eq!(sync_config(&before).0, 1, "commits wait for the other: {before:?}");
+    assert_eq!(sync_config(&before).0, 1, "commits wait for the standby: {before:?}");
     let lost = cluster.primary().await;
     lost.kill_everything().await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(20).await;
-    assert_eq!(sync_config(&cluster.leader_status().await).0, 0, "it is alone");
+    assert_eq!(
+        sync_config(&cluster.leader_status().await).0,
+        0,
+        "the new primary needs no standby"
+    );
     lost.start();
-    wait_for_sync_config(cluster, "the other counts again", |w, _| w == 1).await;
+    wait_for_sync_config(cluster, "the standby is synchronous again", |w, _| w == 1).await;
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- the standby's node is lost: the primary goes on alone after a while");
+    eprintln!("-- the standby's node is lost: the write quorum shrinks to 0 after a delay");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(20).await;
@@ -73,13 +77,13 @@ async fn two_members_and_a_witness() {
     let primary = cluster.primary().await;
     let standby = cluster.standbys().await[0];
     standby.kill_everything().await;
-    wait_for_sync_config(cluster, "the primary goes on alone", |w, _| w == 0).await;
+    wait_for_sync_config(cluster, "the write quorum shrinks to 0", |w, _| w == 0).await;
     cluster.wait_for_rows(20).await;
 
-    eprintln!("-- then it is lost as well: the other is never promoted over what it lacks");
+    eprintln!("-- the primary is lost too: the standby lacks commits and is not promoted");
     primary.kill_everything().await;
     standby.start();
-    until("it is said why nobody is promoted", HEAL_TIMEOUT, || async {
+    until("hactl explain reports why no member is promoted", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
         let findings = output["findings"].as_array()?;
         let finding = findings.iter().find(|f| f["rule"] == "takeover.likely-quorum")?;
@@ -91,8 +95,12 @@ async fn two_members_and_a_witness() {
     assert_eq!(cluster.leader_status().await.epoch(), before.epoch());
     primary.start();
     cluster.wait_for_new_epoch(before.epoch()).await;
-    assert_eq!(cluster.primary().await.member, primary.member, "it alone has everything");
-    wait_for_sync_config(cluster, "the other counts again", |w, _| w == 1).await;
+    assert_eq!(
+        cluster.primary().await.member,
+        primary.member,
+        "only the old primary has all commits"
+    );
+    wait_for_sync_config(cluster, "the standby is synchronous again", |w, _| w == 1).await;
     cluster.verify_rows(writers, since).await;
 }
 
@@ -108,18 +116,23 @@ async fn the_quorum_shrinks_and_grows() {
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
-    wait_for_sync_config(cluster, "both standbys confirm", |w, m| w == 2 && m.len() == 2).await;
+    wait_for_sync_config(cluster, "both standbys are synchronous", |w, m| w == 2 && m.len() == 2)
+        .await;
     let standbys = cluster.standbys().await;
     let (first, second) = (standbys[0], standbys[1]);
 
-    eprintln!("-- one standby is gone: the other is enough");
+    eprintln!("-- one standby is down: the write quorum shrinks to 1");
     first.kill_everything().await;
     let left = second.member.clone();
-    wait_for_sync_config(cluster, "the other one is enough", |w, m| w == 1 && *m == [left.clone()])
-        .await;
+    wait_for_sync_config(cluster, "the write quorum shrinks to the remaining standby", |w, m| {
+        w == 1 && *m == [left.clone()]
+    })
+    .await;
     cluster.wait_for_rows(20).await;
 
-    eprintln!("-- both are gone: commits wait, and a cancelled wait is unknown");
+    eprintln!(
+        "-- both standbys are down: commits wait, and a canceled wait has an unknown outcome"
+    );
     second.kill_everything().await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
@@ -128,7 +141,7 @@ async fn the_quorum_shrinks_and_grows() {
         (conn.must(waiting).await != "0").then_some(())
     })
     .await;
-    let alarms = until("it is an alarm", HEAL_TIMEOUT, || async {
+    let alarms = until("the commits-wait alarm is raised", HEAL_TIMEOUT, || async {
         let raised = events(cluster, "alarm_raised").await;
         raised.into_iter().find(|e| e["alarm"]["code"] == "commits-wait")
     })
@@ -136,7 +149,7 @@ async fn the_quorum_shrinks_and_grows() {
     assert_eq!(alarms["member"], primary.member);
     let unknown = cluster.journal.unknown();
     let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    until("a cancelled wait is counted as unknown", HEAL_TIMEOUT, || async {
+    until("a canceled wait is counted as unknown", HEAL_TIMEOUT, || async {
         let _ = conn.rows(cancel).await;
         (cluster.journal.unknown() > unknown).then_some(())
     })
@@ -148,13 +161,14 @@ async fn the_quorum_shrinks_and_grows() {
     })
     .await;
     let status = cluster.leader_status().await;
-    assert_eq!(sync_config(&status).0, 1, "never below the floor: {status:?}");
+    assert_eq!(sync_config(&status).0, 1, "the quorum stays at write_quorum_min: {status:?}");
 
-    eprintln!("-- both return: all is as it was");
+    eprintln!("-- both standbys return: the write quorum grows to 2");
     drop(conn);
     first.start();
     second.start();
-    wait_for_sync_config(cluster, "both standbys confirm", |w, m| w == 2 && m.len() == 2).await;
+    wait_for_sync_config(cluster, "both standbys are synchronous", |w, m| w == 2 && m.len() == 2)
+        .await;
     cluster.wait_for_rows(20).await;
     let verdict = cluster.verify_rows(writers, since).await;
     assert!(verdict.unknown > 0, "{verdict:?}");
@@ -214,7 +228,7 @@ async fn priority_mode_uses_the_first_available_standby() {
     })
     .await;
     cluster.node_of(&before).kill_everything().await;
-    until("the next one confirms", HEAL_TIMEOUT, || async {
+    until("the next standby is synchronous", HEAL_TIMEOUT, || async {
         let now = first().await;
         (!now.is_empty() && now != before).then_some(())
     })
@@ -223,7 +237,7 @@ async fn priority_mode_uses_the_first_available_standby() {
     drop(conn);
     cluster.node_of(&before).start();
 
-    eprintln!("-- the primary is lost: any of the list may have confirmed");
+    eprintln!("-- the primary is lost: any listed standby may have acknowledged commits");
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     primary.kill_everything().await;
@@ -262,14 +276,14 @@ async fn asynchronous_failover_bounds_data_loss() {
 /// Without a loss limit, an asynchronous cluster never fails over automatically. The operator must
 /// accept the loss, and the history records who did and what was at risk.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_accepts_a_loss() {
+async fn asynchronous_failover_without_a_limit_needs_an_operator() {
     let options = cluster_options(&["synchronous = \"async\""]);
     let cluster = Cluster::start("an_operator_accepts_a_loss", &options).await;
     let cluster = &cluster;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     primary.kill_everything().await;
-    until("it is said why nobody is promoted", HEAL_TIMEOUT, || async {
+    until("hactl explain reports why no member is promoted", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await.json()?;
         let findings = output["findings"].as_array()?.clone();
         findings.into_iter().find(|f| f["rule"] == "takeover.likely-quorum")

@@ -100,7 +100,10 @@ async fn failover_survives_candidate_crash() {
 /// Asserts that epochs increase and that every member is on the timeline of the current epoch.
 async fn assert_unique_timelines(cluster: &Cluster) {
     let status = cluster.wait_healthy().await;
-    let lineage = status.0["clusters"][0]["lineage"].as_array().cloned().expect("a lineage");
+    let lineage = status.0["clusters"][0]["lineage"]
+        .as_array()
+        .cloned()
+        .expect("the timeline history in the status");
     let epochs: Vec<u64> = lineage.iter().filter_map(|e| e["epoch"].as_u64()).collect();
     assert!(epochs.windows(2).all(|w| w[0] < w[1]), "{lineage:?}");
     assert_eq!(epochs.last(), Some(&status.epoch()), "{lineage:?}");
@@ -158,8 +161,10 @@ async fn a_diverged_primary_is_rewound() {
     for standby in cluster.standbys().await {
         let own = cluster.superuser(standby.index).await;
         let pid = own.must("SELECT pid FROM pg_stat_wal_receiver").await;
-        let receiver =
-            standby.tree().find_by_inner_pid(pid.parse().expect("a number")).expect("a receiver");
+        let receiver = standby
+            .tree()
+            .find_by_inner_pid(pid.parse().expect("a number"))
+            .expect("find the WAL receiver");
         receiver.freeze().await;
         receivers.push(receiver);
     }
@@ -169,7 +174,7 @@ async fn a_diverged_primary_is_rewound() {
          INSERT INTO alone SELECT generate_series(1, 500000)",
     )
     .await;
-    let log_offset = std::fs::read(primary.log_path()).expect("a log").len();
+    let log_offset = std::fs::read(primary.log_path()).expect("read the daemon log").len();
     primary.kill_everything().await;
     for receiver in receivers {
         receiver.thaw();
@@ -178,9 +183,9 @@ async fn a_diverged_primary_is_rewound() {
     cluster.wait_for_rows(15).await;
     primary.start();
     cluster.verify_rows(vec![writer], since).await;
-    let log = std::fs::read(primary.log_path()).expect("a log");
+    let log = std::fs::read(primary.log_path()).expect("read the daemon log");
     let log = String::from_utf8_lossy(&log[log_offset..]).into_owned();
-    assert!(log.contains("action=Rewind"), "it was turned back, not copied:\n{log}");
+    assert!(log.contains("action=Rewind"), "the old primary was not rewound:\n{log}");
     assert!(!log.contains("action=Clone"), "{log}");
     for node in &cluster.nodes {
         let own = cluster.superuser(node.index).await;
@@ -208,7 +213,7 @@ async fn failover_succeeds_when_a_query_blocks_replay() {
     for standby in cluster.standbys().await {
         let reader = cluster.superuser(standby.index).await;
         let exists_sql = "SELECT to_regclass('disputed') IS NOT NULL";
-        until("the table is there", STEP_TIMEOUT, || async {
+        until("the table exists on the standby", STEP_TIMEOUT, || async {
             (reader.must(exists_sql).await == "t").then_some(())
         })
         .await;
@@ -218,7 +223,7 @@ async fn failover_succeeds_when_a_query_blocks_replay() {
     conn.must("ALTER TABLE disputed ADD COLUMN m int; INSERT INTO disputed VALUES (0, 0)").await;
     for (standby, _) in &readers {
         let own = cluster.superuser(standby.index).await;
-        until("replay waits", STEP_TIMEOUT, || async {
+        until("the query blocks WAL replay", STEP_TIMEOUT, || async {
             let waits = "SELECT pg_last_wal_replay_lsn() < pg_last_wal_receive_lsn()";
             (own.must(waits).await == "t").then_some(())
         })
@@ -246,7 +251,7 @@ async fn failover_succeeds_at_a_wal_segment_boundary() {
     for standby in cluster.standbys().await {
         let own = cluster.superuser(standby.index).await;
         let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
-        until("the switch is replayed", STEP_TIMEOUT, || async {
+        until("the WAL segment switch is replayed", STEP_TIMEOUT, || async {
             (own.must(&sql).await == "t").then_some(())
         })
         .await;
@@ -275,7 +280,11 @@ async fn repeated_crashes_stop_triggering_failovers() {
         let after = cluster.wait_for_new_epoch(before.epoch()).await;
         // Within the limit any member may be promoted, including the crashed one.
         if round > 0 {
-            assert_eq!(after.primary(), before.primary(), "crash {round} stays where it is");
+            assert_eq!(
+                after.primary(),
+                before.primary(),
+                "crash {round} must not change the primary"
+            );
         }
     }
     cluster.verify_rows(vec![writer], since).await;
@@ -322,12 +331,19 @@ async fn busy_backends_do_not_outlive_the_lease() {
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(15).await;
     let gone_at = end.exit_time().await;
-    let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-    assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+    let taken_at =
+        cluster.journal.first_above(before.epoch()).expect("a row acknowledged in the new epoch");
+    assert!(
+        gone_at < taken_at,
+        "the old primary was still running when the new one acknowledged a row"
+    );
     assert!(all.iter().all(|p| !p.is_alive()), "{all:?}");
     stop.store(true, Ordering::SeqCst);
     for task in busy {
-        tokio::time::timeout(HEAL_TIMEOUT, task).await.expect("it ended").expect("no panic");
+        tokio::time::timeout(HEAL_TIMEOUT, task)
+            .await
+            .expect("the busy session is closed")
+            .expect("no panic");
     }
     primary.start();
     cluster.verify_rows(writers, since).await;

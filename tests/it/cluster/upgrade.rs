@@ -15,7 +15,7 @@ const RELEASED_BIN_ENV: &str = "QUORATE_RELEASED_BIN";
 /// Waits until the daemon log of one of the nodes contains `sentence`.
 async fn wait_for_log(nodes: &[&Node], sentence: &str) {
     let found = || nodes.iter().any(|node| node.daemon_log().contains(sentence)).then_some(());
-    poll_until(&format!("a log says {sentence:?}"), HEAL_TIMEOUT, found).await;
+    poll_until(&format!("a daemon logs {sentence:?}"), HEAL_TIMEOUT, found).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,8 +59,8 @@ async fn a_cluster_is_upgraded_node_by_node() {
         node.install(None);
         node.start();
         let after = cluster.wait_healthy().await;
-        assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
-        assert!(init.is_alive(), "the same PostgreSQL goes on");
+        assert_eq!(after.epoch(), before.epoch(), "the epoch is unchanged");
+        assert!(init.is_alive(), "PostgreSQL was not restarted");
         cluster.wait_for_rows(10).await;
         // Each version switches over to the other, and each is the Raft leader at some point.
         let primary = after.primary().expect("a primary");
@@ -72,19 +72,17 @@ async fn a_cluster_is_upgraded_node_by_node() {
         cluster.wait_for_rows(10).await;
     }
 
-    eprintln!("-- all are new: what is new may be used, and the old version is refused");
+    eprintln!("-- all nodes are upgraded: new features are enabled, and a downgrade is refused");
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_for_log(&all, &format!("which all nodes now support to={}", FeatureLevel::KNOWN)).await;
-    eprintln!(
-        "-- and what was said in clear text is encrypted now, without a restart of PostgreSQL"
-    );
+    eprintln!("-- replication switches to TLS without a PostgreSQL restart");
     let primary = cluster.superuser(cluster.primary().await.index).await;
-    until("the server encrypts", HEAL_TIMEOUT, || async {
+    until("the primary has ssl = on", HEAL_TIMEOUT, || async {
         (primary.must("SHOW ssl").await == "on").then_some(())
     })
     .await;
     primary.must("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication").await;
-    until("standbys stream encrypted", HEAL_TIMEOUT, || async {
+    until("the standbys stream over TLS", HEAL_TIMEOUT, || async {
         let sql = "SELECT coalesce(bool_and(s.ssl), false) AND count(*) = 2 FROM pg_stat_replication r \
                    JOIN pg_stat_ssl s USING (pid)";
         (primary.must(sql).await == "t").then_some(())

@@ -8,7 +8,8 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, restored, until};
 
 /// Lists the objects of one kind in a repository, sorted by name.
 fn objects(dir: &Path, kind: &str) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(dir).expect("a directory").flatten().map(|entry| entry.path());
+    let paths =
+        std::fs::read_dir(dir).expect("read the directory").flatten().map(|entry| entry.path());
     let below = |path: PathBuf| if path.is_dir() { objects(&path, kind) } else { vec![path] };
     let is_of_kind = |path: &PathBuf| path.iter().any(|part| part == kind);
     let mut all: Vec<_> = paths.flat_map(below).filter(is_of_kind).collect();
@@ -17,12 +18,12 @@ fn objects(dir: &Path, kind: &str) -> Vec<PathBuf> {
 }
 
 fn overwrite(object: &Path) {
-    let file = std::fs::File::options().write(true).open(object).expect("an object");
-    file.write_all_at(b"damaged", 20).expect("a write");
+    let file = std::fs::File::options().write(true).open(object).expect("open the object");
+    file.write_all_at(b"damaged", 20).expect("damage the object");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_is_found_repaired_and_restored_around() {
+async fn repository_damage_is_repaired_or_avoided_by_restore() {
     let dir = restored::repository_dir();
     let [north, south] = ["site", "south"].map(|name| dir.path().join(name));
     std::fs::create_dir(&south).expect("mkdir");
@@ -38,7 +39,7 @@ async fn damage_is_found_repaired_and_restored_around() {
     // Production limits that would stop pg_amcheck.
     conn.must("ALTER DATABASE template1 SET statement_timeout = 1").await;
     conn.must("ALTER DATABASE template1 SET default_transaction_read_only = on").await;
-    until("there is a backup", HEAL_TIMEOUT, || async {
+    until("a base backup succeeds", HEAL_TIMEOUT, || async {
         (on_node(&["backup", "now", "--fast"]).await.code == 0).then_some(())
     })
     .await;
@@ -86,10 +87,11 @@ async fn damage_is_found_repaired_and_restored_around() {
     let mut wal = objects(&north, "wal");
     // Ignore partial uploads that the kill interrupted.
     wal.retain(|path| !before.contains(path) && !path.to_string_lossy().contains('#'));
-    let in_south = |path: &Path| south.join(path.strip_prefix(&north).expect("below it"));
+    let in_south =
+        |path: &Path| south.join(path.strip_prefix(&north).expect("a path inside the repository"));
     for object in [&wal[0], &wal[wal.len() - 1]] {
-        std::fs::write(object, "").expect("a write");
-        std::fs::write(in_south(object), "").expect("a write");
+        std::fs::write(object, "").expect("damage the object");
+        std::fs::write(in_south(object), "").expect("damage the object");
     }
     let into = dir.path().join("restored");
     let into = into.to_str().expect("UTF-8");

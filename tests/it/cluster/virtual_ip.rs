@@ -29,7 +29,7 @@ fn virtual_ip_follows_the_primary() {
         for event in ["a switchover", "the death of the node", "the death of the daemon"] {
             let before = cluster.wait_healthy().await;
             let primary = cluster.primary().await;
-            eprintln!("-- {event}: {} leads", primary.name);
+            eprintln!("-- {event}: {} is the primary", primary.name);
             until("clients reach the primary", HEAL_TIMEOUT, || async {
                 (cluster.writes_at(VIRTUAL_IP).await? == primary.member).then_some(())
             })
@@ -46,7 +46,10 @@ fn virtual_ip_follows_the_primary() {
             }
             until("clients reach another primary", HEAL_TIMEOUT, || async {
                 let holders = holders(cluster, primary.index);
-                assert!(holders.len() <= 1, "{holders:?} have it at once");
+                assert!(
+                    holders.len() <= 1,
+                    "nodes {holders:?} have the virtual IP at the same time"
+                );
                 (cluster.writes_at(VIRTUAL_IP).await? != primary.member).then_some(())
             })
             .await;

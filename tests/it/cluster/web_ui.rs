@@ -4,7 +4,7 @@
 use quorate_harness::{Browser, Cluster, HEAL_TIMEOUT, Options};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {
+async fn web_ui_starts_a_switchover_and_shows_a_failover_live() {
     let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::start("page", &options).await;
     let key = &cluster.add_token("ann", "operator").await;

@@ -8,7 +8,7 @@ use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, restart_timing, unti
 const MARKER: &str = "THE-FIRST-ROW";
 
 async fn await_explanation(cluster: &Cluster, text: &str) {
-    until(&format!("explain says {text:?}"), HEAL_TIMEOUT, || async {
+    until(&format!("hactl explain reports {text:?}"), HEAL_TIMEOUT, || async {
         cluster.hactl(&["explain"]).await.stdout.contains(text).then_some(())
     })
     .await;
@@ -66,7 +66,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     })
     .await;
     standby.must("SELECT pg_wal_replay_resume()").await;
-    until("the standby has replayed it", HEAL_TIMEOUT, || async {
+    until("the standby has replayed the record", HEAL_TIMEOUT, || async {
         let standby = Conn::open(&quorate_harness::superuser(damaged)).await.ok()?;
         let rows = standby.rows("SELECT 1 FROM t").await.ok()?;
         (rows.len() == 51).then_some(())
@@ -104,7 +104,9 @@ async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
     assert_eq!(copy.must("SHOW primary_conninfo").await, "");
     assert_eq!(copy.must("SHOW primary_slot_name").await, "");
 
-    eprintln!("-- a copy that has it, like a cloned virtual machine, is detected");
+    eprintln!(
+        "-- a copy with the replication identity, like a cloned virtual machine, is detected"
+    );
     copy.must(&format!("ALTER SYSTEM SET primary_slot_name = '{slot}'")).await;
     copy.must(&format!("ALTER SYSTEM SET primary_conninfo = $q${conninfo}$q$")).await;
     copy.must("SELECT pg_reload_conf()").await;
@@ -152,8 +154,8 @@ async fn a_failover_waits_when_a_member_was_reverted() {
     reverted.kill_everything().await;
     primary.kill_everything().await;
     for (i, directory) in directories.iter().enumerate() {
-        std::fs::remove_dir_all(directory).expect("the newer state");
-        std::fs::rename(snapshot(i), directory).expect("the snapshot");
+        std::fs::remove_dir_all(directory).expect("remove the current directory");
+        std::fs::rename(snapshot(i), directory).expect("restore the snapshot");
     }
     reverted.start();
     // The Raft leader reports the revert until the member's agent has noticed it.
