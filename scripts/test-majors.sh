@@ -22,8 +22,8 @@ if [ "${1:-}" = --short ]; then
   names=(
     cluster::bootstrap::a_new_cluster_is_complete
     cluster::switchovers::switchover_and_back_under_load
-    cluster::takeovers::a_diverged_primary_is_rewound
-    cluster::jobs::members_are_restarted_reloaded_and_reinitialized
+    cluster::failovers::a_diverged_primary_is_rewound
+    cluster::operations::members_are_restarted_reloaded_and_reinitialized
     driver::settings::what_no_start_survives_is_never_written
     pool_isolation::state_set_by_a_trigger_stays_with_its_client
     pool_logins::a_new_login_gets_what_a_direct_login_gets

@@ -9,7 +9,7 @@ use quorate_harness::{
     Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, restart_timing, until,
 };
 
-use super::takeovers::{LogWatch, log_size};
+use super::failovers::{LogWatch, log_size};
 
 /// Starts a cluster with member tags, given as pairs of node index and configuration line.
 async fn start_with_tags(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluster {

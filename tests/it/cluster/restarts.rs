@@ -8,7 +8,7 @@ use quorate_harness::{
     restart_timing, until,
 };
 
-use super::takeovers::LogWatch;
+use super::failovers::LogWatch;
 
 /// A rolling restart of all daemons causes no outage and restarts no PostgreSQL server.
 #[tokio::test(flavor = "multi_thread")]
