@@ -127,7 +127,7 @@ fix: ## apply rustfmt and clippy's automatic fixes
 
 # Fails if an acknowledged row is lost, two servers accept writes, or the cluster does not recover.
 chaos: SEED := $(shell date +%s)
-chaos: SELECTION = --test it -- --exact cluster::chaos::it_survives_and_heals
+chaos: SELECTION = --test it -- --exact cluster::chaos::cluster_recovers_from_random_faults
 chaos: setup native ## inject random faults into a cluster: MINUTES=10, SEED=n, NODES=3, UPGRADE=1, FAULTS="WalDamaged RepliesSlow"
 	$(call require-test,$(SELECTION))
 	mkdir -p $(CARGO_TARGET_DIR)/chaos/$(SEED)

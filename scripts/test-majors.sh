@@ -20,7 +20,7 @@ if [ "${1:-}" = --short ]; then
   conformance=
   # Bootstrap, switchover, failover with a rewind, re-cloning, settings, and the proxy's catalog queries.
   names=(
-    cluster::bootstrap::a_new_cluster_is_complete
+    cluster::bootstrap::new_cluster_has_expected_settings_slots_and_permissions
     cluster::switchovers::switchover_and_back_under_load
     cluster::failovers::a_diverged_primary_is_rewound
     cluster::operations::members_are_restarted_reloaded_and_reinitialized

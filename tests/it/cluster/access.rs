@@ -43,7 +43,7 @@ async fn add_token(cluster: &Cluster, name: &str, role: &str) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_control_plane_enforces_roles() {
     let options = Options { prepared: false, ..Options::long_lease() };
-    let cluster = Cluster::start("only_those_who_may", &options).await;
+    let cluster = Cluster::start("api_roles", &options).await;
     // A new control plane enables encryption automatically.
     until("encryption between nodes is required", HEAL_TIMEOUT, || async {
         let output =
@@ -113,7 +113,7 @@ async fn closed_control_plane_enforces_roles() {
 
     // A removed token is rejected promptly on all nodes.
     assert_success(&hactl_remote(&cluster, &admin, &["access", "remove", "vera"]).await);
-    until("the key is known to be removed", STEP_TIMEOUT, || async {
+    until("the removed API token is rejected", STEP_TIMEOUT, || async {
         let output = hactl_remote(&cluster, &viewer, &["status"]).await;
         output.stderr.contains("rule: access.key").then_some(())
     })

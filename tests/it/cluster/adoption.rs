@@ -59,7 +59,7 @@ async fn adopts_a_single_debian_server() {
     let options = adoption_options(3);
     // Declared first so that it is dropped after the cluster, whose data it refers to.
     let debian = DebianCluster::new();
-    let cluster = Cluster::prepare("a_single_server", &options);
+    let cluster = Cluster::prepare("adopt_single_server", &options);
     let cluster = &cluster;
     let old = UnmanagedServer::create_debian(cluster, &cluster.nodes[1], &debian);
     old.start();
@@ -69,9 +69,9 @@ async fn adopts_a_single_debian_server() {
         node.start();
     }
 
-    eprintln!("-- it still runs: that is said, and nothing is done to it");
+    eprintln!("-- the running server is reported and left untouched");
     wait_for_finding(cluster, "adopt.waits", "b", "PostgreSQL is running on").await;
-    let dry = until("the other members have reported too", HEAL_TIMEOUT, || async {
+    let dry = until("the other members have reported", HEAL_TIMEOUT, || async {
         Some(dry_run(cluster, &[]).await).filter(|dry| !dry.stdout.contains("adopt.all-members"))
     })
     .await;
@@ -80,12 +80,12 @@ async fn adopts_a_single_debian_server() {
     assert!(output.code == 1 && output.stderr.contains("stop it"), "{output:?}");
     assert_eq!(old.sql("SELECT count(*) FROM goods"), "1000");
 
-    eprintln!("-- it is stopped, and adopted");
+    eprintln!("-- the server is stopped and adopted");
     old.stop();
     wait_for_finding(cluster, "adopt.waits", "b", "was shut down cleanly as a primary").await;
     wait_for_finding(cluster, "adopt.waits", "b", "disables whatever else would start this server")
         .await;
-    assert_eq!(debian.start_mode(), "auto", "nothing is changed before it is asked for");
+    assert_eq!(debian.start_mode(), "auto", "start.conf must not change before the adoption");
     let dry = until("all members have reported", HEAL_TIMEOUT, || async {
         let dry = cluster.hactl(&["cluster", "adopt", "--dry-run"]).await;
         (dry.code == 0).then_some(dry)
@@ -105,7 +105,7 @@ async fn adopts_a_single_debian_server() {
     assert_eq!(status.cluster()["system_id"], id.as_str());
     assert_eq!((status.epoch(), status.primary().as_deref()), (2, Some("b")));
 
-    eprintln!("-- its rows, roles and settings are there, on all members");
+    eprintln!("-- all members have the adopted rows, roles and settings");
     cluster.prepare_database().await;
     for node in &cluster.nodes {
         wait_for_goods(cluster, node, "1000 1000").await;
@@ -127,9 +127,9 @@ async fn adopts_a_single_debian_server() {
         assert_eq!(conn.must(rules).await, "1");
     }
     let kept = cluster.nodes[1].state_dir().join("member/main.b/adopted/postgresql.conf");
-    assert!(std::fs::read_to_string(kept).expect("it is kept").contains("7MB"));
+    assert!(std::fs::read_to_string(kept).expect("read the saved postgresql.conf").contains("7MB"));
 
-    eprintln!("-- Debian starts no second server on it, and can have it back");
+    eprintln!("-- Debian's automatic start is disabled, and an undo script is written");
     assert_eq!(debian.start_mode(), "disabled");
     let refused = debian.ctl("start");
     assert!(refused.contains("Cluster is disabled"), "{refused}");
@@ -139,10 +139,10 @@ async fn adopts_a_single_debian_server() {
     })
     .await;
     let undo = cluster.nodes[1].state_dir().join("member/main.b/adopted/undo.sh");
-    let script = std::fs::read_to_string(&undo).expect("a way back");
+    let script = std::fs::read_to_string(&undo).expect("read undo.sh");
     assert!(script.contains(path(&debian.start_conf())), "{script}");
 
-    eprintln!("-- it is a cluster like any other");
+    eprintln!("-- the adopted cluster fails over like any other");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(10).await;
@@ -154,11 +154,11 @@ async fn adopts_a_single_debian_server() {
     assert!(given_back.success() && debian.start_mode() == "auto");
     // The `adopt` option is no longer needed.
     let config = cluster.node_of("b").config();
-    let text = std::fs::read_to_string(&config).expect("a configuration");
+    let text = std::fs::read_to_string(&config).expect("read the node configuration");
     write_file(&config, &text.replace("adopt = true", ""), 0o644);
     cluster.node_of("b").start();
     cluster.verify_rows(writers, since).await;
-    until("it is an alarm that a second server would be started", HEAL_TIMEOUT, || async {
+    until("the starts-by-itself alarm is raised", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("starts-by-itself").then_some(())
     })
@@ -167,9 +167,7 @@ async fn adopts_a_single_debian_server() {
         wait_for_goods(cluster, node, "1000 1000").await;
     }
 
-    eprintln!(
-        "-- a server that is started by hand on a managed directory is left alone, and told of"
-    );
+    eprintln!("-- a server started manually on a managed directory is reported and left running");
     // Pick a member that was never primary, so that its data shows the role it was started in.
     let never_led = |n: &&Node| n.member != "b";
     let standby = cluster.standbys().await.into_iter().find(never_led).expect("a standby");
@@ -185,12 +183,15 @@ async fn adopts_a_single_debian_server() {
     let dir = standby.data_dir();
     postgres("pg_ctl", &["start", "-w", "-s", "-D", path(&dir), "-l", &log, "-o", &options]);
     standby.start();
-    until("it is an alarm", HEAL_TIMEOUT, || async {
+    until("the foreign-server alarm is raised", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("foreign-server").then_some(())
     })
     .await;
-    assert!(standby.data_dir().join("postmaster.pid").exists(), "it runs on");
+    assert!(
+        standby.data_dir().join("postmaster.pid").exists(),
+        "the manually started server must keep running"
+    );
     by_hand.stop();
     cluster.wait_healthy().await;
 }
@@ -218,7 +219,7 @@ async fn dry_run(cluster: &Cluster, more: &[&str]) -> HactlOutput {
 #[tokio::test(flavor = "multi_thread")]
 async fn adopts_a_primary_with_standbys() {
     let options = adoption_options(3);
-    let cluster = Cluster::prepare("a_primary_with_a_standby", &options);
+    let cluster = Cluster::prepare("adopt_primary_with_standbys", &options);
     let cluster = &cluster;
     let [a, b, c] = &cluster.nodes[..] else { panic!("three nodes") };
     let primary = UnmanagedServer::create(cluster, c);
@@ -227,7 +228,7 @@ async fn adopts_a_primary_with_standbys() {
     let standby = clone_standby(cluster, a, &primary);
     let crashed = clone_standby(cluster, b, &primary);
     primary.sql("INSERT INTO goods VALUES (1001, 'later')");
-    until("it is on the standbys", HEAL_TIMEOUT, || async {
+    until("both standbys have the new row", HEAL_TIMEOUT, || async {
         let there = |old: &UnmanagedServer<'_>| old.sql("SELECT count(*) FROM goods") == "1001";
         (there(&standby) && there(&crashed)).then_some(())
     })
@@ -246,11 +247,15 @@ async fn adopts_a_primary_with_standbys() {
     wait_for_finding(cluster, "adopt.waits", "b", "was not shut down cleanly").await;
     wait_for_finding(cluster, "adopt.waits", "c", "was shut down cleanly as a primary").await;
 
-    eprintln!("-- what one of them holds is not known, so the primary is named");
-    until("it is refused for that alone", HEAL_TIMEOUT, || async {
-        let stdout = dry_run(cluster, &[]).await.stdout;
-        (stdout.contains("adopt.newest") && !stdout.contains("adopt.all-members")).then_some(())
-    })
+    eprintln!("-- one standby's end of WAL is unknown, so the operator names the primary");
+    until(
+        "all members have reported and adopt.newest refuses the dry run",
+        HEAL_TIMEOUT,
+        || async {
+            let stdout = dry_run(cluster, &[]).await.stdout;
+            (stdout.contains("adopt.newest") && !stdout.contains("adopt.all-members")).then_some(())
+        },
+    )
     .await;
     for member in ["a", "b"] {
         let output = cluster.hactl(&["cluster", "adopt", "-y", "--primary", member]).await;
@@ -264,11 +269,11 @@ async fn adopts_a_primary_with_standbys() {
         wait_for_goods(cluster, node, "1001 1001").await;
     }
     let kept = |node: &Node| node.data_dir().join("a-file-of-the-standby").exists();
-    assert!(kept(a), "the standby was not copied anew");
-    assert!(!kept(b), "the one that crashed was");
+    assert!(kept(a), "the cleanly stopped standby must not be re-cloned");
+    assert!(!kept(b), "the crashed standby must be re-cloned");
     for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf", "postgresql.auto.conf"] {
         let kept = a.state_dir().join("member/main.a/adopted").join(name);
-        assert!(kept.exists(), "{name} of the standby is kept");
+        assert!(kept.exists(), "the standby's {name} must be saved");
     }
 
     cluster.prepare_database().await;
@@ -279,7 +284,7 @@ async fn adopts_a_primary_with_standbys() {
     assert_eq!(output.code, 0, "{output:?}");
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- the cluster is removed, and its data adopted by one of the same name");
+    eprintln!("-- the cluster is removed, and a new one with the same name adopts its data");
     let before = cluster.wait_healthy().await;
     let conn = cluster.superuser(a.index).await;
     conn.must("INSERT INTO goods VALUES (1002, 'of the first life')").await;
@@ -287,7 +292,7 @@ async fn adopts_a_primary_with_standbys() {
     drop(conn);
     let output = cluster.hactl(&["cluster", "remove", "-y", "--force", CLUSTER]).await;
     assert_eq!(output.code, 0, "{output:?}");
-    until("all PostgreSQL is stopped", HEAL_TIMEOUT, || async {
+    until("PostgreSQL has stopped on all nodes", HEAL_TIMEOUT, || async {
         cluster.nodes.iter().all(|n| n.find_tree().is_none()).then_some(())
     })
     .await;

@@ -32,13 +32,13 @@ async fn restore_has_every_row_after_failovers_and_switchovers() {
     let (refuse, member) = rejecting_hook(store.dir());
     let parameters = store.parameters();
     let options = Options { parameters, member, ..Options::default() };
-    let cluster = Cluster::start("a_restore_has_every_row", &options).await;
+    let cluster = Cluster::start("archive_restore", &options).await;
     let cluster = &cluster;
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(10).await;
     store.take_base_backup(cluster).await;
 
-    eprintln!("-- the primary's node is lost, and what it had written is in no archive");
+    eprintln!("-- the primary's node is lost before its WAL is archived");
     store.make_unavailable();
     let (first, epoch) = (cluster.primary().await, cluster.wait_healthy().await.epoch());
     for _ in 0..3 {
@@ -53,24 +53,22 @@ async fn restore_has_every_row_after_failovers_and_switchovers() {
     first.start();
     cluster.wait_healthy().await;
 
-    eprintln!(
-        "-- a switchover: its last segment is archived by the old primary, and by nobody else"
-    );
+    eprintln!("-- switchover: only the old primary archives its last segment");
     let second = cluster.standbys().await[0];
     let output = cluster.switchover(&second.member).await;
     assert_eq!(output.code, 0, "{output:?}");
     cluster.wait_healthy().await;
     cluster.wait_for_rows(5).await;
 
-    eprintln!("-- epochs in which nobody is promoted");
+    eprintln!("-- the hook rejects promotions, so epochs are skipped");
     let epoch = cluster.wait_healthy().await.epoch();
-    std::fs::write(&refuse, "").expect("a wish");
+    std::fs::write(&refuse, "").expect("create the flag file");
     cluster.primary().await.tree().postmaster().signal(libc::SIGKILL);
-    until("epochs are used up", HEAL_TIMEOUT, || async {
+    until("the epoch has advanced by four", HEAL_TIMEOUT, || async {
         (cluster.leader_status().await.epoch() >= epoch + 4).then_some(())
     })
     .await;
-    std::fs::remove_file(&refuse).expect("a wish");
+    std::fs::remove_file(&refuse).expect("remove the flag file");
     cluster.wait_for_new_epoch(epoch).await;
     cluster.wait_healthy().await;
     cluster.wait_for_rows(5).await;

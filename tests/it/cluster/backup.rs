@@ -12,14 +12,14 @@ const VERIFY_QUERY: &str = "verify_query = \"SELECT count(*) > 0 FROM q_rows\"";
 /// Corrupts the middle of every pack file in a repository.
 fn corrupt_packs(dir: &Path) {
     use std::os::unix::fs::FileExt as _;
-    for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
+    for entry in std::fs::read_dir(dir).expect("list the directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
             corrupt_packs(&path);
         } else if path.parent().is_some_and(|above| above.ends_with("pack")) {
-            let file = std::fs::File::options().write(true).open(&path).expect("a pack");
-            let middle = file.metadata().expect("its length").len() / 2;
-            file.write_all_at(b"spoiled", middle).expect("a write");
+            let file = std::fs::File::options().write(true).open(&path).expect("open a pack file");
+            let middle = file.metadata().expect("stat the pack file").len() / 2;
+            file.write_all_at(b"spoiled", middle).expect("overwrite part of the file");
         }
     }
 }
@@ -40,13 +40,14 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
         repository.display()
     );
     let options = Options { member: vec![backup.clone()], ..Options::default() };
-    let cluster = Cluster::start("everything_comes_back", &options).await;
+    let cluster = Cluster::start("restore_after_total_loss", &options).await;
     let writer = cluster.writer(Mode::Fresh);
     cluster.wait_for_rows(10).await;
 
-    eprintln!("-- the daemon comes first for a processor, and nothing that it starts does");
+    eprintln!("-- the daemon has a raised CPU priority, and the backup process does not");
     let node = &cluster.nodes[0];
-    let scheduler = until("it runs", HEAL_TIMEOUT, || async { node.backup_scheduler() }).await;
+    let scheduler =
+        until("the backup process runs", HEAL_TIMEOUT, || async { node.backup_scheduler() }).await;
     // SAFETY: both calls take only integers.
     let priority_and_session = |pid: i32| unsafe {
         (libc::getpriority(libc::PRIO_PROCESS, pid as u32), libc::getsid(pid) == pid)
@@ -57,21 +58,21 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     });
     assert_eq!(
         priority_and_session(node.daemon().pid()),
-        (raised_priority.join().expect("a thread"), true)
+        (raised_priority.join().expect("join the thread"), true)
     );
     assert_eq!(priority_and_session(scheduler.pid()), (priority_and_session(0).0, true));
 
-    eprintln!("-- a standby takes the first backup by itself");
+    eprintln!("-- a standby takes the first backup automatically");
     let file = cluster.member_nodes()[0].config();
     let file = file.to_str().expect("UTF-8");
-    let list = until("a backup is there", HEAL_TIMEOUT, || async {
+    let list = until("a backup is listed", HEAL_TIMEOUT, || async {
         let list =
             cluster.hactl(&["backup", "list", "--config", file, "-o", "json"]).await.json()?;
         list[0]["to_unix_ms"].is_u64().then_some(list)
     })
     .await;
     assert_eq!(list[0]["backups"][0]["standby"], true, "{list}");
-    until("everybody is told", HEAL_TIMEOUT, || async {
+    until("the status shows both kinds of backup", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
         let backups = &status["clusters"][0]["backups"];
         let recoverable = backups["summary"].as_str()?.starts_with("recoverable from");
@@ -81,8 +82,8 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     .await;
     assert!(tool.join("standby").exists() && !tool.join("primary").exists());
 
-    eprintln!("-- it is restored on trial by itself, and found good");
-    let test_restore = until("a trial is over", HEAL_TIMEOUT, || async {
+    eprintln!("-- the backup passes an automatic test restore");
+    let test_restore = until("a test restore has finished", HEAL_TIMEOUT, || async {
         let list =
             cluster.hactl(&["backup", "list", "--config", file, "-o", "json"]).await.json()?;
         list[0]["trials"].get(0).cloned()
@@ -96,7 +97,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     );
 
     eprintln!(
-        "-- a file of the site is damaged: the next trial says so, and the next backup mends it"
+        "-- the repository is damaged: a test restore detects it, and the next backup fixes it"
     );
     corrupt_packs(&repository);
     let verify = ["backup", "verify", "--whole", "--config", file];
@@ -110,7 +111,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     })
     .await;
 
-    eprintln!("-- a primary is lost with its node, and others go on sending");
+    eprintln!("-- the primary's node is lost, and WAL archiving continues");
     let (first, epoch) = (cluster.primary().await, cluster.wait_healthy().await.epoch());
     first.kill_everything().await;
     cluster.wait_for_new_epoch(epoch).await;
@@ -120,7 +121,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
         restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await;
     restored::wait_for_archive(&cluster).await;
 
-    eprintln!("-- all nodes are lost; there are the site and the secret");
+    eprintln!("-- all nodes are lost; only the repository and the secret remain");
     for node in cluster.member_nodes() {
         node.kill_everything().await;
     }
@@ -165,7 +166,7 @@ async fn on_primary(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
 }
 
 async fn take_backup(cluster: &Cluster) -> HactlOutput {
-    until("there is a backup", HEAL_TIMEOUT, || async {
+    until("a backup succeeds", HEAL_TIMEOUT, || async {
         Some(on_primary(cluster, &["backup", "now", "--fast"]).await)
             .filter(|taken| taken.code == 0)
     })
@@ -225,11 +226,11 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     reaches(&["--xid", &xid, "--before"], &two).await;
     reaches(&["--xid", &xid], &three).await;
 
-    eprintln!("-- the cluster is idle, and a restore on its node has it archive up to the present");
+    eprintln!("-- a restore on the node of an idle cluster triggers archiving of the latest WAL");
     let idle = conn.must("SELECT clock_timestamp()").await;
     let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
     for target in [["--time", &idle, "--dry-run"], ["--lsn", &end, "--dry-run"]] {
-        until("the present can be reached", HEAL_TIMEOUT, || async {
+        until("a dry run reaches the current recovery target", HEAL_TIMEOUT, || async {
             (restore(&target).await.code == 0).then_some(())
         })
         .await;
@@ -254,7 +255,7 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     })
     .await;
 
-    eprintln!("-- the log makes a tablespace, in the directory that the member has");
+    eprintln!("-- the WAL creates a tablespace in a directory that the member uses");
     conn.must(&format!("CREATE TABLESPACE two LOCATION '{}'", tablespace_dir(dir.path(), "two")))
         .await;
     conn.must("CREATE TABLE late WITH (autovacuum_enabled = off) TABLESPACE two AS SELECT generate_series(1, 10000)").await;
@@ -271,12 +272,16 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     cluster.wait_healthy().await;
     let conn = cluster.superuser(0).await;
 
-    eprintln!("-- a damaged page is shown");
+    eprintln!("-- a damaged page is reported");
     conn.must("CHECKPOINT").await;
     let file = conn.must("SELECT pg_relation_filepath('late')").await;
     let table = std::fs::File::options().write(true).open(cluster.nodes[0].data_dir().join(&file));
-    std::os::unix::fs::FileExt::write_all_at(&table.expect("a table"), b"spoiled", 8192 + 4000)
-        .expect("a write");
+    std::os::unix::fs::FileExt::write_all_at(
+        &table.expect("open the table's file"),
+        b"spoiled",
+        8192 + 4000,
+    )
+    .expect("overwrite part of the file");
     let page = format!("page 1 of {file}");
     let taken = take_backup(cluster).await;
     assert!(taken.stderr.contains(&page), "{taken:?}");
@@ -297,7 +302,7 @@ async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     let conn = cluster.superuser(0).await;
     // So little WAL is retained by default that a checkpoint before the slot exists would remove
     // WAL that the first backup needs.
-    until("log is kept for the site", HEAL_TIMEOUT, || async {
+    until("the archive's replication slot exists", HEAL_TIMEOUT, || async {
         let query =
             "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'";
         (conn.must(query).await == "1").then_some(())
@@ -324,18 +329,18 @@ async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     }
     until("the alarm is raised", HEAL_TIMEOUT, || async { has_alarm().await.then_some(()) }).await;
     let wal = cluster.nodes[0].data_dir().join("pg_wal");
-    until("what is beyond the limit goes", HEAL_TIMEOUT, || async {
+    until("WAL beyond the limit is removed", HEAL_TIMEOUT, || async {
         conn.must("CHECKPOINT").await;
         (!wal.join(&segments[1]).exists()).then_some(())
     })
     .await;
-    assert!(wal.join(&segments[6]).exists(), "what is within the limit stays");
+    assert!(wal.join(&segments[6]).exists(), "WAL within the limit must be retained");
 
-    eprintln!("-- the site is back: a new backup leads over the gap");
+    eprintln!("-- the repository is reachable again, and a new backup is taken after the WAL gap");
     let back = conn.must("SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)").await;
-    let back: u64 = back.parse().expect("a number");
+    let back: u64 = back.parse().expect("parse the timestamp");
     std::fs::rename(&away, &repository).expect("rename");
-    until("it can be restored again", 2 * HEAL_TIMEOUT, || async {
+    until("the cluster is recoverable again", 2 * HEAL_TIMEOUT, || async {
         let from = backup_status(cluster).await?["from_unix_ms"].as_u64()?;
         (from > back && !has_alarm().await).then_some(())
     })
@@ -344,11 +349,11 @@ async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     assert_eq!(restored::restore(cluster, dir.path(), &backup).await, all);
     assert_eq!(restored_checksums(dir.path()), restored::checksums(&conn).await);
 
-    eprintln!("-- what was before the gap can still be reached");
+    eprintln!("-- recovery targets before the WAL gap are still reachable");
     let list = on_primary(cluster, &["backup", "list", "-o", "json"]).await;
     let list = list.json().expect("JSON");
     assert!(list[0]["before_gaps"][0]["to_unix_ms"].is_u64(), "{list}");
-    let first = list[0]["backups"][0]["id"].as_str().expect("a name");
+    let first = list[0]["backups"][0]["id"].as_str().expect("a backup ID");
     let restore =
         async |target: &[&str]| restore_elsewhere(cluster, dir.path(), &backup, target).await;
     let done = restore(&["--lsn", &between, "--before"]).await;
@@ -382,11 +387,11 @@ async fn repository_catches_up_and_older_backup_replaces_a_damaged_one() {
     let second = format!("\n[[backup.site]]\naddress = {south:?}");
     let backup = restored::backup_section(dir.path(), 0) + &second;
     let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
-    let cluster = &Cluster::start("two_sites", &options).await;
+    let cluster = &Cluster::start("two_repositories", &options).await;
     let conn = cluster.superuser(0).await;
     restored::wait_for_archive(cluster).await;
 
-    eprintln!("-- one site misses a backup, whose process ends before it is back");
+    eprintln!("-- one repository is unreachable for the whole of a backup");
     std::fs::rename(&south, &away).expect("rename");
     conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
     take_backup(cluster).await;
@@ -397,18 +402,18 @@ async fn repository_catches_up_and_older_backup_replaces_a_damaged_one() {
         let has = |kind| objects(&north, kind).is_subset(&objects(&south, kind));
         ["wal", "pack", "backup"].into_iter().all(has).then_some(())
     };
-    until("it has got it", 2 * HEAL_TIMEOUT, has_all).await;
+    until("the second repository has caught up", 2 * HEAL_TIMEOUT, has_all).await;
     let first = objects(&south, "pack");
     conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
     take_backup(cluster).await;
     conn.must("INSERT INTO q_rows (id) VALUES (3)").await;
     restored::wait_for_archive(cluster).await;
-    until("both have everything", HEAL_TIMEOUT, has_all).await;
+    until("both repositories have all objects", HEAL_TIMEOUT, has_all).await;
 
-    eprintln!("-- the other is lost, and so are the packs of the newest backup");
+    eprintln!("-- the first repository is lost, and so are the pack files of the newest backup");
     std::fs::rename(&north, &away).expect("rename");
     for new in objects(&south, "pack").difference(&first) {
-        std::fs::remove_file(south.join(new)).expect("a pack");
+        std::fs::remove_file(south.join(new)).expect("remove a pack file");
     }
     let refused = restore_elsewhere(cluster, dir.path(), &backup, &[]).await;
     let (_, older) = refused.stderr.split_once("add --backup ").unwrap_or_default();

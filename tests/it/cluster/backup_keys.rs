@@ -31,11 +31,15 @@ async fn wait_for_status(cluster: &Cluster, is_recoverable: bool) {
 }
 
 async fn wait_for_key_warning(cluster: &Cluster, is_expected: bool) {
-    until(&format!("doctor's warning about the key is {is_expected}"), HEAL_TIMEOUT, || async {
-        let doctor = cluster.hactl(&["doctor"]).await;
-        let warns = doctor.stdout.contains("hactl backup key");
-        (!doctor.stdout.is_empty() && warns == is_expected).then_some(())
-    })
+    until(
+        &format!("doctor warns about the encryption key: {is_expected}"),
+        HEAL_TIMEOUT,
+        || async {
+            let doctor = cluster.hactl(&["doctor"]).await;
+            let warns = doctor.stdout.contains("hactl backup key");
+            (!doctor.stdout.is_empty() && warns == is_expected).then_some(())
+        },
+    )
     .await;
 }
 
@@ -56,9 +60,9 @@ async fn backups_separate_privileges_and_detect_a_missing_repository() {
     assert_eq!(on_node(&cluster, &["backup", "key"]).await.code, 0);
     wait_for_key_warning(&cluster, false).await;
 
-    eprintln!("-- the secret is changed, and nothing is restarted");
+    eprintln!("-- the secret is changed without a restart");
     let old_config = restored::restore_config(&cluster, dir, &section);
-    until("the first secret is agreed on", HEAL_TIMEOUT, || async {
+    until("the nodes have agreed on the first secret", HEAL_TIMEOUT, || async {
         let state = fs::read_to_string(cluster.nodes[0].state_dir().join("secret.json")).ok()?;
         state.contains("\"agreed\":true").then_some(())
     })
@@ -72,11 +76,11 @@ async fn backups_separate_privileges_and_detect_a_missing_repository() {
     .await;
     assert!(refused.stderr.contains("cannot decrypt the encryption key"), "{refused:?}");
 
-    eprintln!("-- the key is rotated");
+    eprintln!("-- the encryption key is rotated");
     let rotated = on_node(&cluster, &["backup", "rotate-key", "--yes", "-o", "json"]).await;
     assert_eq!(rotated.json().unwrap_or_default()["generation"], 3, "{rotated:?}");
 
-    eprintln!("-- the disk is unmounted while the backup process restarts, and comes back");
+    eprintln!("-- the disk is unmounted while the backup process restarts, then remounted");
     let scheduler = until("the backup process runs", HEAL_TIMEOUT, || async {
         cluster.nodes[0].backup_scheduler()
     })

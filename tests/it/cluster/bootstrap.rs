@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_harness::{Cluster, Mode, Options, STEP_TIMEOUT, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_is_complete() {
+async fn new_cluster_has_expected_settings_slots_and_permissions() {
     let cluster = Cluster::start("bootstrap", &Options::long_lease()).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
@@ -99,12 +99,15 @@ async fn a_new_cluster_is_complete() {
         let others: Vec<&&str> = rules.iter().filter(|r| !by_password(r)).collect();
         assert_eq!(others, [&"local all \"quorate_agent\" peer map=quorate"]);
         assert_eq!(mode(&node.data_dir()), 0o700);
-        assert!(node.postgres_log().contains("database system is ready to accept"), "no log");
+        assert!(
+            node.postgres_log().contains("database system is ready to accept"),
+            "the server log lacks the startup message"
+        );
         assert_secrets_are_private(&node.state_dir(), &secrets(cluster.dir()));
-        let log = fs::read_to_string(node.log_path()).expect("a log");
+        let log = fs::read_to_string(node.log_path()).expect("read the daemon log");
         for secret in secrets(cluster.dir()) {
-            assert!(!log.contains(&secret), "a secret in the log of {}", node.name);
-            assert!(!node.postgres_log().contains(&secret), "a secret in a log of PostgreSQL");
+            assert!(!log.contains(&secret), "the daemon log of {} contains a secret", node.name);
+            assert!(!node.postgres_log().contains(&secret), "the server log contains a secret");
         }
         for process in node.tree().processes().into_iter().chain([node.daemon()]) {
             for secret in secrets(cluster.dir()) {
@@ -117,12 +120,14 @@ async fn a_new_cluster_is_complete() {
 }
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path).expect("it is there").permissions().mode() & 0o777
+    fs::metadata(path).expect("stat").permissions().mode() & 0o777
 }
 
 /// Returns the secrets that only their owner may read.
 pub(super) fn secrets(dir: &Path) -> Vec<String> {
-    ["secret", "superuser"].map(|f| fs::read_to_string(dir.join(f)).expect("a secret")).to_vec()
+    ["secret", "superuser"]
+        .map(|f| fs::read_to_string(dir.join(f)).expect("read a secret file"))
+        .to_vec()
 }
 
 /// Checks that no file below `dir` that others can read contains a password, whether configured or

@@ -107,9 +107,9 @@ async fn run(record: &mut RunRecord<'_>, steps: &[nemesis::Step], disks: &[Optio
         for (_, fault) in expired {
             let node = fault.node();
             fault.end(cluster, disks).await;
-            record.log(&format!("    {} goes on", cluster.nodes[node].name));
+            record.log(&format!("    {}: fault ended", cluster.nodes[node].name));
             if let Some(reason) = cluster.journal.find_split_brain() {
-                panic!("two writers: {reason}");
+                panic!("split brain: {reason}");
             }
         }
         supervise(cluster, &active);
@@ -125,7 +125,10 @@ async fn run(record: &mut RunRecord<'_>, steps: &[nemesis::Step], disks: &[Optio
             due => due,
         };
         let Some(step) = step else {
-            assert!(record.started.elapsed() < last + delay + 2 * HEAL_TIMEOUT, "it does not heal");
+            assert!(
+                record.started.elapsed() < last + delay + 2 * HEAL_TIMEOUT,
+                "the cluster did not recover in time"
+            );
             tokio::time::sleep(TICK_INTERVAL).await;
             continue;
         };
@@ -143,7 +146,7 @@ async fn run(record: &mut RunRecord<'_>, steps: &[nemesis::Step], disks: &[Optio
         if step.fault.is_destructive() {
             delay += from.elapsed();
         }
-        let not = if injected.is_some() { "" } else { " (not now)" };
+        let not = if injected.is_some() { "" } else { " (skipped)" };
         record.log(&format!("{}: {}{not}", node.name, step.fault.text()));
         record.unused_faults.retain(|fault| injected.is_none() || *fault != step.fault);
         let injected = injected.filter(ActiveFault::needs_cleanup);
@@ -156,14 +159,15 @@ fn selected_faults() -> Vec<Fault> {
     let names = std::env::var("QUORATE_CHAOS_FAULTS").unwrap_or_default();
     let parse = |name: &str| {
         let found = Fault::ALL.iter().copied().find(|fault| format!("{fault:?}") == name);
-        found.unwrap_or_else(|| panic!("FAULTS: unknown fault {name}; choose of {:?}", Fault::ALL))
+        found
+            .unwrap_or_else(|| panic!("FAULTS: unknown fault {name}; choose from {:?}", Fault::ALL))
     };
     let selected: Vec<Fault> = names.split_whitespace().map(parse).collect();
     if selected.is_empty() { Fault::ALL.to_vec() } else { selected }
 }
 
 #[test]
-fn it_survives_and_heals() {
+fn cluster_recovers_from_random_faults() {
     let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
     let seed = number("QUORATE_CHAOS_SEED").unwrap_or(2);
     let seconds = number("QUORATE_CHAOS_SECONDS").unwrap_or(30);
@@ -242,20 +246,21 @@ fn it_survives_and_heals() {
             lists,
             unused_faults: faults,
         };
-        let head = format!("seed {seed}, {seconds} s, early takeovers: {early}");
+        let head = format!("seed {seed}, {seconds} s, early failover: {early}");
         record.save("schedule.txt", &format!("{head}\n{steps:#?}\n"));
         let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         if is_long {
-            let ways = [RW_PORT, POOL_PORT, AUTO_PORT].into_iter().zip(&cluster.nodes);
+            let routes = [RW_PORT, POOL_PORT, AUTO_PORT].into_iter().zip(&cluster.nodes);
             let at = |(port, node): (u16, &Node)| Endpoint { host: node.host.clone(), port };
-            let through = |way| Writer::start(Mode::Held, vec![at(way)], cluster.journal.clone());
-            writers.extend(ways.map(through));
+            let through =
+                |route| Writer::start(Mode::Held, vec![at(route)], cluster.journal.clone());
+            writers.extend(routes.map(through));
         }
         let register = RegisterWorkload::start(&cluster);
 
         run(&mut record, &steps, &disks).await;
-        record.log(&format!("the faults end; these never struck: {:?}", record.unused_faults));
+        record.log(&format!("all faults ended; never injected: {:?}", record.unused_faults));
         // A daemon that the last fault told to stop may not have exited yet.
         let supervisor = async {
             loop {
@@ -271,13 +276,13 @@ fn it_survives_and_heals() {
             healthy = heals => healthy,
             never = supervisor => never,
         };
-        record.log(&format!("it has healed, in epoch {}", healthy.epoch()));
+        record.log(&format!("the cluster recovered in epoch {}", healthy.epoch()));
         record.lists.stop().await;
         let calls = register.stop().await;
         let written = linearizability::check_linearizable(&calls)
-            .unwrap_or_else(|reason| panic!("the API: {reason}"));
+            .unwrap_or_else(|reason| panic!("API calls are not linearizable: {reason}"));
         record.log(&format!(
-            "{} calls of the API are linearizable, {written} changes among them",
+            "{} API calls are linearizable, including {written} writes",
             calls.len()
         ));
         let verdict = cluster.verify_rows(writers, started).await;
@@ -287,7 +292,7 @@ fn it_survives_and_heals() {
         if is_long {
             restored::wait_for_archive(&cluster).await;
             restored::assert_restores_all_rows(&cluster, repository.path(), &backup).await;
-            record.log("all of it can be restored");
+            record.log("all acknowledged rows were restored from the backup");
         }
         let history = cluster.hactl(&["history", "-n", "10000"]).await;
         record.save("history.txt", &history.stdout);
@@ -307,10 +312,13 @@ fn checker_detects_non_linearizable_calls() {
         linearizability::check_linearizable(&calls.iter().map(call).collect::<Vec<_>>()).is_ok()
     };
     assert!(fit(&[(1, Written, 2, 7), (2, Unknown, 3, 8), (3, Read, 2, 7), (4, Read, 4, 8)]));
-    assert!(fit(&[(1, Written, 2, 7), (2, Written, 3, 8), (2, Read, 2, 7)]), "at the same time");
+    assert!(
+        fit(&[(1, Written, 2, 7), (2, Written, 3, 8), (2, Read, 2, 7)]),
+        "a read concurrent with a write"
+    );
     assert!(!fit(&[(1, Written, 2, 7), (2, Written, 3, 8), (3, Read, 2, 7)]), "a stale read");
     assert!(!fit(&[(1, Written, 2, 7), (2, Written, 3, 8), (3, Read, 4, 7)]), "a lost write");
-    assert!(!fit(&[(1, Written, 2, 7), (1, Written, 2, 8)]), "two have won");
-    assert!(!fit(&[(1, Refused, 2, 7), (2, Read, 2, 7)]), "a refusal with an effect");
-    assert!(!fit(&[(1, Read, 2, 7), (2, Unknown, 2, 7)]), "read before it was written");
+    assert!(!fit(&[(1, Written, 2, 7), (1, Written, 2, 8)]), "two writes of the same revision");
+    assert!(!fit(&[(1, Refused, 2, 7), (2, Read, 2, 7)]), "a refused write that took effect");
+    assert!(!fit(&[(1, Read, 2, 7), (2, Unknown, 2, 7)]), "a value read before it was written");
 }

@@ -75,7 +75,7 @@ async fn old_clients_and_incomplete_files_lose_no_settings() {
         assert_eq!(flags().await, [on, false]);
     }
 
-    eprintln!("-- empty and truncated documents are refused");
+    eprintln!("-- empty and truncated files are refused");
     let before = show(cluster).await;
     let path = cluster.dir().join("spec.toml");
     let file = path.to_str().unwrap();
@@ -91,13 +91,17 @@ async fn old_clients_and_incomplete_files_lose_no_settings() {
     let refused = cluster.hactl_with(&["config", "edit", "--yes"], &editor).await;
     assert!(refused.code == 2 && refused.stderr.contains("is empty"), "{refused:?}");
 
-    eprintln!("-- the last access rule is removed only with its own flag");
+    eprintln!("-- removing the last pg_hba.conf rule requires --allow-empty-hba");
     std::fs::write(&path, "synchronous = \"async\"\n").unwrap();
     for arguments in [&["apply", "-f", file][..], &["set", "hba=[]"], &["set", "--unset", "hba"]] {
         let refused = cluster.hactl(&[&["config"], arguments, &["--yes"]].concat()).await;
         assert!(refused.code == 2 && refused.stderr.contains("--allow-empty-hba"), "{refused:?}");
     }
-    assert_eq!(show(cluster).await.lines().next(), before.lines().next(), "the same revision");
+    assert_eq!(
+        show(cluster).await.lines().next(),
+        before.lines().next(),
+        "the revision must not change"
+    );
     change(cluster, &["set", "hba=[]", "--allow-empty-hba"]).await;
     assert!(!show(cluster).await.contains("hba"));
 

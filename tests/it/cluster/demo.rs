@@ -21,7 +21,10 @@ impl Demo {
         let output = Command::new(path)
             .env("QUORATE_DEMO_DIR", &self.dir)
             .env("QUORATE_DEMO_HOST", &self.host)
-            .env("QUORATE_DEMO_BIN_DIR", Path::new(hanode_bin()).parent().expect("a directory"))
+            .env(
+                "QUORATE_DEMO_BIN_DIR",
+                Path::new(hanode_bin()).parent().expect("a parent directory"),
+            )
             .output()
             .expect("the script starts");
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -60,7 +63,7 @@ fn http_get(url: &str) -> String {
     );
     stream.write_all(request.as_bytes()).expect("the request is sent");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("a response");
+    stream.read_to_string(&mut response).expect("read the HTTP response");
     response
 }
 
@@ -71,7 +74,7 @@ fn the_demo_starts_and_its_tour_loses_no_rows() {
     let scratch = quorate_testkit::scratch::dir();
     // Under root, the servers run as postgres, which has to traverse the directory.
     let traversable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(scratch.path(), traversable).expect("the directory is ours");
+    std::fs::set_permissions(scratch.path(), traversable).expect("chmod");
     // Kills what is left running after a panic.
     let _reaper = Reaper::watch(scratch.path());
     let demo = Demo { dir: scratch.path().join("demo"), host: loopback.host(1) };
@@ -98,7 +101,8 @@ fn the_demo_starts_and_its_tour_loses_no_rows() {
     assert!(reports.iter().all(|line| line.contains("Rows lost: 0 of ")), "{tour}");
     assert!(tour.contains("Rows restored: 1000 of 1000"), "{tour}");
     // Count the rows independently of the script.
-    let acknowledged = std::fs::read_to_string(demo.dir.join("tour/acknowledged")).expect("a list");
+    let acknowledged = std::fs::read_to_string(demo.dir.join("tour/acknowledged"))
+        .expect("read the acknowledged rows");
     let stored = query(uris[0], "SELECT id FROM tour.orders");
     let stored: std::collections::BTreeSet<&str> = stored.lines().collect();
     assert!(!acknowledged.is_empty());
@@ -117,5 +121,5 @@ fn the_demo_starts_and_its_tour_loses_no_rows() {
     assert!(!demo.dir.exists());
     assert!(TcpStream::connect((demo.host.as_str(), 7401)).is_err(), "n1 is still running");
     // Without its directory the reaper exits at once.
-    std::fs::remove_dir(scratch.path()).expect("nothing is left");
+    std::fs::remove_dir(scratch.path()).expect("remove the empty scratch directory");
 }

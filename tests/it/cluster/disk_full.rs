@@ -41,7 +41,7 @@ fn data_disks(nodes: &[Node]) -> Option<Vec<SmallDisk>> {
 
 fn member<'a>(status: &'a Status, name: &str) -> &'a serde_json::Value {
     let members = status.0["clusters"][0]["members"].as_array().expect("members");
-    members.iter().find(|m| m["name"] == name).expect("a member")
+    members.iter().find(|m| m["name"] == name).expect("find the member in the status")
 }
 
 /// Checks whether the status shows this alarm for a member.
@@ -51,7 +51,7 @@ fn has_alarm(status: &Status, name: &str, code: &str) -> bool {
 }
 
 async fn wait_for_alarm(cluster: &Cluster, name: &str, code: &str, raised: bool) {
-    let what = format!("{code} of {name} is {}", if raised { "raised" } else { "cleared" });
+    let what = format!("alarm {code} of {name} is {}", if raised { "raised" } else { "cleared" });
     until(&what, HEAL_TIMEOUT, || async {
         let status = cluster.status().await.filter(Status::is_from_leader)?;
         (has_alarm(&status, name, code) == raised).then_some(())
@@ -62,7 +62,7 @@ async fn wait_for_alarm(cluster: &Cluster, name: &str, code: &str, raised: bool)
 /// Fills a member's disk until the low-space alarm is raised. Refills it, because PostgreSQL
 /// removes WAL meanwhile.
 async fn fill_until_space_low(cluster: &Cluster, node: &Node, disk: &SmallDisk) {
-    until(&format!("little room of {} is an alarm", node.member), HEAL_TIMEOUT, || async {
+    until(&format!("alarm space-low of {} is raised", node.member), HEAL_TIMEOUT, || async {
         disk.fill_to(50 << 20);
         let status = cluster.status().await.filter(Status::is_from_leader)?;
         has_alarm(&status, &node.member, "space-low").then_some(())
@@ -72,7 +72,7 @@ async fn fill_until_space_low(cluster: &Cluster, node: &Node, disk: &SmallDisk) 
 
 /// Waits until the history records this alarm for a member.
 async fn wait_for_alarm_event(cluster: &Cluster, name: &str, code: &str) {
-    until(&format!("the history tells of {code} of {name}"), STEP_TIMEOUT, || async {
+    until(&format!("the history records alarm {code} of {name}"), STEP_TIMEOUT, || async {
         let events = cluster.history().await;
         let found = events
             .iter()
@@ -102,15 +102,17 @@ fn assert_not_recloned(node: &Node) {
 /// Returns a node's data directories that were set aside.
 fn set_aside_dirs(node: &Node) -> Vec<String> {
     let beside = node.data_dir();
-    let entries = std::fs::read_dir(beside.parent().expect("a directory")).expect("listed");
-    let names = entries.map(|e| e.expect("an entry").file_name().to_string_lossy().into_owned());
+    let entries = std::fs::read_dir(beside.parent().expect("a parent directory"))
+        .expect("list the directory");
+    let names = entries
+        .map(|e| e.expect("read a directory entry").file_name().to_string_lossy().into_owned());
     names.filter(|name| name.contains(".aside-") && !name.ends_with("-wal")).collect()
 }
 
 /// Asserts that the node was not re-cloned, unless it was a standby waiting for the rest of a WAL
 /// record. The primary's full disk truncated that record, and no server ever completes it.
 fn assert_recloned_only_for_truncated_record(node: &Node) {
-    let log = std::fs::read_to_string(node.log_path()).expect("a log");
+    let log = std::fs::read_to_string(node.log_path()).expect("read the daemon log");
     // If the new primary has reached the next segment by the time the standby asks for it, the
     // standby streams that one, goes back for the record's start, and finds no such file.
     let skipped_a_segment = node.postgres_log().contains("could not open file \"pg_wal/0");
@@ -123,7 +125,7 @@ fn assert_recloned_only_for_truncated_record(node: &Node) {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_disk_fills_then_primary_disk() {
     let options = options();
-    let cluster = Cluster::prepare("one_disk_after_the_other", &options);
+    let cluster = Cluster::prepare("standby_then_primary_disk_full", &options);
     let Some(disks) = data_disks(&cluster.nodes[..2]) else { return };
     cluster.bring_up(&options).await;
     let since = Instant::now();
@@ -132,27 +134,31 @@ async fn standby_disk_fills_then_primary_disk() {
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
-    assert_eq!(before.primary().as_ref(), Some(&first.member), "the first one made the data");
+    assert_eq!(
+        before.primary().as_ref(),
+        Some(&first.member),
+        "the first member must be the initial primary"
+    );
 
-    eprintln!("-- little room on a standby: an alarm");
+    eprintln!("-- low disk space on a standby raises an alarm");
     fill_until_space_low(&cluster, second, &disks[1]).await;
     wait_for_alarm_event(&cluster, &second.member, "space-low").await;
     // A new Raft leader needs a new report first.
-    until("the room is shown", STEP_TIMEOUT, || async {
+    until("the status shows the free disk space", STEP_TIMEOUT, || async {
         let status = cluster.leader_status().await;
         let space = &member(&status, &second.member)["data_space"];
         (!space["free_bytes"].is_null()).then_some(())
     })
     .await;
 
-    eprintln!("-- none: the primary goes on");
+    eprintln!("-- the standby's disk is full, and the primary keeps running");
     disks[1].fill_to(0);
     wait_for_alarm(&cluster, &second.member, "space-critical", true).await;
     wait_for_alarm_event(&cluster, &second.member, "space-critical").await;
     cluster.wait_for_rows(10).await;
     let sql = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000))";
     let conn = cluster.superuser(first.index).await;
-    until("the standby ends for want of room", HEAL_TIMEOUT, || async {
+    until("the standby stops streaming because its disk is full", HEAL_TIMEOUT, || async {
         conn.must(sql).await;
         let status = cluster.status().await.filter(Status::is_from_leader)?;
         let streaming = status.member(&second.member)?.streaming;
@@ -162,16 +168,16 @@ async fn standby_disk_fills_then_primary_disk() {
     drop(conn);
     cluster.wait_for_rows(20).await;
     let target = cluster.hactl(&["switchover", "--to", &second.member, "--dry-run"]).await;
-    assert_ne!(target.code, 0, "a full member is no target: {target:?}");
+    assert_ne!(target.code, 0, "a switchover to a member with a full disk must fail: {target:?}");
 
-    eprintln!("-- room again: it comes back by itself");
+    eprintln!("-- disk space is freed, and the standby recovers automatically");
     disks[1].remove_ballast();
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary was never in question");
+    assert_eq!(after.epoch(), before.epoch(), "the primary must not fail over");
     assert_not_recloned(second);
     wait_for_alarm(&cluster, &second.member, "space-critical", false).await;
 
-    eprintln!("-- the primary's: it is replaced");
+    eprintln!("-- the primary's disk is full, which causes a failover");
     let end = first.tree().watch_exit();
     // The server may crash as soon as the disk is full.
     let conn = cluster.superuser(first.index).await;
@@ -183,10 +189,11 @@ async fn standby_disk_fills_then_primary_disk() {
     assert_ne!(taken.primary().as_ref(), Some(&first.member));
     let gone_at = end.exit_time().await;
     cluster.wait_for_rows(20).await;
-    let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-    assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+    let taken_at =
+        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
+    assert!(gone_at < taken_at, "the old primary still ran when the new one acknowledged a row");
     let epoch = cluster.leader_status().await.epoch();
-    assert!(epoch <= before.epoch() + 2, "no loop of failovers: epoch {epoch}");
+    assert!(epoch <= before.epoch() + 2, "too many failovers: epoch {epoch}");
     disks[0].remove_ballast();
     cluster.wait_healthy().await;
     assert_recloned_only_for_truncated_record(first);
@@ -216,7 +223,7 @@ async fn all_disks_are_full() {
         let output = cluster.hactl(&["explain", "-o", "json"]).await;
         output.stdout.contains("takeover.room").then_some(())
     };
-    until("the primary ends, and room is waited for", HEAL_TIMEOUT, || async {
+    until("the primary exits and the failover waits for disk space", HEAL_TIMEOUT, || async {
         if first.find_tree().is_some() && cluster.status().await.is_some_and(|s| !s.is_closed()) {
             try_write_wal(&cluster, first).await;
         }
@@ -224,11 +231,11 @@ async fn all_disks_are_full() {
     })
     .await;
     let epoch = cluster.leader_status().await.epoch();
-    assert!(epoch <= before.epoch() + 1, "no loop of promotions: epoch {epoch}");
+    assert!(epoch <= before.epoch() + 1, "too many promotions: epoch {epoch}");
     // Check that this holds for much longer than a failover takes.
     let deadline = boot_now().plus(Duration::from_secs(8));
     while boot_now() < deadline {
-        assert_eq!(cluster.leader_status().await.epoch(), epoch, "nobody is promoted");
+        assert_eq!(cluster.leader_status().await.epoch(), epoch, "no member may be promoted");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     for disk in &disks {
@@ -263,12 +270,12 @@ struct RaftLogFiller {
 
 impl RaftLogFiller {
     fn new(node: &Node, cluster: &Cluster) -> RaftLogFiller {
-        let config = Config::load(&node.config()).expect("a configuration");
+        let config = Config::load(&node.config()).expect("load the node configuration");
         let transport = GrpcTransport::new(node.identity(), DialOptions::default());
         let addresses = cluster.nodes.iter().map(Node::api).collect();
         let client = RpcClient::new(std::sync::Arc::new(transport), addresses);
         let own = &config.members[0];
-        let name = MemberName::new("x").expect("a name");
+        let name = MemberName::new("x").expect("a valid name");
         let mut spec = ClusterSpec::new(vec![name.clone()]);
         spec.parameters.insert("filler".to_owned(), "x".repeat(400 << 10));
         let request = RegisterRequest {
@@ -290,7 +297,7 @@ impl RaftLogFiller {
     /// Writes one entry.
     async fn write(&self) -> Result<(), RpcFailure> {
         let name = format!("bulk-{}", self.count.fetch_add(1, Ordering::SeqCst));
-        let cluster = ClusterName::new(&name).expect("a name");
+        let cluster = ClusterName::new(&name).expect("a valid name");
         let request = RegisterRequest { cluster, ..self.request.clone() };
         self.client.register(&request, Duration::from_secs(4)).await.map(drop)
     }
@@ -303,10 +310,10 @@ fn is_controller_down(node: &Node) -> bool {
 /// The disk of a running Raft store fills up, first on the primary's node and then on the Raft
 /// leader's. Writes continue.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_disk_of_a_raft_store_is_full() {
+async fn writes_continue_while_a_raft_disk_is_full() {
     // The primary's daemon is restarted within its lease.
     let options = Options::long_lease();
-    let cluster = Cluster::prepare("the_disk_of_a_raft_store_is_full", &options);
+    let cluster = Cluster::prepare("raft_disk_full", &options);
     let mount = |n: &Node| SmallDisk::mount(&n.state_dir().join("raft"), RAFT_MIB);
     let Some(disks) = cluster.nodes.iter().map(mount).collect::<Option<Vec<_>>>() else {
         quorate_testkit::skip!("cannot mount a file system");
@@ -323,11 +330,11 @@ async fn the_disk_of_a_raft_store_is_full() {
 
     for on_leader in [false, true] {
         let victim = if on_leader { cluster.stable_leader().await } else { primary };
-        eprintln!("-- full on {}", victim.name);
+        eprintln!("-- the Raft disk of {} fills up", victim.name);
         let disk = &disks[victim.index];
         disk.fill_to(50 << 20);
         wait_for_alarm(&cluster, &victim.member, "space-low", true).await;
-        poll_until("the reserve is spent, and its room taken", HEAL_TIMEOUT, || {
+        poll_until("the Raft store releases its reserve file", HEAL_TIMEOUT, || {
             disk.fill_to(0);
             let reserve = victim.state_dir().join("raft/quorate.reserve");
             (!reserve.exists()).then_some(())
@@ -335,16 +342,16 @@ async fn the_disk_of_a_raft_store_is_full() {
         .await;
         disk.fill_to(0);
         wait_for_alarm(&cluster, &victim.member, "space-critical", true).await;
-        until("its controller fails", HEAL_TIMEOUT, || async {
+        until("the controller with the full disk fails", HEAL_TIMEOUT, || async {
             let _ = bulk.write().await;
             is_controller_down(victim).then_some(())
         })
         .await;
         wait_for_alarm_event(&cluster, &victim.member, "controller-down").await;
         cluster.wait_for_rows(40).await;
-        assert!(victim.exit_status().is_none(), "the daemon goes on");
+        assert!(victim.exit_status().is_none(), "the daemon must keep running");
 
-        eprintln!("-- a restart finds it full");
+        eprintln!("-- the daemon restarts while the disk is full");
         victim.terminate_daemon().await;
         // Take any space that the store has freed meanwhile.
         disk.fill_to(0);
@@ -352,9 +359,9 @@ async fn the_disk_of_a_raft_store_is_full() {
         wait_for_alarm(&cluster, &victim.member, "controller-down", true).await;
         cluster.wait_for_rows(40).await;
         let now = cluster.leader_status().await;
-        assert_eq!(now.epoch(), before.epoch(), "a healthy primary goes on");
+        assert_eq!(now.epoch(), before.epoch(), "a healthy primary must not fail over");
 
-        eprintln!("-- room again");
+        eprintln!("-- disk space is freed");
         disk.remove_ballast();
         wait_for_alarm(&cluster, &victim.member, "controller-down", false).await;
         wait_for_alarm(&cluster, &victim.member, "space-critical", false).await;
@@ -362,7 +369,7 @@ async fn the_disk_of_a_raft_store_is_full() {
         assert_eq!(after.epoch(), before.epoch());
         // The controller catches up, so it can replace another in the quorum.
         let write = || async { bulk.write().await.ok() };
-        until("the control plane takes entries", STEP_TIMEOUT, write).await;
+        until("the control plane commits Raft entries", STEP_TIMEOUT, write).await;
     }
     cluster.verify_rows(writers, since).await;
 }

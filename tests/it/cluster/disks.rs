@@ -46,13 +46,18 @@ async fn full_primary_disk_causes_one_failover() {
     assert_ne!(after.primary(), before.primary());
     let gone_at = end.exit_time().await;
     cluster.wait_for_rows(20).await;
-    let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-    assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+    let taken_at =
+        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
+    assert!(gone_at < taken_at, "the old primary still ran when the new one acknowledged a row");
     let epoch = cluster.leader_status().await.epoch();
-    assert!(epoch <= before.epoch() + 2, "no loop of failovers: epoch {epoch}");
+    assert!(epoch <= before.epoch() + 2, "too many failovers: epoch {epoch}");
     disk.remove_ballast();
-    poll_until("PostgreSQL runs there again", HEAL_TIMEOUT, || node.find_tree()).await;
-    assert!(node.exit_status().is_none(), "the daemon goes on, whatever became of its store");
+    poll_until("PostgreSQL restarts on the old primary's node", HEAL_TIMEOUT, || node.find_tree())
+        .await;
+    assert!(
+        node.exit_status().is_none(),
+        "the daemon must keep running even if its Raft store failed"
+    );
     cluster.verify_rows(writers, since).await;
 }
 
@@ -69,7 +74,7 @@ impl BindMount {
     /// Returns `None` if mounting is not permitted.
     fn mount(volume: &Path, at: &Path) -> Option<BindMount> {
         for dir in [volume, at] {
-            std::fs::create_dir_all(dir).expect("a directory");
+            std::fs::create_dir_all(dir).expect("mkdir");
         }
         let mut command = Command::new("mount");
         let mounted = command.arg("--bind").arg(volume).arg(at).status();
@@ -89,7 +94,7 @@ impl Drop for BindMount {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_waits_for_a_late_mounted_volume() {
     let options = Options { data_dir: "disk/main", ..Options::default() };
-    let cluster = Cluster::prepare("the_disk_comes_late", &options);
+    let cluster = Cluster::prepare("late_mount", &options);
     // Use the last node, because the first is the initial primary.
     let node = &cluster.nodes[2];
     let (volume, mount_point) = (cluster.dir().join("volume"), node.state_dir().join("disk"));
@@ -116,14 +121,13 @@ async fn member_waits_for_a_late_mounted_volume() {
     drop(mounted);
     node.start();
     let problem =
-        until("it is told that the data is not to be seen", HEAL_TIMEOUT, missing_volume_problem)
-            .await;
+        until("the missing volume is reported", HEAL_TIMEOUT, missing_volume_problem).await;
     assert!(problem.contains(&format!("hactl reinit {}", node.member)), "{problem}");
     cluster.wait_for_rows(10).await;
     assert!(!node.data_dir().exists() && node.find_tree().is_none());
-    let mounted = BindMount::mount(&volume, &mount_point).expect("it was mounted before");
+    let mounted = BindMount::mount(&volume, &mount_point).expect("bind-mount the volume");
     cluster.wait_healthy().await;
-    assert_eq!(copies().await, before, "it goes on with its data");
+    assert_eq!(copies().await, before, "the member must keep its data without a re-clone");
 
     // Switch over, then mount the volume as it was before the switchover.
     let standbys = cluster.standbys().await;
@@ -132,31 +136,31 @@ async fn member_waits_for_a_late_mounted_volume() {
     cluster.wait_healthy().await;
     let record = || std::fs::read_to_string(member_record_path(node)).unwrap_or_default();
     let epoch = cluster.leader_status().await.epoch();
-    poll_until("it is written down how far it is", HEAL_TIMEOUT, || {
+    poll_until("the member record has an LSN of the current epoch", HEAL_TIMEOUT, || {
         let record: serde_json::Value = serde_json::from_str(&record()).ok()?;
         (record["reached"]["epoch"] == epoch).then_some(())
     })
     .await;
     node.stop().await;
     drop(mounted);
-    let mounted = BindMount::mount(&old, &mount_point).expect("it was mounted before");
+    let mounted = BindMount::mount(&old, &mount_point).expect("bind-mount the volume");
     node.start();
-    poll_until("old data is known", HEAL_TIMEOUT, || {
+    poll_until("the daemon logs the reverted data", HEAL_TIMEOUT, || {
         let log = std::fs::read_to_string(node.log_path()).ok()?;
         log.contains("data is older than it was").then_some(())
     })
     .await;
     cluster.wait_healthy().await;
-    assert_eq!(copies().await, before, "it has caught up");
+    assert_eq!(copies().await, before, "the member must catch up without a re-clone");
 
     node.stop().await;
     drop(mounted);
     node.start();
-    until("it is told again", HEAL_TIMEOUT, missing_volume_problem).await;
+    until("the missing volume is reported again", HEAL_TIMEOUT, missing_volume_problem).await;
     let output = cluster.hactl(&["reinit", &node.member, "--yes", "--timeout", "2m"]).await;
     assert_eq!(output.code, 0, "{output:?}");
     cluster.wait_healthy().await;
-    assert!(node.data_dir().join("PG_VERSION").exists(), "it is where the operator wants it now");
+    assert!(node.data_dir().join("PG_VERSION").exists(), "reinit must create the data directory");
     writer.stop().await;
 }
 
@@ -164,7 +168,7 @@ async fn member_waits_for_a_late_mounted_volume() {
 /// data is trusted, so the operator must force a failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn reverting_all_members_requires_a_forced_failover() {
-    let cluster = Cluster::start("the_data_is_taken_back", &Options::default()).await;
+    let cluster = Cluster::start("reverted_data", &Options::default()).await;
     let copy = |from: &Path, to: &Path| {
         let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
         assert!(copied.is_ok_and(|s| s.success()));
@@ -184,7 +188,7 @@ async fn reverting_all_members_requires_a_forced_failover() {
     cluster.wait_for_rows(10).await;
     writer.stop().await;
     for node in &cluster.nodes {
-        poll_until("it is written down how far it is", HEAL_TIMEOUT, || {
+        poll_until("the member record has an LSN of the current epoch", HEAL_TIMEOUT, || {
             let text = std::fs::read_to_string(member_record_path(node)).ok()?;
             let record: serde_json::Value = serde_json::from_str(&text).ok()?;
             (record["reached"]["epoch"] == epoch).then_some(())
@@ -198,7 +202,7 @@ async fn reverting_all_members_requires_a_forced_failover() {
         node.start();
     }
     for node in &cluster.nodes {
-        poll_until("old data is known", HEAL_TIMEOUT, || {
+        poll_until("the daemon logs the reverted data", HEAL_TIMEOUT, || {
             let log = std::fs::read_to_string(node.log_path()).ok()?;
             log.contains("data is older than it was").then_some(())
         })

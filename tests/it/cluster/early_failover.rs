@@ -12,7 +12,7 @@ fn failover_completes_before_the_old_lease_expires() {
         // Long enough for the slowest machine to fail over before the lease expires.
         let timing = vec!["ttl_ms = 10000".to_owned()];
         let options = Options { cluster, timing, ..Options::default() };
-        let cluster = Cluster::start_on("a_primary_is_followed_early", network, &options).await;
+        let cluster = Cluster::start_on("early_failover", network, &options).await;
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];
         writers.extend(cluster.probes());
@@ -26,15 +26,15 @@ fn failover_completes_before_the_old_lease_expires() {
         cluster.network().heal(node.index);
         // No row is lost, and the old primary acknowledged none after the new one started.
         let verdict = cluster.verify_rows(writers, since).await;
-        eprintln!("no row for {:?}", verdict.outage);
+        eprintln!("write outage: {:?}", verdict.outage);
         let logged_early_failover =
             |n: &Node| n.daemon_log().contains("can no longer acknowledge commits");
         assert!(
             cluster.nodes.iter().any(logged_early_failover),
-            "the end of the lease was waited for"
+            "the failover must not wait for the lease to expire"
         );
 
-        eprintln!("-- the whole node of the primary is lost");
+        eprintln!("-- the primary's whole node is lost");
         let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Fresh)]);
         cluster.wait_for_rows(20).await;
         let (before, node) = (cluster.wait_healthy().await, cluster.primary().await);

@@ -64,7 +64,7 @@ async fn a_primary_outlives_all_controllers() {
         cluster.journal.entries().iter().any(late).then_some(())
     })
     .await;
-    assert_eq!(primary.tree().init, init, "the same PostgreSQL goes on");
+    assert_eq!(primary.tree().init, init, "PostgreSQL must not restart");
     // The remaining nodes show the last known state, and that there is no leader.
     let (last_known, output) = until("a node shows its last known state", STEP_TIMEOUT, || async {
         let output = cluster.hactl(&["--timeout", "3s", "status", "-o", "json"]).await;
@@ -74,10 +74,10 @@ async fn a_primary_outlives_all_controllers() {
     assert!(!last_known.is_from_leader() && output.code != 0, "{output:?}");
     assert_eq!((last_known.epoch(), failsafe(&last_known)), (before.epoch(), "armed".to_owned()));
 
-    eprintln!("-- they come back");
+    eprintln!("-- the controllers restart");
     start_controllers(&cluster);
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the same epoch goes on");
+    assert_eq!(after.epoch(), before.epoch(), "the epoch must not change");
     assert_eq!(after.primary(), before.primary());
     assert_eq!(primary.tree().init, init);
     wait_for_notice(&cluster, "failsafe-began").await;
@@ -101,16 +101,18 @@ async fn a_primary_outlives_all_controllers() {
         move || std::fs::read_to_string(&path).unwrap_or_default().matches(text).count()
     };
     let began = log("failsafe-began");
-    until("its peers keep the lease", STEP_TIMEOUT, || async { (began() >= 2).then_some(()) })
-        .await;
+    until("the primary enters failsafe mode again", STEP_TIMEOUT, || async {
+        (began() >= 2).then_some(())
+    })
+    .await;
     let end = tree.watch_exit();
     let stopped = Instant::now();
     standby.kill_daemon().await;
     let gone = end.exit_time().await;
     // The last round of promises may have completed just before.
-    eprintln!("the primary was gone {:?} after its peer", gone.duration_since(stopped));
+    eprintln!("the primary exited {:?} after its peer was killed", gone.duration_since(stopped));
 
-    eprintln!("-- they come back");
+    eprintln!("-- the controllers and the standby restart");
     start_controllers(&cluster);
     standby.start();
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
@@ -143,9 +145,19 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
         let gone_at = end.exit_time().await;
         assert_ne!(after.primary(), before.primary());
         cluster.wait_for_rows(20).await;
-        let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-        eprintln!("gone {:?}, taken over {:?} after the cut", gone_at - cut, taken_at - cut);
-        assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+        let taken_at = cluster
+            .journal
+            .first_above(before.epoch())
+            .expect("a row acknowledged by the new primary");
+        eprintln!(
+            "after the partition: old primary exited in {:?}, failover completed in {:?}",
+            gone_at - cut,
+            taken_at - cut
+        );
+        assert!(
+            gone_at < taken_at,
+            "the old primary still ran when the new one acknowledged a row"
+        );
         cluster.network().heal(primary.index);
         cluster.verify_rows(writers, since).await;
     });
@@ -169,7 +181,7 @@ async fn without_failsafe_the_primary_stops() {
     cluster.wait_for_rows(20).await;
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- it is switched on, and holds from the next epoch on");
+    eprintln!("-- failsafe is enabled, and takes effect in the next epoch");
     let set = cluster.hactl(&["config", "set", "failsafe=true", "--yes"]).await;
     assert_eq!(set.code, 0, "{set:?}");
     let pending = cluster.wait_healthy().await;
@@ -183,7 +195,7 @@ async fn without_failsafe_the_primary_stops() {
     assert_eq!((failsafe(&armed), armed.primary()), ("armed".to_owned(), Some(target)));
     assert!(armed.epoch() > pending.epoch());
 
-    eprintln!("-- and does hold: all controllers are killed once more");
+    eprintln!("-- all controllers are killed again, and the primary keeps running");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(10).await;
@@ -200,7 +212,7 @@ async fn without_failsafe_the_primary_stops() {
         cluster.journal.entries().iter().any(late).then_some(())
     })
     .await;
-    assert_eq!(primary.tree().init, init, "the same PostgreSQL goes on");
+    assert_eq!(primary.tree().init, init, "PostgreSQL must not restart");
     start_controllers(&cluster);
     let after = cluster.wait_healthy().await;
     assert_eq!((after.epoch(), after.primary()), (armed.epoch(), armed.primary()));

@@ -19,7 +19,7 @@ enum FreezeTarget {
 /// for the cluster to heal. The old process tree must be gone before the new primary acknowledges
 /// anything.
 async fn freeze_and_fail_over(cluster: &Cluster, target: FreezeTarget) -> Verdict {
-    eprintln!("-- {target:?} of the primary stands still");
+    eprintln!("-- freeze on the primary's node: {target:?}");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
@@ -40,17 +40,22 @@ async fn freeze_and_fail_over(cluster: &Cluster, target: FreezeTarget) -> Verdic
     }
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
     let gone_at = end.exit_time().await;
-    assert_ne!(after.primary().as_deref(), Some(node.member.as_str()), "another takes over");
+    assert_ne!(
+        after.primary().as_deref(),
+        Some(node.member.as_str()),
+        "another member must be promoted"
+    );
     cluster.wait_for_rows(15).await;
-    let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
-    assert!(gone_at < taken_at, "the old tree ran when the new primary acknowledged a row");
+    let taken_at =
+        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
+    assert!(gone_at < taken_at, "the old primary still ran when the new one acknowledged a row");
     daemon.thaw();
     cluster.verify_rows(writers, since).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_daemon_or_guard_causes_a_fenced_failover() {
-    let cluster = Cluster::start("guards_stand_still", &Options::default()).await;
+    let cluster = Cluster::start("frozen_daemon_or_guard", &Options::default()).await;
     for target in [
         FreezeTarget::Daemon,
         FreezeTarget::Guard,
@@ -63,26 +68,26 @@ async fn frozen_daemon_or_guard_causes_a_fenced_failover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_postmaster_fails_over_but_frozen_backend_or_standby_does_not() {
-    let cluster = Cluster::start("postgresql_stands_still", &Options::default()).await;
+    let cluster = Cluster::start("frozen_postgresql", &Options::default()).await;
 
-    eprintln!("-- one backend stands still: no reason to fail over");
+    eprintln!("-- one backend is frozen, which causes no failover");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let conn = cluster.superuser(node.index).await;
-    let inner = conn.must("SELECT pg_backend_pid()").await.parse().expect("a number");
-    let backend = node.tree().find_by_inner_pid(inner).expect("a backend");
+    let inner = conn.must("SELECT pg_backend_pid()").await.parse().expect("parse the PID");
+    let backend = node.tree().find_by_inner_pid(inner).expect("find the backend process");
     backend.freeze().await;
     // Sleep for longer than a hung PostgreSQL is tolerated. There is no event to wait for.
     tokio::time::sleep(Duration::from_secs(13)).await;
     cluster.wait_for_rows(10).await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "one slow client fails nobody over");
+    assert_eq!(after.epoch(), before.epoch(), "a frozen backend must not cause a failover");
     backend.thaw();
     cluster.verify_rows(writers, since).await;
 
-    eprintln!("-- a standby stands still: the primary goes on with the other");
+    eprintln!("-- one standby is frozen, and the other acknowledges commits");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
@@ -91,7 +96,7 @@ async fn frozen_postmaster_fails_over_but_frozen_backend_or_standby_does_not() {
     cluster.wait_for_rows(40).await;
     standby.thaw_everything();
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the loss of a standby fails nobody over");
+    assert_eq!(after.epoch(), before.epoch(), "a frozen standby must not cause a failover");
     cluster.verify_rows(writers, since).await;
 
     freeze_and_fail_over(&cluster, FreezeTarget::Postmaster).await;
@@ -101,7 +106,7 @@ async fn frozen_postmaster_fails_over_but_frozen_backend_or_standby_does_not() {
 /// A canceled wait is a write with unknown outcome, not an acknowledged one.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_wait_while_all_standbys_are_frozen() {
-    let cluster = Cluster::start("all_standbys_stand_still", &Options::default()).await;
+    let cluster = Cluster::start("all_standbys_frozen", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held), cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
@@ -112,7 +117,7 @@ async fn commits_wait_while_all_standbys_are_frozen() {
     for tree in &trees {
         tree.freeze_inside().await;
     }
-    until("the wait is told", STEP_TIMEOUT, || async {
+    until("`hactl explain` reports sync.write-quorum", STEP_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await;
         output.stdout.contains("sync.write-quorum").then_some(())
     })
@@ -120,7 +125,7 @@ async fn commits_wait_while_all_standbys_are_frozen() {
     let waiting = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity \
                    WHERE wait_event = 'SyncRep' AND usename = 'app'";
     // Cancel repeatedly, because the client of a waiting commit may have timed out already.
-    until("a client takes a canceled commit for unknown", STEP_TIMEOUT, || async {
+    until("a client records a canceled commit with an unknown outcome", STEP_TIMEOUT, || async {
         conn.must(waiting).await;
         let unknown =
             |e: &Entry| matches!(&e.outcome, Outcome::Unknown(w) if w.contains("WARNING"));
@@ -128,13 +133,13 @@ async fn commits_wait_while_all_standbys_are_frozen() {
     })
     .await;
     let during = cluster.leader_status().await;
-    assert_eq!(during.epoch(), before.epoch(), "the primary stays: {during:?}");
+    assert_eq!(during.epoch(), before.epoch(), "the primary must not fail over: {during:?}");
     for tree in &trees {
         tree.thaw();
     }
     cluster.wait_for_rows(20).await;
     let after = cluster.wait_healthy().await;
-    assert_eq!(after.epoch(), before.epoch(), "the primary stays");
+    assert_eq!(after.epoch(), before.epoch(), "the primary must not fail over");
     let verdict = cluster.verify_rows(writers, since).await;
     assert!(verdict.unknown >= 1, "{verdict:?}");
 }
@@ -144,7 +149,7 @@ async fn commits_wait_while_all_standbys_are_frozen() {
 /// standby resumes.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_promotion_without_a_read_quorum() {
-    let cluster = Cluster::start("no_promotion_without_a_proof", &Options::default()).await;
+    let cluster = Cluster::start("no_read_quorum", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(20).await;
@@ -157,13 +162,13 @@ async fn no_promotion_without_a_read_quorum() {
     tree.freeze_inside().await;
     primary.kill_everything().await;
     let rule = "quorum";
-    until("the reason is told", STEP_TIMEOUT, || async {
+    until("`hactl explain` reports the missing quorum", STEP_TIMEOUT, || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await;
         output.stdout.to_lowercase().contains(rule).then_some(())
     })
     .await;
     let status = cluster.leader_status().await;
-    assert_eq!(status.epoch(), before.epoch(), "nobody was granted anything: {status:?}");
+    assert_eq!(status.epoch(), before.epoch(), "no member may be promoted: {status:?}");
     tree.thaw();
     cluster.wait_for_new_epoch(before.epoch()).await;
     primary.start();

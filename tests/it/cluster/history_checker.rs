@@ -18,7 +18,7 @@ fn journal(rows: &[(u64, u64, u64, &str)]) -> (Journal, Instant) {
 }
 
 #[test]
-fn a_second_writer_is_found() {
+fn split_brain_is_detected() {
     let fine = [(0, 10, 2, "a"), (10, 20, 2, "a"), (30, 40, 3, "b"), (50, 60, 4, "a")];
     assert_eq!(journal(&fine).0.find_split_brain(), None);
     // A write in flight when the next epoch started may have been acknowledged before that.

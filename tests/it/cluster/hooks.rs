@@ -18,8 +18,10 @@ struct TestHooks {
 
 impl TestHooks {
     fn new() -> TestHooks {
-        let dir =
-            tempfile::Builder::new().prefix("quo-hooks-").tempdir_in("/tmp").expect("a place");
+        let dir = tempfile::Builder::new()
+            .prefix("quo-hooks-")
+            .tempdir_in("/tmp")
+            .expect("create a temporary directory");
         let hooks = TestHooks { dir };
         let mode = |path: &Path, mode| {
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("chmod");
@@ -44,7 +46,7 @@ esac
             dir = hooks.dir.path().display(),
             psql = quorate_harness::postgres_program("psql").display()
         );
-        std::fs::write(hooks.program(), text).expect("the program");
+        std::fs::write(hooks.program(), text).expect("write the hook script");
         mode(&hooks.program(), 0o755);
         hooks
     }
@@ -74,11 +76,11 @@ esac
 
     /// Creates a flag file that changes the script's behavior.
     fn set_flag(&self, name: &str) {
-        std::fs::write(self.path("wish").join(name), "").expect("a wish");
+        std::fs::write(self.path("wish").join(name), "").expect("create the flag file");
     }
 
     fn clear_flag(&self, name: &str) {
-        std::fs::remove_file(self.path("wish").join(name)).expect("a wish");
+        std::fs::remove_file(self.path("wish").join(name)).expect("remove the flag file");
     }
 
     /// Returns the logged hook invocations of a member.
@@ -95,18 +97,19 @@ esac
             Proc::find(text.trim().parse().ok()?)
         });
         let sleeper = sleeper.await;
-        std::fs::remove_file(&file).expect("its number");
+        std::fs::remove_file(&file).expect("remove the PID file");
         sleeper
     }
 
     async fn wait_for_invocation(&self, node: &Node, wanted: &str) {
         let what = format!(
-            "{} is told {wanted:?}, and not only {:?}",
+            "the hook of {} is called with {wanted:?} (earlier calls: {:?})",
             node.member,
             self.invocations(&node.member)
         );
-        let is_it = || self.invocations(&node.member).iter().any(|l| l == wanted).then_some(());
-        poll_until(&what, HEAL_TIMEOUT, is_it).await;
+        let is_invoked =
+            || self.invocations(&node.member).iter().any(|l| l == wanted).then_some(());
+        poll_until(&what, HEAL_TIMEOUT, is_invoked).await;
     }
 }
 
@@ -125,8 +128,8 @@ impl EventFollower {
             .env("HACTL_ENDPOINTS", endpoints.join(","))
             .env("XDG_CONFIG_HOME", "/nonexistent")
             .stdin(Stdio::null())
-            .stdout(File::create(&out).expect("a file"))
-            .stderr(File::create(&err).expect("a file"))
+            .stdout(File::create(&out).expect("create an output file"))
+            .stderr(File::create(&err).expect("create an output file"))
             .spawn()
             .expect("hactl");
         EventFollower { child, out }
@@ -134,7 +137,7 @@ impl EventFollower {
 
     /// Returns the events printed so far, one JSON object per line.
     fn events(&self) -> Vec<Value> {
-        let text = std::fs::read_to_string(&self.out).expect("its output");
+        let text = std::fs::read_to_string(&self.out).expect("read the output of hactl");
         let whole = text.lines().filter(|_| !text.is_empty());
         whole.filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
@@ -159,13 +162,13 @@ async fn notices(cluster: &Cluster, code: &str) -> Vec<(String, String)> {
 async fn hooks_run_and_events_and_doctor_report_them() {
     let hooks = TestHooks::new();
     let options = hooks.options();
-    let cluster = Cluster::start("programs_of_the_operator", &options).await;
+    let cluster = Cluster::start("hooks", &options).await;
     let cluster = &cluster;
     let before = cluster.wait_healthy().await;
     let first = cluster.primary().await;
 
-    eprintln!("-- after the bootstrap, once, with a connection that works");
-    until("the hook's table is there", HEAL_TIMEOUT, || async {
+    eprintln!("-- after_bootstrap runs once, with a working connection string");
+    until("the hook has created its table", HEAL_TIMEOUT, || async {
         let conn = cluster.superuser(first.index).await;
         let by = conn.rows("SELECT by FROM hooked").await.ok()?;
         (format!("{by:?}").contains(&first.member)).then_some(())
@@ -182,8 +185,8 @@ async fn hooks_run_and_events_and_doctor_report_them() {
             .await;
     }
 
-    eprintln!("-- the doctor has nothing to say");
-    until("all is well", HEAL_TIMEOUT, || async {
+    eprintln!("-- hactl doctor finds no problems");
+    until("hactl doctor finds no problems", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["doctor"]).await;
         eprintln!("{}", output.stdout);
         (output.code == 0 && output.stdout.contains("no problems found")).then_some(())
@@ -191,7 +194,7 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     .await;
     let follower = EventFollower::start(cluster, hooks.dir.path());
 
-    eprintln!("-- a switchover: both are told, and the history says who asked for each step");
+    eprintln!("-- switchover: both members' hooks run, and the history names the requester");
     let second = cluster.standbys().await[0];
     let output = cluster.switchover(&second.member).await;
     assert_eq!(output.code, 0, "{output:?}");
@@ -202,7 +205,8 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     hooks.wait_for_invocation(first, &format!("on_role_change standby {epoch}")).await;
     let steps = cluster.hactl(&["events", CLUSTER, "--kind", "granted", "-o", "json"]).await;
     let steps = steps.json().expect("JSON");
-    let granted = steps["events"].as_array().and_then(|e| e.last()).expect("a grant").clone();
+    let granted =
+        steps["events"].as_array().and_then(|e| e.last()).expect("a granted event").clone();
     assert_eq!((&granted["operation"], &granted["cluster"]), (&1.into(), &CLUSTER.into()));
     assert!(granted["requested_by"].as_str().is_some_and(|by| !by.is_empty()), "{granted}");
 
@@ -214,7 +218,7 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     assert_ne!(output.code, 0, "{output:?}");
     let after = cluster.wait_for_new_epoch(epoch).await;
     assert_ne!(after.primary().as_deref(), Some(third.member.as_str()));
-    until("the failure of the hook is an event", HEAL_TIMEOUT, || async {
+    until("the history records the hook's failure", HEAL_TIMEOUT, || async {
         let failed = notices(cluster, "hook-failed").await;
         failed.iter().any(|(m, t)| *m == third.member && t.contains("exit status: 3")).then_some(())
     })
@@ -222,7 +226,7 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     hooks.clear_flag(&format!("refuse.{}", third.member));
     cluster.wait_healthy().await;
 
-    eprintln!("-- a hook that never ends does not hold up a fence");
+    eprintln!("-- a hanging hook does not delay fencing");
     // The flag names the member, so that a late hook of the previous primary does not sleep.
     hooks.set_flag(&format!("sleep.{}", third.member));
     let output = cluster.switchover(&third.member).await;
@@ -234,27 +238,30 @@ async fn hooks_run_and_events_and_doctor_report_them() {
         node.kill_daemon().await;
     }
     end.exit_time().await;
-    assert!(sleeper.is_alive(), "the fence did not wait for it");
-    until("the doctor says that there is no leader", HEAL_TIMEOUT, || async {
+    assert!(sleeper.is_alive(), "fencing must not wait for the hook");
+    until("hactl doctor reports that there is no leader", HEAL_TIMEOUT, || async {
         let output = cluster.hactl(&["doctor", "--timeout", "3s", "-o", "json"]).await;
         let checks = output.json()?["findings"][0]["check"].clone();
         (output.code == 2 && checks == "control-plane.leader").then_some(())
     })
     .await;
-    poll_until("its time is over", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
+    poll_until("the hook is killed at its timeout", HEAL_TIMEOUT, || {
+        (!sleeper.is_alive()).then_some(())
+    })
+    .await;
     hooks.clear_flag(&format!("sleep.{}", third.member));
     hooks.wait_for_invocation(third, &format!("on_role_change fenced {epoch}")).await;
     for node in cluster.nodes.iter().filter(|n| n.index != third.index) {
         node.start();
     }
     cluster.wait_healthy().await;
-    until("its failure is an event", HEAL_TIMEOUT, || async {
+    until("the history records the hook's timeout", HEAL_TIMEOUT, || async {
         let failed = notices(cluster, "hook-failed").await;
         failed.iter().any(|(m, t)| *m == third.member && t.contains("20000 ms")).then_some(())
     })
     .await;
 
-    eprintln!("-- a hook that never ends does not hold up the end of the daemon, and ends with it");
+    eprintln!("-- a hanging hook does not delay the daemon's shutdown, and is killed with it");
     let last = cluster.standbys().await[0];
     hooks.set_flag(&format!("sleep.{}", last.member));
     let output = cluster.switchover(&last.member).await;
@@ -264,14 +271,14 @@ async fn hooks_run_and_events_and_doctor_report_them() {
     // Shorter than the hook's timeout.
     let status = last.wait_for_exit(Duration::from_secs(12)).await;
     assert!(status.success(), "{status:?}");
-    poll_until("it has ended", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
+    poll_until("the hook has exited", HEAL_TIMEOUT, || (!sleeper.is_alive()).then_some(())).await;
     hooks.clear_flag(&format!("sleep.{}", last.member));
     last.start();
     cluster.wait_healthy().await;
 
-    eprintln!("-- events were followed over all of that, none twice and none left out");
+    eprintln!("-- hactl events --follow printed every event exactly once");
     let newest = cluster.history().await.last().expect("an event")["id"].as_u64();
-    poll_until("the newest event is seen", HEAL_TIMEOUT, || {
+    poll_until("hactl has printed the newest event", HEAL_TIMEOUT, || {
         let ids = follower.events().iter().map(|e| e["id"].as_u64()).max().flatten();
         (ids >= newest).then_some(())
     })

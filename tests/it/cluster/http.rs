@@ -47,8 +47,9 @@ fn read(path: &str) -> String {
 /// Returns the first code block of this language in the manual.
 fn example(kind: &str) -> String {
     let manual = read("docs/monitoring.md");
-    let (_, rest) = manual.split_once(&format!("```{kind}\n")).expect("an example");
-    rest.split_once("```").expect("its end").0.to_owned()
+    let (_, rest) =
+        manual.split_once(&format!("```{kind}\n")).expect("find the code block in the manual");
+    rest.split_once("```").expect("find the end of the code block").0.to_owned()
 }
 
 /// Sends a GET request and returns the status code and body.
@@ -74,11 +75,11 @@ async fn get_with_timeout(
 }
 
 async fn status(node: &Node, path: &str) -> u16 {
-    get(&node.host, PORT, path).await.unwrap_or_else(|| panic!("{} is silent", node.name)).0
+    get(&node.host, PORT, path).await.unwrap_or_else(|| panic!("{} did not respond", node.name)).0
 }
 
 async fn get_json(node: &Node, path: &str) -> Value {
-    let (_, body) = get(&node.host, PORT, path).await.expect("an answer");
+    let (_, body) = get(&node.host, PORT, path).await.expect("an HTTP response");
     serde_json::from_str(&body).unwrap_or_else(|e| panic!("{path}: {e}: {body}"))
 }
 
@@ -95,7 +96,7 @@ async fn python(arguments: &[&str]) -> (bool, String) {
     let mut command = Command::new(root().join("scripts/run-python.sh"));
     command.args(arguments);
     let run = tokio::task::spawn_blocking(move || command.output().expect("run-python.sh"));
-    let output = run.await.expect("no panic");
+    let output = run.await.expect("join the task");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
@@ -120,7 +121,7 @@ fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildProcess {
 fn prometheus_command(program: &str) -> Command {
     let found =
         Command::new(root().join("scripts/get-prometheus.sh")).output().expect("get-prometheus.sh");
-    let dir = String::from_utf8(found.stdout).expect("a path");
+    let dir = String::from_utf8(found.stdout).expect("UTF-8");
     Command::new(Path::new(dir.trim()).join(program))
 }
 
@@ -132,10 +133,10 @@ fn lint_metrics(metrics: &str) -> String {
     command.args(["check", "metrics"]).stdin(Stdio::piped());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut lint = command.spawn().expect("promtool");
-    let mut input = lint.stdin.take().expect("its input");
-    input.write_all(own.as_bytes()).expect("it reads");
+    let mut input = lint.stdin.take().expect("promtool's stdin");
+    input.write_all(own.as_bytes()).expect("write to promtool");
     drop(input);
-    let output = lint.wait_with_output().expect("an answer");
+    let output = lint.wait_with_output().expect("wait for promtool");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
@@ -180,7 +181,7 @@ async fn tools_made_for_patroni_follow_the_primary() {
     let cluster = Cluster::start("http", &Options::long_lease()).await;
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     // Unused addresses in the test's own network.
-    let network = cluster.nodes[0].host.rsplit_once('.').expect("an address").0;
+    let network = cluster.nodes[0].host.rsplit_once('.').expect("an IPv4 address").0;
     let [rw, ro] = [8, 9].map(|host| format!("{network}.{host}"));
     let _haproxy = haproxy(&cluster, &rw, &ro);
     let _prometheus = prometheus(&cluster, &rw);
@@ -189,18 +190,18 @@ async fn tools_made_for_patroni_follow_the_primary() {
     cluster.wait_healthy().await;
     let first = cluster.primary().await;
 
-    eprintln!("-- paths and documents");
+    eprintln!("-- health checks and JSON endpoints");
     for node in &cluster.nodes {
         let is_primary = node.name == first.name;
         let (primary, standby) = if is_primary { (200, 503) } else { (503, 200) };
-        until("the node knows what it is", HEAL_TIMEOUT, || async {
+        until("the node's health checks match its role", HEAL_TIMEOUT, || async {
             let codes = [status(node, "/").await, status(node, "/quorum").await];
             (codes == [primary, standby]).then_some(())
         })
         .await;
         for (path, code) in [("/replica?lag=1GB", standby), ("/read-only", 200), ("/liveness", 200)]
         {
-            until(&format!("{path} of {} is {code}", node.name), HEAL_TIMEOUT, || async {
+            until(&format!("{path} on {} returns {code}", node.name), HEAL_TIMEOUT, || async {
                 (status(node, path).await == code).then_some(())
             })
             .await;
@@ -217,7 +218,10 @@ async fn tools_made_for_patroni_follow_the_primary() {
         "import requests; print(requests.get('https://{}:{PORT}/primary', verify=False).status_code)",
         first.host
     );
-    assert!(python(&["-W", "ignore", "-c", &secure]).await.1.starts_with("200"), "by TLS");
+    assert!(
+        python(&["-W", "ignore", "-c", &secure]).await.1.starts_with("200"),
+        "/primary must return 200 over HTTPS"
+    );
     let history = get_json(first, "/history").await;
     assert_eq!(history[0][4], first.member.as_str(), "{history}");
 
@@ -248,7 +252,7 @@ async fn tools_made_for_patroni_follow_the_primary() {
         (&[first], "node_is_primary"),
         (&[first], "node_is_alive"),
     ] {
-        until(&format!("check_patroni {arguments} finds all well"), HEAL_TIMEOUT, || async {
+        until(&format!("check_patroni {arguments} succeeds"), HEAL_TIMEOUT, || async {
             let (ok, text) = check_patroni(nodes, arguments).await;
             eprintln!("{}", text.trim());
             ok.then_some(())
@@ -257,40 +261,40 @@ async fn tools_made_for_patroni_follow_the_primary() {
     }
 
     eprintln!("-- HAProxy follows a switchover");
-    until("HAProxy leads to the primary", HEAL_TIMEOUT, || async {
+    until("HAProxy routes writes to the primary", HEAL_TIMEOUT, || async {
         (cluster.writes_at(&rw).await? == first.member).then_some(())
     })
     .await;
     let next = cluster.standbys().await[0].member.clone();
     assert_eq!(cluster.switchover(&next).await.code, 0);
-    until("HAProxy leads to the next primary", HEAL_TIMEOUT, || async {
+    until("HAProxy routes writes to the new primary", HEAL_TIMEOUT, || async {
         (cluster.writes_at(&rw).await? == next).then_some(())
     })
     .await;
-    until("HAProxy leads readers to a standby", HEAL_TIMEOUT, || async {
+    until("HAProxy routes reads to a standby", HEAL_TIMEOUT, || async {
         (cluster.reads_at(&ro).await? != next).then_some(())
     })
     .await;
 
-    eprintln!("-- Prometheus fires the alert of a lost standby");
+    eprintln!("-- Prometheus fires the alert for a lost standby");
     cluster.wait_healthy().await;
     let address = rw.as_str();
-    let misses = |wanted| async move {
-        standby_lost_alert_fires(address).await.filter(|misses| *misses == wanted)
+    let firing = |wanted| async move {
+        standby_lost_alert_fires(address).await.filter(|firing| *firing == wanted)
     };
-    until("no standby is missed", HEAL_TIMEOUT, || misses(false)).await;
+    until("QuorateStandbyLost is not firing", HEAL_TIMEOUT, || firing(false)).await;
     cluster.standbys().await[0].kill_everything().await;
-    until("the alert fires", HEAL_TIMEOUT, || misses(true)).await;
+    until("QuorateStandbyLost fires", HEAL_TIMEOUT, || firing(true)).await;
 }
 
 #[test]
-fn each_alert_fires_where_it_should_and_none_for_a_healthy_cluster() {
-    let dir = tempfile::tempdir().expect("a directory");
+fn alert_rules_pass_their_promtool_tests() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     for (from, to) in [
         ("tests/it/alerts.yml", "alerts.yml"),
         ("packaging/prometheus/quorate.rules.yml", "rules.yml"),
     ] {
-        std::fs::write(dir.path().join(to), read(from)).expect("a copy");
+        std::fs::write(dir.path().join(to), read(from)).expect("copy the file");
     }
     let mut command = prometheus_command("promtool");
     let output = command.args(["test", "rules", "alerts.yml"]).current_dir(dir.path()).output();
@@ -308,15 +312,19 @@ fn receive_stored_fd(manager: &UnixDatagram) -> (String, OwnedFd) {
         let mut rights = nix::cmsg_space!([i32; 1]);
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
         let message = recvmsg::<()>(manager.as_raw_fd(), &mut parts, Some(&mut rights), flags);
-        let message = message.expect("a message of the daemon");
-        let passed = message.cmsgs().expect("rights").find_map(|rights| match rights {
-            ControlMessageOwned::ScmRights(passed) => passed.first().copied(),
-            _ => None,
-        });
+        let message = message.expect("receive a notification from the daemon");
+        let passed =
+            message.cmsgs().expect("parse the control messages").find_map(|rights| match rights {
+                ControlMessageOwned::ScmRights(passed) => passed.first().copied(),
+                _ => None,
+            });
         let bytes = message.bytes;
         let Some(passed) = passed else { continue };
         let text = String::from_utf8_lossy(&text[..bytes]).into_owned();
-        let name = text.strip_prefix("FDSTORE=1\nFDNAME=").expect("a name").to_owned();
+        let name = text
+            .strip_prefix("FDSTORE=1\nFDNAME=")
+            .expect("an FDSTORE notification with a name")
+            .to_owned();
         // SAFETY: the kernel has just created this descriptor for this process.
         return (name, unsafe { OwnedFd::from_raw_fd(passed) });
     }
@@ -348,7 +356,7 @@ fn start_managed(dir: &Path, stored: Option<&(String, OwnedFd)>) -> ChildProcess
 
 #[tokio::test(flavor = "multi_thread")]
 async fn port_is_bound_when_free_and_survives_a_daemon_restart() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir = dir.path();
     let network = Loopback::take();
     let host = network.host(1);
@@ -360,28 +368,28 @@ async fn port_is_bound_when_free_and_survives_a_daemon_restart() {
          address = \"{host}:{API_PORT}\"\n"
     );
     write_file(&dir.join("hanode.toml"), &text, 0o644);
-    let manager = UnixDatagram::bind(dir.join("notify")).expect("a socket");
-    manager.set_read_timeout(Some(HEAL_TIMEOUT)).expect("a timeout");
+    let manager = UnixDatagram::bind(dir.join("notify")).expect("bind the notification socket");
+    manager.set_read_timeout(Some(HEAL_TIMEOUT)).expect("set the read timeout");
 
     // Another program holds the port. The node starts without it and binds it once it is free.
-    let other = std::net::TcpListener::bind((host.as_str(), PORT)).expect("a free port");
+    let other = std::net::TcpListener::bind((host.as_str(), PORT)).expect("bind the HTTP port");
     let daemon = start_managed(dir, None);
     let port = tokio::task::spawn_blocking(move || {
         let mut text = [0; 512];
-        let read = manager.recv(&mut text).expect("a message of the daemon");
+        let read = manager.recv(&mut text).expect("receive a notification from the daemon");
         assert!(text[..read].starts_with(b"READY=1"), "{}", String::from_utf8_lossy(&text));
         drop(other);
         receive_stored_fd(&manager)
     });
-    let port = port.await.expect("no panic");
-    assert_eq!(get(&host, PORT, "/liveness").await.expect("an answer").0, 200);
+    let port = port.await.expect("join the task");
+    assert_eq!(get(&host, PORT, "/liveness").await.expect("an HTTP response").0, 200);
     drop(daemon);
     // While no daemon runs, connections are queued rather than refused.
-    TcpStream::connect((host.as_str(), PORT)).await.expect("the port is kept");
+    TcpStream::connect((host.as_str(), PORT)).await.expect("connect while no daemon runs");
     let request =
         tokio::spawn(async move { get_with_timeout(&host, PORT, "/liveness", HEAL_TIMEOUT).await });
     let _daemon = start_managed(dir, Some(&port));
-    let response = request.await.expect("no panic");
+    let response = request.await.expect("join the task");
     let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
     assert_eq!(response.unwrap_or_else(|| panic!("refused:\n{}", log())).0, 200);
 }

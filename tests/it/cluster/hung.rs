@@ -30,7 +30,7 @@ async fn wait_for_alarm(cluster: &Cluster, member: &str, code: &str) {
 }
 
 async fn wait_for_alarm_cleared(cluster: &Cluster, member: &str, code: &str) {
-    let what = format!("the end of {code}");
+    let what = format!("alarm {code} is cleared");
     until(&what, HEAL_TIMEOUT, || async {
         (!is_raised(cluster, member, code).await).then_some(())
     })
@@ -49,10 +49,10 @@ async fn freeze_disk(name: &str, data_only: bool) {
         quorate_testkit::skip!("cannot mount a file system");
     };
     if data_only {
-        let config = std::fs::read_to_string(node.config()).expect("a configuration");
+        let config = std::fs::read_to_string(node.config()).expect("read the node configuration");
         let moved = config.replace("/main\"", "/disk/main\"");
         assert_ne!(config, moved);
-        std::fs::write(node.config(), moved).expect("it is written");
+        std::fs::write(node.config(), moved).expect("write the node configuration");
     }
     cluster.bring_up(&options).await;
     let since = Instant::now();
@@ -65,15 +65,20 @@ async fn freeze_disk(name: &str, data_only: bool) {
 
     let frozen_at = Instant::now();
     disk.freeze();
-    assert_eq!(old.must("SELECT 1").await, "1", "an open connection is answered");
+    assert_eq!(old.must("SELECT 1").await, "1", "an open connection must still respond");
     let new = cluster.superuser(node.index).await;
-    assert_eq!(new.must("SELECT 1").await, "1", "and so is a new one");
-    assert_eq!(cluster.leader_status().await.epoch(), before.epoch(), "that was in time");
+    assert_eq!(new.must("SELECT 1").await, "1", "a new connection must still respond");
+    assert_eq!(
+        cluster.leader_status().await.epoch(),
+        before.epoch(),
+        "both queries must precede the failover"
+    );
 
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
-    assert_ne!(after.primary(), before.primary(), "another takes over");
+    assert_ne!(after.primary(), before.primary(), "another member must be promoted");
     cluster.wait_for_rows(20).await;
-    let taken_at = cluster.journal.first_above(before.epoch()).expect("a row");
+    let taken_at =
+        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
     eprintln!("{name}: from the freeze to the first row: {:?}", taken_at - frozen_at);
     // If that node was the Raft leader, these events could not be recorded earlier.
     for what in ["given-up", "local-write"] {
@@ -81,7 +86,7 @@ async fn freeze_disk(name: &str, data_only: bool) {
     }
 
     disk.thaw();
-    poll_until("PostgreSQL runs there again", HEAL_TIMEOUT, || {
+    poll_until("PostgreSQL restarts on the old primary's node", HEAL_TIMEOUT, || {
         // A daemon whose own store hung has exited. Restart it as a supervisor would.
         if node.exit_status().is_some() {
             node.start();
@@ -94,18 +99,18 @@ async fn freeze_disk(name: &str, data_only: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_data_disk_causes_failover() {
-    freeze_disk("the_disk_of_the_data_stands_still", true).await;
+    freeze_disk("frozen_data_disk", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_node_disk_causes_failover() {
-    freeze_disk("the_disk_of_the_node_stands_still", false).await;
+    freeze_disk("frozen_node_disk", false).await;
 }
 
 /// Problems of a server that still serves its clients are reported, but cause no failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
-    let cluster = Cluster::start("what_is_no_hang", &Options::default()).await;
+    let cluster = Cluster::start("stalled_checkpointer", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(15).await;
@@ -113,10 +118,10 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     let node = cluster.primary().await;
     let conn = cluster.superuser(node.index).await;
 
-    eprintln!("-- the checkpointer stands still");
+    eprintln!("-- the checkpointer is frozen");
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
-    let inner = conn.must(sql).await.parse().expect("a number");
-    let checkpointer = node.tree().find_by_inner_pid(inner).expect("a process");
+    let inner = conn.must(sql).await.parse().expect("parse the PID");
+    let checkpointer = node.tree().find_by_inner_pid(inner).expect("find the checkpointer process");
     checkpointer.freeze().await;
 
     // This part runs during the 30 s that the checkpointer's alarm takes.
@@ -141,13 +146,13 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     let to = cluster.standbys().await[0].member.as_str();
     let output = cluster.hactl(&["switchover", "--to", to, "--yes"]).await;
     eprintln!("a switchover took {:?}: {output:?}", started.elapsed());
-    assert_ne!(output.code, 0, "it is refused, in time");
+    assert_ne!(output.code, 0, "the switchover must fail without a checkpoint");
     cluster.wait_for_rows(15).await;
     checkpointer.thaw();
     wait_for_alarm_cleared(&cluster, &node.member, "checkpointer").await;
     assert_ne!(history_matching(&cluster, "checkpointer").await, Vec::<String>::new());
     let during = cluster.wait_healthy().await;
-    assert_eq!(during.epoch(), before.epoch(), "commits work: nobody fails over");
+    assert_eq!(during.epoch(), before.epoch(), "a primary that still commits must not fail over");
 
     assert_eq!(history_matching(&cluster, "given-up").await, Vec::<String>::new());
     cluster.verify_rows(writers, since).await;
@@ -193,7 +198,7 @@ impl CpuQuota {
 impl Drop for CpuQuota {
     fn drop(&mut self) {
         let pids = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        let root = self.0.parent().expect("a parent").join("cgroup.procs");
+        let root = self.0.parent().expect("a parent cgroup").join("cgroup.procs");
         for pid in pids.lines() {
             let _ = std::fs::write(&root, pid);
         }
@@ -214,7 +219,7 @@ impl Drop for ChildProcess {
 /// Many clients load a server that gets almost no CPU. It responds late, but is not failed over.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_server_is_not_failed_over() {
-    let cluster = Cluster::start("a_busy_server_is_left_alone", &Options::default()).await;
+    let cluster = Cluster::start("busy_server", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
@@ -226,7 +231,7 @@ async fn busy_server_is_not_failed_over() {
     };
     let script = cluster.dir().join("busy.sql");
     let sql = "SELECT sum(sqrt(i)) FROM generate_series(1, 200000) i;\n";
-    std::fs::write(&script, sql).expect("a script");
+    std::fs::write(&script, sql).expect("write the pgbench script");
     let mut pgbench = Command::new(quorate_harness::postgres_program("pgbench"));
     pgbench.args(["-n", "-c", "30", "-T", "600", "-U", APP_USER, "-h", &node.host, "-f"]);
     pgbench.arg(&script).args(["-p", &node.sql().port.to_string(), "postgres"]);
@@ -244,15 +249,15 @@ async fn busy_server_is_not_failed_over() {
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    eprintln!("late were: {late:?}");
+    eprintln!("health probes that raised an alarm: {late:?}");
     drop(pgbench);
     limit.lift();
     let after = cluster.wait_healthy().await;
     assert_eq!(
         history_matching(&cluster, "given-up").await,
         Vec::<String>::new(),
-        "busy is not hung"
+        "a busy server must not be treated as hung"
     );
-    assert_eq!(after.epoch(), before.epoch(), "nobody fails over");
+    assert_eq!(after.epoch(), before.epoch(), "the primary must not fail over");
     cluster.verify_rows(writers, since).await;
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorate_harness::{Cluster, Node, postgres_program};
 
-const INSTALL_HINT: &str = "pg_createcluster, of the package postgresql-common";
+const INSTALL_HINT: &str = "run a tool from the package postgresql-common";
 /// Name prefix of test clusters.
 const PREFIX: &str = "quoratetest";
 
@@ -17,7 +17,7 @@ pub fn postgres(program: &str, arguments: &[&str]) -> String {
     command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
     command.arg(postgres_program(program)).args(arguments).current_dir("/tmp");
     command.env("LC_ALL", "C.UTF-8").env("HOME", "/nonexistent");
-    let output = command.output().expect("a program of PostgreSQL");
+    let output = command.output().expect("run a PostgreSQL program");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{program} {arguments:?}: {text}{stderr}");
@@ -25,7 +25,7 @@ pub fn postgres(program: &str, arguments: &[&str]) -> String {
 }
 
 pub fn path(path: &Path) -> &str {
-    path.to_str().expect("a path")
+    path.to_str().expect("UTF-8")
 }
 
 /// An unmanaged server in a data directory that a node will adopt.
@@ -40,7 +40,7 @@ impl<'a> UnmanagedServer<'a> {
     pub fn prepare_dirs(cluster: &Cluster, node: &'a Node) -> Self {
         let socket = cluster.dir().join(format!("old-{}", node.name));
         for dir in [&node.state_dir(), &socket] {
-            std::fs::create_dir_all(dir).expect("a directory");
+            std::fs::create_dir_all(dir).expect("mkdir");
             let chown = Command::new("chown").arg("postgres:postgres").arg(dir).status();
             assert!(chown.expect("chown").success());
         }
@@ -78,8 +78,11 @@ impl<'a> UnmanagedServer<'a> {
         assert!(output.status.success(), "pg_createcluster: {output:?}");
         configure(&debian.dir());
         let quiet = debian.dir().join("conf.d/quiet.conf");
-        std::fs::write(quiet, "listen_addresses = ''\n").expect("a file");
-        assert!(!data.join("postgresql.conf").exists(), "its configuration is elsewhere");
+        std::fs::write(quiet, "listen_addresses = ''\n").expect("write a configuration file");
+        assert!(
+            !data.join("postgresql.conf").exists(),
+            "Debian must keep postgresql.conf outside PGDATA"
+        );
         old
     }
 
@@ -124,14 +127,15 @@ impl<'a> UnmanagedServer<'a> {
 fn configure(dir: &Path) {
     let append = |name: &str, more: &str| {
         let file = dir.join(name);
-        let before = std::fs::read_to_string(&file).expect("a configuration");
-        std::fs::write(&file, format!("{before}\n{more}")).expect("a configuration");
+        let before = std::fs::read_to_string(&file).expect("read a configuration file");
+        std::fs::write(&file, format!("{before}\n{more}")).expect("write a configuration file");
     };
     let main = "work_mem = '7MB'\nmax_connections = 77\nport = 5433\nfsync = on\n\
                 include_dir = 'more'\nsynchronous_commit = off\n";
     append("postgresql.conf", main);
-    std::fs::create_dir(dir.join("more")).expect("a directory");
-    std::fs::write(dir.join("more/a.conf"), "statement_timeout = '77s'\n").expect("a file");
+    std::fs::create_dir(dir.join("more")).expect("mkdir");
+    std::fs::write(dir.join("more/a.conf"), "statement_timeout = '77s'\n")
+        .expect("write a configuration file");
     append("pg_hba.conf", "host shop all 192.0.2.0/24 scram-sha-256\n");
 }
 

@@ -10,7 +10,7 @@ use super::wal_archive::TestArchive;
 /// Returns the shell blocks of a manual section, each with its first line, which says where to run
 /// it.
 pub(super) fn shell_blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
-    let section = manual.split(heading).nth(1).expect("the section");
+    let section = manual.split(heading).nth(1).expect("find the heading in the manual");
     let mut blocks = Vec::new();
     let mut block: Option<Vec<&str>> = None;
     for line in section.lines().take_while(|line| !line.starts_with('#') || line.starts_with("# "))
@@ -20,8 +20,8 @@ pub(super) fn shell_blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, 
         match (line, &mut block) {
             ("```sh", None) => block = Some(Vec::new()),
             ("```", Some(lines)) => {
-                let place = lines.remove(0).trim_start_matches("# ");
-                blocks.push((place, std::mem::take(lines)));
+                let location = lines.remove(0).trim_start_matches("# ");
+                blocks.push((location, std::mem::take(lines)));
                 block = None;
             }
             (_, Some(lines)) => lines.push(line),
@@ -40,7 +40,7 @@ struct Substitutions<'a> {
 
 impl Substitutions<'_> {
     fn substitute(&self, text: &str) -> String {
-        let path = |path: &Path| path.to_str().expect("a path").to_owned();
+        let path = |path: &Path| path.to_str().expect("UTF-8").to_owned();
         let data = self.node.data_dir();
         let run = path(&self.store.run_dir());
         let mut text = text.to_owned();
@@ -52,7 +52,7 @@ impl Substitutions<'_> {
             ("/backup/base", path(&self.store.base())),
             ("/backup/wal", path(&self.store.wal())),
             ("/var/lib/quorate/main", path(&data)),
-            ("/var/lib/quorate", path(data.parent().expect("a parent"))),
+            ("/var/lib/quorate", path(data.parent().expect("a parent directory"))),
             ("/etc/quorate/hanode.toml", path(&self.node.config())),
             ("2026-12-01 12:00:00+00", self.time.to_owned()),
         ] {
@@ -67,7 +67,7 @@ impl Substitutions<'_> {
         let mut command = Command::new("timeout");
         command.args(["60", "bash", "-e", "-c", &script]).current_dir("/");
         let output = tokio::task::spawn_blocking(move || command.output().expect("bash")).await;
-        let output = output.expect("no panic");
+        let output = output.expect("join the blocking task");
         let log = std::fs::read_to_string(self.store.run_dir().join("restored.log"));
         assert!(output.status.success(), "{script}\n{output:?}\n{}", log.unwrap_or_default());
     }
@@ -76,7 +76,7 @@ impl Substitutions<'_> {
 /// Runs a `hactl` command line non-interactively.
 async fn hactl(cluster: &Cluster, line: &str) {
     let spec = cluster.dir().join("spec.toml");
-    let line = line.replace("spec.toml", spec.to_str().expect("a path"));
+    let line = line.replace("spec.toml", spec.to_str().expect("UTF-8"));
     let (line, into) = line.split_once(" > ").unwrap_or((&line, ""));
     let mut arguments: Vec<&str> = line.split_whitespace().skip(1).collect();
     if matches!(arguments[..], ["cluster", "remove" | "adopt", ..] | ["backup", "resume", ..]) {
@@ -91,7 +91,7 @@ async fn hactl(cluster: &Cluster, line: &str) {
     })
     .await;
     if !into.is_empty() {
-        std::fs::write(into, done.stdout).expect("a file");
+        std::fs::write(into, done.stdout).expect("write the command's output");
     }
 }
 
@@ -107,7 +107,7 @@ async fn wait_for_checksums(cluster: &Cluster, node: &Node, sums: &str) {
 
 pub(super) fn read_manual(page: &str) -> String {
     let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
-    std::fs::read_to_string(manual).expect("the manual")
+    std::fs::read_to_string(manual).expect("read the manual")
 }
 
 /// Runs blocks of the manual on the nodes that they specify. `names` is the line that defines the
@@ -121,9 +121,9 @@ async fn run_blocks(
 ) {
     let a = cluster.node_of("a");
     let at = |node| Substitutions { store, node, time };
-    for (place, lines) in blocks {
-        eprintln!("-- {place}: {lines:#?}");
-        match *place {
+    for (location, lines) in blocks {
+        eprintln!("-- {location}: {lines:#?}");
+        match *location {
             "on n1, as root" if lines[0].starts_with("hactl ") => {
                 for line in lines {
                     let line = at(a).substitute(line);
@@ -148,7 +148,7 @@ async fn run_blocks(
                         continue;
                     }
                     let spec = cluster.dir().join("spec.toml");
-                    let line = line.replace("spec.toml", spec.to_str().expect("a path"));
+                    let line = line.replace("spec.toml", spec.to_str().expect("UTF-8"));
                     at(a).shell("", &line).await;
                 }
             }
@@ -168,7 +168,7 @@ async fn run_blocks(
                     }
                 }
             }
-            other => panic!("where is {other:?}?"),
+            other => panic!("unknown location in a shell block: {other:?}"),
         }
     }
 }
@@ -177,7 +177,7 @@ async fn run_blocks(
 async fn documented_pitr_from_archive_works() {
     let store = TestArchive::new();
     let options = Options { parameters: store.parameters(), ..Options::default() };
-    let cluster = Cluster::start("the_whole_cluster_is_taken_back", &options).await;
+    let cluster = Cluster::start("documented_pitr", &options).await;
     let cluster = &cluster;
     store.take_base_backup(cluster).await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
@@ -191,7 +191,11 @@ async fn documented_pitr_from_archive_works() {
     let manual = read_manual("backup-tools.md");
     let restore = shell_blocks(&manual, "## Point-in-time recovery (PITR)");
     let back = shell_blocks(&manual, "## Restore the whole cluster");
-    assert_eq!((restore.len(), back.len()), (1, 6), "the manual has other steps");
+    assert_eq!(
+        (restore.len(), back.len()),
+        (1, 6),
+        "the number of steps in the manual has changed"
+    );
     let names = restore[0].1[0];
     run_blocks(cluster, &store, &time, names, &[&restore[..], &back].concat()).await;
     let status = cluster.wait_healthy().await;
@@ -212,7 +216,7 @@ async fn documented_restore_after_total_loss_works() {
         parameters: vec!["work_mem = \"9MB\"".to_owned(), "wal_level = \"logical\"".to_owned()],
         ..options.clone()
     };
-    let lost = Cluster::start("a_cluster_that_is_lost", &old).await;
+    let lost = Cluster::start("lost_cluster", &old).await;
     let writer = lost.writer(Mode::Fresh);
     let config = lost.standbys().await[0].config();
     hactl(&lost, &format!("hactl backup now --fast --config {}", config.display())).await;
@@ -227,14 +231,14 @@ async fn documented_restore_after_total_loss_works() {
         node.kill_everything().await;
     }
 
-    eprintln!("-- other machines, with other names, other paths and another secret");
+    eprintln!("-- restore onto new machines with different names, paths and secret");
     let new = Cluster::prepare(
-        "a_cluster_that_is_made_anew",
+        "replacement_cluster",
         &Options { control_plane: "new", isolated: true, ..options },
     );
     let manual = read_manual("restore.md");
     let steps = shell_blocks(&manual, "## After all nodes are lost");
-    assert_eq!(steps.len(), 5, "the manual has other steps");
+    assert_eq!(steps.len(), 5, "the number of steps in the manual has changed");
     run_blocks(&new, &store, "", "", &steps[..4]).await;
     new.wait_healthy().await;
     for node in &new.nodes {
@@ -245,19 +249,19 @@ async fn documented_restore_after_total_loss_works() {
         assert_eq!(
             conn.must(query).await,
             "9MBlogical4",
-            "the operator's parameters, and no override"
+            "the operator's parameters must be restored without overrides"
         );
         let certificate = conn.must("SHOW ssl_cert_file").await;
         assert!(Path::new(&certificate).starts_with(node.member_dir()), "{certificate}");
     }
-    until("it is told what to do", HEAL_TIMEOUT, || async {
+    until("the status suggests `hactl backup resume`", HEAL_TIMEOUT, || async {
         let status = new.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("hactl backup resume").then_some(())
     })
     .await;
     run_blocks(&new, &store, "", "", &steps[4..]).await;
 
-    eprintln!("-- the new secret opens what both have written");
+    eprintln!("-- the new secret decrypts the backups of both clusters");
     let conn = new.superuser(new.primary().await.index).await;
     conn.must("INSERT INTO q_rows (id) VALUES (-1)").await;
     restored::wait_for_archive(&new).await;
@@ -265,8 +269,8 @@ async fn documented_restore_after_total_loss_works() {
     restored::assert_contains_acknowledged(&lost, &rows);
     assert!(rows.contains(&-1));
 
-    eprintln!("-- the old data does not get them back");
-    let config = config.to_str().expect("a path");
+    eprintln!("-- the old cluster cannot resume backups to the repository");
+    let config = config.to_str().expect("UTF-8");
     let refused = lost.hactl(&["backup", "resume", "--yes", "--config", config]).await;
     assert!(
         refused.code == 1 && refused.stderr.contains("is not newer than timeline"),

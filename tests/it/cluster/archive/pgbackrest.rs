@@ -48,14 +48,14 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
     }
     write_file(&store.dir().join("all"), &settings, 0o644);
     cluster.bring_up(&options).await;
-    until("it has taken a backup", 2 * HEAL_TIMEOUT, || async {
+    until("pgBackRest has taken a backup", 2 * HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         assert!(!status.stdout.contains("the external backup command failed"), "{status:?}");
         status.json()?["clusters"][0]["backups"]["command_ended_unix_ms"].as_u64()
     })
     .await;
 
-    eprintln!("-- its log leads to another timeline");
+    eprintln!("-- the archived WAL continues on a new timeline");
     let old = cluster.primary().await;
     let switched = cluster.switchover(&cluster.standbys().await[0].member).await;
     assert_eq!(switched.code, 0, "{switched:?}");
@@ -65,24 +65,25 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
     let last = conn.must("SELECT pg_walfile_name(pg_switch_wal())").await;
     let pending = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
     let archived = format!("SELECT last_archived_wal >= '{last}' FROM pg_stat_archiver");
-    until("all is archived", HEAL_TIMEOUT, || async {
+    until("all WAL is archived", HEAL_TIMEOUT, || async {
         (conn.must(&archived).await == "t" && conn.must(pending).await == "0").then_some(())
     })
     .await;
     let copied = cluster.hactl(&["reinit", &old.member, "--yes"]).await;
     assert_eq!(copied.code, 0, "{copied:?}");
-    until("it is told", HEAL_TIMEOUT, || async {
+    until("the history records the clone from the backup repository", HEAL_TIMEOUT, || async {
         let history = cluster.hactl(&["history", "-n", "60"]).await;
         history.stdout.contains("cloned from the backup repository").then_some(())
     })
     .await;
     cluster.wait_healthy().await;
     let conn = cluster.superuser(old.index).await;
-    until("it has all rows", HEAL_TIMEOUT, || async {
+    until("the reinitialized member has all rows", HEAL_TIMEOUT, || async {
         let rows = conn.rows("SELECT count(*) FROM goods").await.ok()?;
         (rows[0][0] == "1000").then_some(())
     })
     .await;
-    let label = std::fs::read_to_string(old.data_dir().join("backup_label.old")).expect("a label");
+    let label = std::fs::read_to_string(old.data_dir().join("backup_label.old"))
+        .expect("read backup_label.old");
     assert!(label.contains("pgBackRest"), "{label}");
 }

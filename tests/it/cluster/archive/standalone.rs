@@ -40,12 +40,13 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     // A library that the other machine does not have.
     let library = cluster.dir().join("library.so");
     let modules = shell(&format!("{} --pkglibdir", postgres_program("pg_config").display()));
-    std::fs::copy(Path::new(&modules).join("auto_explain.so"), &library).expect("a library");
+    std::fs::copy(Path::new(&modules).join("auto_explain.so"), &library)
+        .expect("copy auto_explain.so");
     conn.must(&format!("ALTER SYSTEM SET shared_preload_libraries = '{}'", library.display()))
         .await;
     let config = node.config();
     let now = ["backup", "now", "--fast", "--config", config.to_str().expect("UTF-8")];
-    until("there is a backup", HEAL_TIMEOUT, || async {
+    until("a backup succeeds", HEAL_TIMEOUT, || async {
         (cluster.hactl(&now).await.code == 0).then_some(())
     })
     .await;
@@ -54,7 +55,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let limits = ["max_prepared_transactions=10", "max_locks_per_transaction=100"];
     let set = cluster.hactl(&[&["config", "set", "--yes"][..], &limits].concat()).await;
     assert_eq!(set.code, 0, "{set:?}");
-    until("the member has them", HEAL_TIMEOUT, || async {
+    until("the member's configuration has the new limits", HEAL_TIMEOUT, || async {
         let query =
             "SELECT count(*) FROM pg_file_settings WHERE name = 'max_prepared_transactions'";
         (conn.must(query).await != "0").then_some(())
@@ -96,18 +97,21 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let refused = attempt(&[]).await;
     assert!(refused.code == 1 && refused.stderr.contains("--set shared_preload"), "{refused:?}");
 
-    eprintln!("-- it pauses at the microsecond of a commit, continues, and is promoted");
+    eprintln!("-- recovery pauses at the exact time of a commit, continues, and promotes");
     let (printed, _) = restore(&["--time", &first, "--target-action", "pause"]).await;
     assert_eq!(
         query_as_printed(&printed, "SELECT pg_is_in_recovery(), min(id) FROM orders"),
         "t|-1"
     );
     assert_eq!(restored::checksums_in(data), first_sums);
-    assert!(restore(&["--target-action", "pause"]).await.1, "it starts from the base backup");
+    assert!(
+        restore(&["--target-action", "pause"]).await.1,
+        "a restore to a later target must continue the paused recovery"
+    );
     assert_eq!(restored::checksums_in(data), last_sums);
     assert!(
         !restore(&["--time", &second, "--target-action", "pause"]).await.1,
-        "it had passed that"
+        "a restore to an earlier target must start from the base backup"
     );
     let (printed, is_continued) = restore(&["--time", &second]).await;
     assert!(is_continued);
@@ -123,9 +127,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
         ""
     );
 
-    eprintln!(
-        "-- one table comes back as the manual says, with limits that the backup does not have"
-    );
+    eprintln!("-- one table is restored as in the manual, with higher limits than in the backup");
     let manual = read_manual("restore.md");
     let recipe = shell_blocks(&manual, "## Restore one table").remove(0).1.join("\n");
     let bin = postgres_program("psql");
@@ -133,7 +135,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
         .replace("/var/lib/quorate", dir.path().to_str().expect("UTF-8"))
         .replace(
             "/usr/lib/postgresql/15/bin",
-            bin.parent().and_then(Path::to_str).expect("a directory"),
+            bin.parent().and_then(Path::to_str).expect("a UTF-8 parent directory"),
         )
         .replace("2026-12-01 12:00:00+00", &second)
         .replace(
@@ -152,7 +154,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_that_forbids_the_default_parameters_is_adopted() {
+async fn data_incompatible_with_default_parameters_is_adopted() {
     let member = vec!["adopt = true".to_owned()];
     let cluster =
         Cluster::prepare("large_segments", &Options { nodes: 1, member, ..Options::default() });
@@ -173,7 +175,7 @@ async fn data_that_forbids_the_default_parameters_is_adopted() {
     std::fs::create_dir(node.state_dir()).expect("mkdir");
     std::fs::rename(&made, node.data_dir()).expect("rename");
     node.start();
-    until("it is adopted", HEAL_TIMEOUT, || async {
+    until("the adoption succeeds", HEAL_TIMEOUT, || async {
         (cluster.hactl(&["cluster", "adopt", "--yes"]).await.code == 0).then_some(())
     })
     .await;

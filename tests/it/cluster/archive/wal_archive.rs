@@ -28,7 +28,7 @@ fn postgres(program: &str, arguments: &[&str]) -> Result<String, String> {
 }
 
 fn path(path: &Path) -> &str {
-    path.to_str().expect("a path")
+    path.to_str().expect("UTF-8")
 }
 
 /// A temporary directory that holds the WAL archive and base backup.
@@ -39,7 +39,7 @@ pub struct TestArchive {
 impl TestArchive {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("quo-archive-").tempdir_in("/tmp");
-        let store = TestArchive { dir: dir.expect("a place") };
+        let store = TestArchive { dir: dir.expect("create a temporary directory") };
         let mode = |path: &Path, mode| {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("chmod");
         };
@@ -92,15 +92,18 @@ impl TestArchive {
 
     /// Names of the files in the archive.
     pub fn files(&self) -> BTreeSet<String> {
-        let entries = std::fs::read_dir(self.wal()).expect("the archive");
-        entries.map(|e| e.expect("a file").file_name().into_string().expect("UTF-8")).collect()
+        let entries = std::fs::read_dir(self.wal()).expect("list the archive");
+        entries
+            .map(|e| e.expect("read a directory entry").file_name().into_string().expect("UTF-8"))
+            .collect()
     }
 
     /// Takes a base backup of the primary (manual, section 26.3.3).
     pub async fn take_base_backup(&self, cluster: &Cluster) {
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
-        let major: u32 = conn.must("SHOW server_version_num").await.parse().expect("a number");
+        let major: u32 =
+            conn.must("SHOW server_version_num").await.parse().expect("parse server_version_num");
         // PostgreSQL 15 renamed these functions when it removed exclusive backups.
         let (start, stop) = match major {
             150_000.. => ("pg_backup_start('base', true)", "pg_backup_stop()"),
@@ -112,14 +115,15 @@ impl TestArchive {
         drop(Command::new("cp").args(["-a", path(&data), path(&self.base())]).output());
         let label = conn.must(&format!("SELECT labelfile FROM {stop}")).await;
         let base = self.base();
-        std::fs::remove_dir_all(base.join("pg_wal")).expect("no WAL");
+        std::fs::remove_dir_all(base.join("pg_wal")).expect("remove pg_wal");
         for gone in ["standby.signal", "postmaster.pid", "postgresql.auto.conf"] {
             drop(std::fs::remove_file(base.join(gone)));
         }
         std::fs::create_dir_all(base.join("pg_wal/archive_status")).expect("mkdir");
-        std::fs::write(base.join("backup_label"), label).expect("a label");
-        std::fs::write(base.join("recovery.signal"), "").expect("a file");
-        std::fs::write(base.join("pg_hba.conf"), "local all all trust\n").expect("rules");
+        std::fs::write(base.join("backup_label"), label).expect("write backup_label");
+        std::fs::write(base.join("recovery.signal"), "").expect("write recovery.signal");
+        std::fs::write(base.join("pg_hba.conf"), "local all all trust\n")
+            .expect("write pg_hba.conf");
         let settings = format!(
             "restore_command = 'cp {}/%f %p'\nlisten_addresses = ''\n\
              unix_socket_directories = '{}'\nmax_connections = 60\nmax_wal_senders = 32\n\
@@ -127,7 +131,7 @@ impl TestArchive {
             path(&self.wal()),
             path(&self.run_dir())
         );
-        std::fs::write(base.join("postgresql.conf"), settings).expect("settings");
+        std::fs::write(base.join("postgresql.conf"), settings).expect("write postgresql.conf");
         let chown = Command::new("chown").args(["-R", "postgres:postgres", path(&base)]).status();
         assert!(chown.expect("chown").success());
     }
@@ -138,10 +142,10 @@ impl TestArchive {
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
         let last = conn.must("SELECT pg_walfile_name(pg_switch_wal())").await;
-        let timeline = u32::from_str_radix(&last[..8], 16).expect("a timeline");
+        let timeline = u32::from_str_radix(&last[..8], 16).expect("parse the timeline ID");
         // The previous primary's report may arrive late, and the backfill is incomplete until then.
         let record = primary.member_dir().join("archive.json");
-        until("all that was owed is handed over", HEAL_TIMEOUT, || async {
+        until("the WAL of earlier primaries is queued for archiving", HEAL_TIMEOUT, || async {
             let record = std::fs::read(&record).ok()?;
             let record: serde_json::Value = serde_json::from_slice(&record).ok()?;
             (record["segments_of"] == timeline).then_some(())
@@ -153,7 +157,7 @@ impl TestArchive {
             let pending = conn.must(pending).await;
             (self.files().contains(&last) && pending == "0").then_some(())
         };
-        until(&format!("{last} is archived, and nothing waits"), HEAL_TIMEOUT, all).await;
+        until(&format!("{last} is archived and no file is pending"), HEAL_TIMEOUT, all).await;
     }
 
     /// Restores a plain server to the end of the WAL and checks that it has every acknowledged row.
@@ -169,14 +173,14 @@ impl TestArchive {
             let arguments = ["-h", path(&run), "-U", "postgres", "-d", "postgres", "-qAtc", sql];
             postgres("psql", &arguments)
         };
-        poll_until("the recovery ends", HEAL_TIMEOUT, || {
+        poll_until("recovery completes", HEAL_TIMEOUT, || {
             (query("SELECT pg_is_in_recovery()").ok()?.trim() == "f").then_some(())
         })
         .await;
         let sums =
             restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await;
-        assert_eq!(query(restored::CHECKSUMS).expect("checksums").trim(), sums);
-        let rows = query("SELECT id FROM q_rows").expect("the rows");
+        assert_eq!(query(restored::CHECKSUMS).expect("query the checksums").trim(), sums);
+        let rows = query("SELECT id FROM q_rows").expect("query the rows");
         let rows: BTreeSet<i64> = rows.lines().filter_map(|l| l.parse().ok()).collect();
         let acknowledged = cluster.journal.entries().into_iter();
         let acknowledged =
@@ -186,7 +190,7 @@ impl TestArchive {
         let (files, server_log) = (self.files(), server_log());
         assert!(
             missing.is_empty(),
-            "{} of {} rows: {files:#?}\n{server_log}",
+            "{} of {} acknowledged rows are missing: {files:#?}\n{server_log}",
             missing.len(),
             acknowledged.len()
         );
