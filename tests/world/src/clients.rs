@@ -217,7 +217,7 @@ impl<N: Recorder> Clients<N> {
                 exec::spawn_on(exec::current_scope(), async move {
                     let answer = query.await.and_then(|(role, ranges)| {
                         let rows = RowSet::from_ranges(ranges)
-                            .map_err(|duplicate| format!("write {duplicate} is there twice"))?;
+                            .map_err(|duplicate| format!("write {duplicate} is duplicated"))?;
                         Ok((role.writable_epoch(), rows))
                     });
                     FinalState { node, response: answer }

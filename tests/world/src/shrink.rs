@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_bounded_and_the_best_so_far_is_kept() {
+    fn run_limit_keeps_smallest_plan_so_far() {
         let plan = large_plan();
         let mut calls = 0;
         let small = shrink(&plan, 7, |p| {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_without_any_fault_shrinks_to_nothing() {
+    fn failure_without_faults_shrinks_to_empty_plan() {
         let small = shrink(&large_plan(), 2000, |_| true);
         assert!(small.plan.faults.is_empty() && small.plan.operations.is_empty());
     }

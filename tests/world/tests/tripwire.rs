@@ -141,7 +141,7 @@ fn hash_map_order() -> Vec<u32> {
 }
 
 #[test]
-fn hash_maps_have_one_order_and_are_counted() {
+fn hash_map_order_is_deterministic_and_key_requests_are_counted() {
     if std::env::var_os(LEAK).is_some() {
         println!("order={:?}", hash_map_order());
         return;
@@ -149,7 +149,8 @@ fn hash_maps_have_one_order_and_are_counted() {
     let before = tripwire::hash_keys();
     let expected = format!("order={:?}", hash_map_order());
     assert!(tripwire::hash_keys() > before);
-    let output = run_in_child("hash_maps_have_one_order_and_are_counted", "none");
+    let output =
+        run_in_child("hash_map_order_is_deterministic_and_key_requests_are_counted", "none");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains(&expected), "{text}");
 }

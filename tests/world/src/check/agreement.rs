@@ -40,14 +40,14 @@ impl AgreementChecker {
         };
         let before = self.applied.insert(node, index).unwrap_or(0);
         if index < before {
-            let message = format!("n{node} went back from index {before} to {index}");
+            let message = format!("applied index of n{node} decreased from {before} to {index}");
             report(CheckRule::Agreement, &[node], message);
         }
         match self.states.get(&index) {
             Some((first, expected)) => {
                 if !Arc::ptr_eq(expected, state) && expected != state {
                     let message = format!(
-                        "n{first} and n{node} have applied up to index {index}, and differ: {}",
+                        "n{first} and n{node} have different states at applied index {index}: {}",
                         difference(expected, state)
                     );
                     report(CheckRule::Agreement, &[*first, node], message);
@@ -85,7 +85,7 @@ impl AgreementChecker {
     pub fn check_leader(&mut self, at: Micros, node: NodeIndex, term: u64) -> Option<Violation> {
         let leader = *self.leaders.entry(term).or_insert(node);
         (leader != node).then(|| {
-            let message = format!("n{leader} and n{node} both lead term {term}");
+            let message = format!("n{leader} and n{node} are both Raft leader in term {term}");
             Violation::new(CheckRule::OneLeader, at, &[leader, node], message)
         })
     }

@@ -43,7 +43,9 @@ impl Convergence {
         let mut held: Vec<(NodeIndex, &RowSet)> = Vec::new();
         for state in final_states {
             match &state.response {
-                Err(problem) => reasons.push(format!("m{} does not answer: {problem}", state.node)),
+                Err(problem) => {
+                    reasons.push(format!("m{} does not respond: {problem}", state.node))
+                }
                 Ok((epoch, rows)) => {
                     open.extend(epoch.map(|_| (state.node, rows)));
                     held.push((state.node, rows));
@@ -53,12 +55,12 @@ impl Convergence {
         let primary = match open[..] {
             [(_, rows)] => rows,
             [] => {
-                reasons.push("no member is open for writes".to_owned());
+                reasons.push("no member is writable".to_owned());
                 return Convergence::Unavailable { reasons };
             }
             _ => {
                 let nodes: Vec<NodeIndex> = open.iter().map(|(node, _)| *node).collect();
-                reasons.push(format!("members on nodes {nodes:?} are open for writes"));
+                reasons.push(format!("members on nodes {nodes:?} are all writable"));
                 return Convergence::Unavailable { reasons };
             }
         };
@@ -100,7 +102,7 @@ pub fn check_convergence(
         let lost = required.difference(rows);
         // A standby that only lags is already reported above as differing from the primary.
         if !lost.is_empty() && violations.is_empty() {
-            let message = format!("m{} does not have what was acknowledged: {lost}", state.node);
+            let message = format!("m{} lacks acknowledged writes: {lost}", state.node);
             let violation = Violation::new(CheckRule::AcknowledgedKept, at, &[state.node], message);
             violations.push(violation.with_rows(lost.iter()));
         }

@@ -219,7 +219,7 @@ impl HistoryChecker {
         let rows = match RowSet::from_ranges(read.rows.clone()) {
             Ok(rows) => rows,
             Err(duplicate) => {
-                let message = format!("m{} shows write {duplicate} twice", read.node);
+                let message = format!("m{} returned write {duplicate} twice", read.node);
                 self.report(read, CheckRule::Once, message, [duplicate]);
                 read.rows.iter().flat_map(|(first, last)| *first..=*last).collect()
             }
@@ -265,19 +265,21 @@ impl HistoryChecker {
     /// Describes the history of a write for a report.
     pub fn describe_write(&self, value: RowId) -> String {
         let Some(write) = self.writes.get(value as usize) else {
-            return format!("write {value}: no client has submitted it");
+            return format!("write {value}: not submitted by any client");
         };
         let outcome = match write.outcome {
-            None => "no answer yet".to_owned(),
+            None => "no response yet".to_owned(),
             Some(WriteOutcome::Acknowledged { node, epoch }) => {
                 format!("acknowledged by m{node} in epoch {epoch}")
             }
-            Some(WriteOutcome::Unconfirmed) => "done, without a standby's confirmation".to_owned(),
+            Some(WriteOutcome::Unconfirmed) => {
+                "committed without a standby's acknowledgment".to_owned()
+            }
             Some(WriteOutcome::Refused) => "refused".to_owned(),
-            Some(WriteOutcome::Unknown) => "no clear answer".to_owned(),
+            Some(WriteOutcome::Unknown) => "outcome unknown".to_owned(),
         };
         let started = write.started as f64 / 1e6;
-        format!("write {value}: begun at {started:.3} s in session {}, {outcome}", write.session)
+        format!("write {value}: started at {started:.3} s in session {}, {outcome}", write.session)
     }
 
     fn report(
@@ -294,7 +296,8 @@ impl HistoryChecker {
     fn check_nothing_invented(&mut self, read: &ReadObservation, rows: &RowSet) {
         let submitted = self.writes.partition_point(|w| w.started <= read.ended) as RowId;
         if let Some(last) = rows.last().filter(|last| *last >= submitted) {
-            let message = format!("m{} shows write {last}, which nobody had submitted", read.node);
+            let message =
+                format!("m{} returned write {last}, which no client had submitted", read.node);
             self.report(read, CheckRule::NothingInvented, message, [last]);
         }
     }
@@ -302,9 +305,9 @@ impl HistoryChecker {
     fn check_refused_absent(&mut self, read: &ReadObservation, rows: &RowSet) {
         let absent = self.refused.difference(rows);
         if absent.len() != self.refused.len() {
-            let there = self.refused.difference(&absent);
-            let message = format!("m{} shows what was refused: {there}", read.node);
-            self.report(read, CheckRule::RefusedAbsent, message, there.iter());
+            let visible = self.refused.difference(&absent);
+            let message = format!("m{} returned refused writes: {visible}", read.node);
+            self.report(read, CheckRule::RefusedAbsent, message, visible.iter());
         }
     }
 
@@ -312,7 +315,7 @@ impl HistoryChecker {
         let Some(before) = self.seen_by.get(&read.session) else { return };
         let missing = before.difference(rows);
         if !missing.is_empty() {
-            let message = format!("a session on m{} no longer sees {missing}", read.node);
+            let message = format!("a session on m{} no longer sees writes: {missing}", read.node);
             self.report(read, CheckRule::SessionMonotonic, message, missing.iter());
         }
     }
@@ -329,7 +332,7 @@ impl HistoryChecker {
             return;
         };
         let message = format!(
-            "m{} shows write {later}, and not write {earlier}, which its session had done before",
+            "m{} returned write {later} but not the earlier write {earlier} of the same session",
             read.node
         );
         self.report(read, CheckRule::SessionInOrder, message, [earlier, later]);
@@ -342,7 +345,7 @@ impl HistoryChecker {
         let lost = self.acknowledged.missing(read.started, rows);
         if !lost.is_empty() {
             let message = format!(
-                "m{} is open for writes in epoch {epoch} and does not have what was acknowledged: {lost}",
+                "m{} is writable in epoch {epoch} but lacks acknowledged writes: {lost}",
                 read.node
             );
             self.report(read, CheckRule::AcknowledgedKept, message, lost.iter());
@@ -350,7 +353,7 @@ impl HistoryChecker {
         let vanished = self.read.missing(read.started, rows).difference(&lost);
         if !vanished.is_empty() {
             let message = format!(
-                "m{} is open for writes in epoch {epoch} and does not show what was read before: \
+                "m{} is writable in epoch {epoch} but lacks writes that an earlier read returned: \
                  {vanished}",
                 read.node
             );
@@ -371,7 +374,7 @@ impl HistoryChecker {
         let missing = self.acknowledged.missing(started, rows);
         if !missing.is_empty() {
             let message = format!(
-                "m{} shows write {last}, and not what was acknowledged before that was begun: {missing}",
+                "m{} returned write {last} but lacks previously acknowledged writes: {missing}",
                 read.node
             );
             self.report(read, CheckRule::InOrder, message, missing.iter().chain([last]));

@@ -19,7 +19,10 @@ pub(super) struct RequiredRows {
 impl RequiredRows {
     /// Requires a row from time `from` on.
     pub(super) fn add(&mut self, from: Micros, value: RowId) {
-        debug_assert!(self.entries.last().is_none_or(|(last, _)| *last <= from), "out of order");
+        debug_assert!(
+            self.entries.last().is_none_or(|(last, _)| *last <= from),
+            "entries are not in time order"
+        );
         self.entries.push((from, value));
         if self.entries.len().is_multiple_of(PREFIX_STEP) {
             let mut prefix = self.prefixes.last().cloned().unwrap_or_default();

@@ -110,9 +110,8 @@ impl RunChecker {
     /// Records that the committed state closed an epoch.
     pub fn epoch_closed(&mut self, at: Micros, epoch: u64) {
         if let Some(node) = self.guarantees.faulty_follower.filter(|_| self.only_follower_faults) {
-            let message = format!(
-                "epoch {epoch} was ended, and nothing was wrong but n{node}'s part in the control plane"
-            );
+            let message =
+                format!("epoch {epoch} was closed although only Raft follower n{node} had faults");
             self.violations.push(Violation::new(CheckRule::Calm, at, &[node], message));
         }
     }

@@ -70,7 +70,7 @@ impl SingleWriterChecker {
             return None;
         }
         let message = format!(
-            "write {value} was begun on m{node} in epoch {epoch}, and acknowledged there, {} ms after \
+            "write {value} was started and acknowledged on m{node} in epoch {epoch}, {} ms after \
              write {other} was acknowledged by m{by} in epoch {newer}",
             (started - when) / 1000
         );

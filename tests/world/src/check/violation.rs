@@ -105,33 +105,35 @@ impl CheckRule {
     pub fn description(self) -> &'static str {
         match self {
             CheckRule::AcknowledgedKept => {
-                "a write that was acknowledged is in every later state of whoever is open for writes"
+                "an acknowledged write is present in every later state of any writable server"
             }
-            CheckRule::ReadKept => "what was read on an open primary never vanishes",
+            CheckRule::ReadKept => "a row read on a writable primary never disappears",
             CheckRule::InOrder => {
-                "a server that shows a write shows all that were acknowledged before it was begun"
+                "a server that has a write also has all writes acknowledged before that one started"
             }
             CheckRule::SessionInOrder => {
-                "a server that shows a write shows all that its session had done before"
+                "a server that has a write also has all earlier writes of the same session"
             }
-            CheckRule::SessionMonotonic => "a session never sees less than it saw before",
-            CheckRule::RefusedAbsent => "a write that was refused never appears",
-            CheckRule::NothingInvented => "nothing appears that no client has submitted",
-            CheckRule::Once => "no write is there twice",
-            CheckRule::OneWriter => "at most one server would acknowledge a write at an instant",
+            CheckRule::SessionMonotonic => "reads within a session are monotonic",
+            CheckRule::RefusedAbsent => "a refused write is never visible",
+            CheckRule::NothingInvented => "every visible row was submitted by a client",
+            CheckRule::Once => "no write is applied twice",
+            CheckRule::OneWriter => "at most one server can acknowledge writes at any instant",
             CheckRule::EpochsInOrder => {
-                "an epoch has one writer, and ends before a later one begins"
+                "an epoch has one writer, whose writes precede those of any later epoch"
             }
-            CheckRule::Invariants => "agreed state keeps the invariants of the domain",
-            CheckRule::Agreement => "all controllers apply the same, in the same order",
-            CheckRule::OneLeader => "a term of the control plane has one leader",
+            CheckRule::Invariants => "the replicated state satisfies its invariants",
+            CheckRule::Agreement => {
+                "all controllers apply the same Raft log entries in the same order"
+            }
+            CheckRule::OneLeader => "a Raft term has at most one leader",
             CheckRule::Heals => {
-                "once faults have ended, one primary takes writes and all members follow"
+                "after faults stop, one primary accepts writes and all standbys follow it"
             }
-            CheckRule::SameInTheEnd => "in the end all members hold the same rows",
+            CheckRule::SameInTheEnd => "all members have the same rows at the end of the run",
             CheckRule::Failovers => "the faults cause the expected number of failovers",
-            CheckRule::Calm => "trouble of one controller that does not lead ends no epoch",
-            CheckRule::NoPanic => "no process ends by a defect of its own",
+            CheckRule::Calm => "faults of a single Raft follower never cause a failover",
+            CheckRule::NoPanic => "no process panics",
         }
     }
 }

@@ -37,9 +37,9 @@ impl ClientConnection {
         match client.request(&ClientMessage::Hello { override_read_only }, timeout).await {
             Ok(ServerMessage::Role(role)) => Ok((client, role)),
             Ok(ServerMessage::Refused(reason)) => Err(reason),
-            Ok(_) => Err("a strange answer".to_owned()),
-            Err(NoResponse::Closed) => Err("the connection has ended".to_owned()),
-            Err(NoResponse::TimedOut) => Err("no answer in time".to_owned()),
+            Ok(_) => Err("unexpected response".to_owned()),
+            Err(NoResponse::Closed) => Err("connection closed".to_owned()),
+            Err(NoResponse::TimedOut) => Err("timed out waiting for a response".to_owned()),
         }
     }
 

@@ -79,7 +79,7 @@ pub(super) async fn read_once(
     match connection.request(&ClientMessage::Rows, timeout).await {
         Ok(ServerMessage::Rows(role, rows)) => Ok((role, rows)),
         Ok(ServerMessage::Refused(reason)) => Err(reason),
-        Ok(_) => Err("a strange answer".to_owned()),
-        Err(_) => Err("no answer to a read".to_owned()),
+        Ok(_) => Err("unexpected response".to_owned()),
+        Err(_) => Err("no response to a read".to_owned()),
     }
 }

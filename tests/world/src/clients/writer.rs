@@ -129,10 +129,12 @@ async fn write<N: Recorder>(
         (WriteOutcome::Acknowledged { epoch, .. }, _) => {
             format!("write {value} is acknowledged in epoch {epoch}")
         }
-        (WriteOutcome::Unconfirmed, _) => format!("write {value} is done, without confirmation"),
+        (WriteOutcome::Unconfirmed, _) => {
+            format!("write {value} is committed without a standby's acknowledgment")
+        }
         (_, Ok(ServerMessage::Refused(reason))) => format!("write {value} is refused: {reason}"),
-        (_, Err(NoResponse::TimedOut)) => format!("write {value} is not answered in time"),
-        _ => format!("write {value} is not answered: the connection has ended"),
+        (_, Err(NoResponse::TimedOut)) => format!("write {value} timed out"),
+        _ => format!("write {value} got no response: connection closed"),
     });
     reusable
 }

@@ -89,7 +89,10 @@ impl Clocks {
 
     /// Sets the clock rate from now on.
     pub(crate) fn set_rate(&mut self, now: Nanos, ppm: i64) {
-        assert!(ppm > -(MILLION as i64), "a clock has to go: {ppm} ppm");
+        assert!(
+            ppm > -(MILLION as i64),
+            "clock rate error of {ppm} ppm would stop or reverse the clock"
+        );
         self.rebase(now);
         self.ppm = ppm;
     }

@@ -149,7 +149,7 @@ impl Core {
     #[track_caller]
     pub(crate) fn current() -> Rc<Self> {
         Self::try_current().unwrap_or_else(|| {
-            panic!("this code runs in a simulated world only, and there is none on this thread")
+            panic!("this code requires a simulated world, but this thread has none")
         })
     }
 
@@ -197,7 +197,7 @@ impl Core {
             self.locals.borrow_mut().push((key, value.clone()));
             value
         });
-        value.downcast().unwrap_or_else(|_| unreachable!("values are kept by their type"))
+        value.downcast().unwrap_or_else(|_| unreachable!("values are keyed by their type"))
     }
 
     /// Runs `f` in the context of a scope.
@@ -367,8 +367,8 @@ impl Core {
         }
         let Some((_, scope)) = runnable.first().copied() else { return };
         let polls = self.options.polls_per_instant_max;
-        let text = format!("never waits: {polls} polls at one instant");
-        assert_ne!(scope, ScopeId::WORLD, "the world's own task {text}");
+        let text = format!("is in a busy loop: {polls} polls without time advancing");
+        assert_ne!(scope, ScopeId::WORLD, "a task of the world scope {text}");
         self.note_panic(scope, CaughtPanic { text, location: String::new() });
         self.kill_after_panic(scope);
     }

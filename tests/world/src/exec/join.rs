@@ -105,7 +105,7 @@ pin_project! {
         future: F,
         // Declared after the future, so that its resources are dropped before the waiter is
         // notified.
-        teller: ResultSender<F::Output>,
+        sender: ResultSender<F::Output>,
     }
 }
 
@@ -114,13 +114,13 @@ impl<F: Future> Future for Joined<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.project();
-        this.future.poll(cx).map(|value| this.teller.complete(Ok(value)))
+        this.future.poll(cx).map(|value| this.sender.complete(Ok(value)))
     }
 }
 
 /// Wraps a future as a task and returns it with its join handle.
 pub(super) fn pair<F: Future>(future: F) -> (impl Future<Output = ()>, JoinHandle<F::Output>) {
     let shared = Arc::new(Mutex::new(Shared { outcome: None, waker: None }));
-    let teller = ResultSender(Some(shared.clone()));
-    (Joined { future, teller }, JoinHandle { shared, task: None })
+    let sender = ResultSender(Some(shared.clone()));
+    (Joined { future, sender }, JoinHandle { shared, task: None })
 }

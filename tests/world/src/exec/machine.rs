@@ -35,7 +35,10 @@ impl Core {
     pub(super) fn add_machine(&self, name: &str, uptime: u64) -> MachineId {
         let mut machines = self.machines.borrow_mut();
         let taken = machines.iter().any(|machine| machine.name == name);
-        assert!(!taken, "two machines of one name would share their randomness: {name}");
+        assert!(
+            !taken,
+            "duplicate machine name {name}: both machines would use the same random stream"
+        );
         let id = MachineId(u32::try_from(machines.len()).unwrap_or(u32::MAX));
         machines.push(Machine {
             name: name.to_owned(),
@@ -147,7 +150,7 @@ impl Core {
         machine: MachineId,
         change: impl FnOnce(&mut Clocks, Nanos),
     ) {
-        assert_ne!(machine, MachineId::WORLD, "the clocks of the world tell the truth");
+        assert_ne!(machine, MachineId::WORLD, "the world's reference clocks cannot be changed");
         let mut machines = self.machines.borrow_mut();
         let clocks = &mut machines[machine.index()].clocks;
         change(clocks, self.now.get());

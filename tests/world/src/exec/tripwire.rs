@@ -65,7 +65,9 @@ fn check(function: &str) {
         .map(|core| format!(" of {} at {} ns", core.describe(core.scope.get()), core.now.get()));
     let origin = origin.unwrap_or_default();
     let backtrace = std::backtrace::Backtrace::force_capture();
-    eprintln!("tripwire: simulated code{origin} calls {function}: a seed is not one run any more");
+    eprintln!(
+        "tripwire: simulated code{origin} calls {function}: the run is no longer deterministic"
+    );
     eprintln!("{backtrace}");
     std::process::abort();
 }

@@ -140,7 +140,7 @@ impl<T: OptionalSend + OptionalSync> openraft_rt::WatchSender<SimWatch, T> for W
                 Ok(value) => value,
                 Err(std::sync::TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
                 Err(std::sync::TryLockError::WouldBlock) => {
-                    panic!("a watched value is changed while it is borrowed")
+                    panic!("cannot change a watched value while it is borrowed")
                 }
             };
             modify(&mut value)

@@ -86,7 +86,9 @@ impl World {
         let outside = Some((id, &mut poll as _));
         core.run(RunLimits { until: Nanos::MAX, block_on: outside, ..RunLimits::default() });
         drop(core.tasks.borrow_mut().remove(id));
-        value.unwrap_or_else(|| panic!("nothing can happen any more, and the future is not done"))
+        value.unwrap_or_else(|| {
+            panic!("deadlock: the future is pending, but no task or timer can run")
+        })
     }
 
     /// Returns the total number of task polls.

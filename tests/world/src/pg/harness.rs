@@ -67,13 +67,13 @@ impl Harness {
     }
 
     pub fn server(&self, name: &str) -> &Server {
-        self.servers.get(name).unwrap_or_else(|| panic!("there is no server {name}"))
+        self.servers.get(name).unwrap_or_else(|| panic!("unknown server {name}"))
     }
 
     /// Returns a server for changes that bypass the harness. Call [`Harness::run_until_idle`]
     /// afterwards.
     pub fn server_mut(&mut self, name: &str) -> &mut Server {
-        self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
+        self.servers.get_mut(name).unwrap_or_else(|| panic!("unknown server {name}"))
     }
 
     fn dir_mut(&mut self, name: &str) -> &mut DataDir {

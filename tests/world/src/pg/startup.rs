@@ -416,7 +416,7 @@ impl RunningServer<'_> {
         let Some(startup) = &self.run.startup else { return Ok(true) };
         if startup.replay < upto && self.has_invalid_continuation(upto) {
             // The received WAL does not continue the replayed WAL.
-            self.env.log("invalid record: the walreceiver is ended");
+            self.env.log("invalid record: terminating walreceiver");
             self.terminate_receiver(true);
         }
         Ok(true)

@@ -127,7 +127,7 @@ impl RunningServer<'_> {
         }
         let timeout = receiver.conf.receiver_timeout;
         if receiver.last_message_at.plus(timeout) <= now {
-            self.env.log("the walreceiver ends: nothing was heard of the primary");
+            self.env.log("terminating walreceiver due to timeout");
             self.terminate_receiver(true);
             return true;
         }
@@ -167,7 +167,7 @@ impl RunningServer<'_> {
             ReplicationMessage::Welcome { system_id, timeline, histories } => {
                 let own = self.dir.control.system_id;
                 if system_id != own {
-                    self.env.log(format!("the primary's identifier {system_id} is not {own}"));
+                    self.env.log(format!("system identifier {system_id} differs from {own}"));
                     return self.terminate_receiver(true);
                 }
                 if timeline < receiver.timeline {
@@ -226,7 +226,7 @@ impl RunningServer<'_> {
                 self.terminate_receiver(true);
             }
             ReplicationMessage::Refused { reason } => {
-                self.env.log(format!("the primary refuses to send WAL: {reason}"));
+                self.env.log(format!("could not start WAL streaming: {reason}"));
                 self.terminate_receiver(true);
             }
             ReplicationMessage::Start(_) | ReplicationMessage::Reply { .. } => {}

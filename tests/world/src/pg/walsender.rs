@@ -234,7 +234,10 @@ impl RunningServer<'_> {
         }
         if sender.next_due().is_some_and(|at| at <= now) {
             if sender.reply_requested {
-                self.env.log(format!("a walsender for {} ends: no answer", sender.name));
+                self.env.log(format!(
+                    "terminating walsender for {} due to replication timeout",
+                    sender.name
+                ));
                 self.drop_sender(pid, true);
                 return true;
             }

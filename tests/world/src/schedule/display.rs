@@ -10,10 +10,10 @@ impl fmt::Display for NodeSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NodeSelector::Node(n) => write!(f, "n{n}"),
-            NodeSelector::Holder => f.write_str("the holder"),
-            NodeSelector::Leader => f.write_str("the leader"),
+            NodeSelector::Holder => f.write_str("the primary"),
+            NodeSelector::Leader => f.write_str("the Raft leader"),
             NodeSelector::Standby(n) => write!(f, "standby {n}"),
-            NodeSelector::Follower(n) => write!(f, "follower {n}"),
+            NodeSelector::Follower(n) => write!(f, "Raft follower {n}"),
         }
     }
 }
@@ -23,7 +23,7 @@ struct NodeList<'a>(&'a [NodeSelector]);
 impl fmt::Display for NodeList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
-            return f.write_str("anybody");
+            return f.write_str("any node");
         }
         for (i, node) in self.0.iter().enumerate() {
             let comma = if i == 0 { "" } else { ", " };
@@ -36,9 +36,9 @@ impl fmt::Display for NodeList<'_> {
 impl fmt::Display for Links {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = match self.traffic {
-            Traffic::All => "everything",
-            Traffic::Raft => "Raft's messages",
-            Traffic::Session => "the agents' sessions",
+            Traffic::All => "all traffic",
+            Traffic::Raft => "Raft messages",
+            Traffic::Session => "agent sessions",
             Traffic::Replication => "replication",
         };
         write!(f, "{what} from {} to {}", NodeList(&self.from), NodeList(&self.to))
@@ -48,8 +48,8 @@ impl fmt::Display for Links {
 impl fmt::Display for DiskSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            DiskSelector::Raft => "the disk of the Raft store",
-            DiskSelector::Data => "the disk of PostgreSQL",
+            DiskSelector::Raft => "the Raft disk",
+            DiskSelector::Data => "the data disk",
             DiskSelector::Both => "the disk",
         })
     }
@@ -71,9 +71,9 @@ impl fmt::Display for WipeScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             WipeScope::Data => "the data directory",
-            WipeScope::Member => "the data directory and the member's record",
+            WipeScope::Member => "the data directory and the member record",
             WipeScope::Raft => "the Raft store",
-            WipeScope::Machine => "all that its disks held",
+            WipeScope::Machine => "the contents of all its disks",
         })
     }
 }
@@ -82,27 +82,31 @@ impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             FaultKind::Loss { links, permille } => {
-                write!(f, "{links}: {permille} of 1000 are lost")
+                write!(f, "{links}: {permille} of 1000 packets are lost")
             }
             FaultKind::Delay { links, add_ms, jitter_ms } => {
-                write!(f, "{links}: late by {add_ms} to {} ms", add_ms + jitter_ms)
+                write!(f, "{links}: delayed by {add_ms} to {} ms", add_ms + jitter_ms)
             }
             FaultKind::Duplicate { links, permille } => {
-                write!(f, "{links}: {permille} of 1000 arrive twice")
+                write!(f, "{links}: {permille} of 1000 packets are duplicated")
             }
             FaultKind::Reorder { links, permille, by_ms } => {
-                write!(f, "{links}: {permille} of 1000 are held back for up to {by_ms} ms")
+                write!(f, "{links}: {permille} of 1000 packets are reordered by up to {by_ms} ms")
             }
             FaultKind::Cut { links } => write!(f, "{links}: cut"),
             FaultKind::Isolate { node, clients: false } => {
-                write!(f, "{node} is cut off from all other nodes; clients reach it")
+                write!(f, "{node} is isolated from all other nodes, but not from clients")
             }
-            FaultKind::Isolate { node, clients: true } => write!(f, "{node} is cut off from all"),
+            FaultKind::Isolate { node, clients: true } => {
+                write!(f, "{node} is isolated from all other nodes and from clients")
+            }
             FaultKind::Split { left, right } => {
-                write!(f, "{} and {} do not hear each other", NodeList(left), NodeList(right))
+                write!(f, "network partition between {} and {}", NodeList(left), NodeList(right))
             }
-            FaultKind::Ring => f.write_str("every node hears its two neighbours alone"),
-            FaultKind::CutClients { node } => write!(f, "clients do not reach {node}"),
+            FaultKind::Ring => {
+                f.write_str("ring partition: each node reaches only its two neighbors")
+            }
+            FaultKind::CutClients { node } => write!(f, "clients cannot reach {node}"),
             FaultKind::CrashDaemon { node } => write!(f, "hanode of {node} is killed"),
             FaultKind::CrashMachine { node, torn } => {
                 let torn = if *torn { ", and its last write is torn" } else { "" };
@@ -111,16 +115,16 @@ impl fmt::Display for FaultKind {
             FaultKind::KillPostmaster { node, orphans_ms } => {
                 write!(
                     f,
-                    "the postmaster of {node} is killed; its backends go on for {orphans_ms} ms"
+                    "the postmaster of {node} is killed; its backends survive for {orphans_ms} ms"
                 )
             }
             FaultKind::CrashBackend { node } => write!(f, "a backend of {node} crashes"),
             FaultKind::KillGuard { node } => write!(f, "the guard of {node} is killed"),
-            FaultKind::StopByHand { node } => write!(f, "PostgreSQL of {node} is stopped by hand"),
+            FaultKind::StopByHand { node } => write!(f, "PostgreSQL of {node} is stopped manually"),
             FaultKind::HangPostmaster { node } => {
-                write!(f, "the postmaster of {node} stands still until it is killed")
+                write!(f, "the postmaster of {node} hangs until it is killed")
             }
-            FaultKind::Pause { node, processes } => write!(f, "{processes} of {node} stands still"),
+            FaultKind::Pause { node, processes } => write!(f, "{processes} of {node} is paused"),
             FaultKind::Suspend { node } => write!(f, "the machine {node} is suspended"),
             FaultKind::ClockRate { node, ppm } => {
                 write!(f, "the clock of {node} runs {ppm} ppm too fast")
@@ -132,16 +136,18 @@ impl fmt::Display for FaultKind {
                 write!(f, "CLOCK_BOOTTIME of {node} jumps ahead by {by_ms} ms")
             }
             FaultKind::Freeze { node } => {
-                write!(f, "the machine {node} stands still with its clocks")
+                write!(f, "the machine {node} is frozen, including its clocks")
             }
             FaultKind::SlowDisk { node, disk, sync_ms } => {
-                write!(f, "{disk} of {node} takes {sync_ms} ms for a sync")
+                write!(f, "{disk} of {node} takes {sync_ms} ms per fsync")
             }
-            FaultKind::StuckDisk { node, disk } => write!(f, "{disk} of {node} does nothing"),
-            FaultKind::FailingDisk { node, disk } => write!(f, "{disk} of {node} fails"),
+            FaultKind::StuckDisk { node, disk } => write!(f, "{disk} of {node} hangs"),
+            FaultKind::FailingDisk { node, disk } => {
+                write!(f, "{disk} of {node} returns I/O errors")
+            }
             FaultKind::FullDisk { node, disk } => write!(f, "{disk} of {node} is full"),
-            FaultKind::LyingDisk { node, disk } => write!(f, "{disk} of {node} lies about syncs"),
-            FaultKind::DamageWal { node, .. } => write!(f, "a WAL record of {node} is damaged"),
+            FaultKind::LyingDisk { node, disk } => write!(f, "{disk} of {node} ignores fsync"),
+            FaultKind::DamageWal { node, .. } => write!(f, "a WAL record of {node} is corrupted"),
             FaultKind::SnapshotStore { node } => {
                 write!(f, "a snapshot of the Raft store of {node} is taken")
             }
@@ -162,9 +168,13 @@ impl fmt::Display for FaultKind {
                 write!(f, "settings of {node} cannot be changed")
             }
             FaultKind::FailingPromotion { node, permanent } => {
-                write!(f, "promotions of {node} fail{}", if *permanent { " for good" } else { "" })
+                write!(
+                    f,
+                    "promotions of {node} fail{}",
+                    if *permanent { " permanently" } else { "" }
+                )
             }
-            FaultKind::StuckReplay { node } => write!(f, "a session on {node} holds up replay"),
+            FaultKind::StuckReplay { node } => write!(f, "a session on {node} blocks WAL replay"),
         }
     }
 }
@@ -172,21 +182,21 @@ impl fmt::Display for FaultKind {
 impl fmt::Display for TriggerEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            TriggerEvent::Elected => "a controller begins to lead",
+            TriggerEvent::Elected => "a Raft leader is elected",
             TriggerEvent::Closed => "an epoch is closed",
             TriggerEvent::Sealed => "a standby is sealed",
             TriggerEvent::Granted => "an epoch is granted",
             TriggerEvent::Promoted => "PostgreSQL has left recovery",
             TriggerEvent::Recorded => "a promotion is recorded",
             TriggerEvent::Active => "an epoch is open for writes",
-            TriggerEvent::SyncChangeBegun => "a synchronous configuration is put beside another",
-            TriggerEvent::SyncChangeEnded => "an older synchronous configuration ends",
-            TriggerEvent::Streams => "a standby begins to stream",
-            TriggerEvent::RewindBegun => "a rewind begins",
-            TriggerEvent::RewindDone => "a rewind is done",
-            TriggerEvent::CopyBegun => "a copy begins",
-            TriggerEvent::CopyDone => "a copy is done",
-            TriggerEvent::HandOver => "the primary begins to hand over",
+            TriggerEvent::SyncChangeBegun => "a synchronous configuration change starts",
+            TriggerEvent::SyncChangeEnded => "a synchronous configuration change completes",
+            TriggerEvent::Streams => "a standby starts streaming",
+            TriggerEvent::RewindBegun => "a rewind starts",
+            TriggerEvent::RewindDone => "a rewind completes",
+            TriggerEvent::CopyBegun => "a clone starts",
+            TriggerEvent::CopyDone => "a clone completes",
+            TriggerEvent::HandOver => "the primary starts to step down",
         })
     }
 }
@@ -199,36 +209,36 @@ impl fmt::Display for OperatorAction {
                 f.write_str("failover to ")?;
                 match target {
                     Some(target) => write!(f, "{target}")?,
-                    None => f.write_str("the best")?,
+                    None => f.write_str("the best candidate")?,
                 }
-                f.write_str(if *accept_data_loss { ", whatever is lost" } else { "" })
+                f.write_str(if *accept_data_loss { ", accepting data loss" } else { "" })
             }
-            OperatorAction::Restart { node } => write!(f, "{node} is to be restarted"),
-            OperatorAction::Roll => {
-                f.write_str("all members are to be restarted, one after the other")
-            }
-            OperatorAction::Reinitialise { node } => write!(f, "{node} is to be copied anew"),
+            OperatorAction::Restart { node } => write!(f, "restart {node}"),
+            OperatorAction::Roll => f.write_str("rolling restart of all members"),
+            OperatorAction::Reinitialise { node } => write!(f, "reinitialize {node}"),
             OperatorAction::Pause { length_ms } => {
-                write!(f, "the cluster is paused for {length_ms} ms")
+                write!(f, "pause the cluster for {length_ms} ms")
             }
             OperatorAction::Leave { node, away_ms } => {
-                write!(f, "{node} is removed, and may come back {away_ms} ms later")
+                write!(f, "remove {node} and let it rejoin {away_ms} ms later")
             }
             OperatorAction::Retag { node, tags } => {
                 let tags = serde_json::to_string(tags).unwrap_or_default();
-                write!(f, "{node} gets the tags {tags}")
+                write!(f, "set the tags of {node} to {tags}")
             }
-            OperatorAction::Set(setting) => write!(f, "the specification is changed: {setting:?}"),
-            OperatorAction::RestartDaemon { node } => write!(f, "hanode of {node} is started anew"),
+            OperatorAction::Set(setting) => {
+                write!(f, "change the cluster configuration: {setting:?}")
+            }
+            OperatorAction::RestartDaemon { node } => write!(f, "restart hanode on {node}"),
             OperatorAction::TransferLeadership { to } => {
-                write!(f, "{to} is to lead the control plane")
+                write!(f, "transfer Raft leadership to {to}")
             }
-            OperatorAction::AddController { node } => write!(f, "n{node} becomes a controller"),
+            OperatorAction::AddController { node } => write!(f, "add n{node} as a controller"),
             OperatorAction::RemoveController { node } => {
-                write!(f, "{node} is a controller no more")
+                write!(f, "remove the controller of {node}")
             }
             OperatorAction::ReplaceController { node } => {
-                write!(f, "the controller of {node} is replaced by a new one")
+                write!(f, "replace the controller of {node}")
             }
         }
     }

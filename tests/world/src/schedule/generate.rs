@@ -501,7 +501,7 @@ mod tests {
         ] {
             assert!(kinds.get(name).is_some_and(|n| *n >= 10), "{name}: {kinds:?}");
         }
-        assert!(heal > 1500, "liveness is judged in {heal} of 2000 only");
+        assert!(heal > 1500, "liveness is checked in only {heal} of 2000 plans");
     }
 
     #[test]

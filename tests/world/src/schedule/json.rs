@@ -10,14 +10,15 @@ use super::plan::FaultPlan;
 /// Error in reading a plan.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("this is no plan: {0}")]
+    #[error("could not parse the plan: {0}")]
     Syntax(#[from] serde_json::Error),
-    #[error("the plan makes no sense: {0}")]
+    #[error("invalid plan: {0}")]
     Invalid(String),
 }
 
 fn line<T: Serialize>(value: &T) -> String {
-    serde_json::to_string(value).unwrap_or_else(|e| unreachable!("plans hold plain data: {e}"))
+    serde_json::to_string(value)
+        .unwrap_or_else(|e| unreachable!("a plan is always serializable: {e}"))
 }
 
 fn list<T: Serialize>(values: &[T]) -> String {

@@ -57,13 +57,14 @@ impl Topology {
 
     /// Returns the name of a node: `n0`, `n1` and so on.
     pub fn node_name(node: NodeIndex) -> NodeName {
-        NodeName::new(format!("n{node}")).unwrap_or_else(|_| unreachable!("a letter and a number"))
+        NodeName::new(format!("n{node}"))
+            .unwrap_or_else(|_| unreachable!("a letter followed by a number is a valid name"))
     }
 
     /// Returns the name of a node's member: `m0` on `n0`, and so on.
     pub fn member_name(node: NodeIndex) -> MemberName {
         MemberName::new(format!("m{node}"))
-            .unwrap_or_else(|_| unreachable!("a letter and a number"))
+            .unwrap_or_else(|_| unreachable!("a letter followed by a number is a valid name"))
     }
 
     /// Returns the node of a member; the inverse of [`Topology::member_name`].
@@ -241,7 +242,7 @@ impl FaultPlan {
     /// - If tags leave fewer eligible standbys than commits must wait for, commits block.
     pub fn guarantees(&self) -> Guarantees {
         let spec = &self.settings.spec;
-        let lied = self.settings.disks == DiskClass::Lying;
+        let ignores_fsync = self.settings.disks == DiskClass::Lying;
         let may_commit_alone =
             spec.synchronous == SynchronousMode::Async || spec.write_quorum_min == 0;
         let wipes = |what: &[WipeScope]| {
@@ -254,22 +255,22 @@ impl FaultPlan {
             matches!(f.what, FaultKind::WipeDisk { .. })
                 && f.on.is_some_and(|on| on.event == TriggerEvent::RewindDone)
         };
-        let copies_gone = wipes(&[WipeScope::Data, WipeScope::Member, WipeScope::Machine])
+        let data_wipes = wipes(&[WipeScope::Data, WipeScope::Member, WipeScope::Machine])
             + self.faults.iter().filter(follows_rewind).count();
-        let stores_gone = wipes(&[WipeScope::Raft, WipeScope::Machine]);
+        let raft_wipes = wipes(&[WipeScope::Raft, WipeScope::Machine]);
         // With three members, another one may have no data at that time because it is being cloned.
-        let others = self.topology.members().len().saturating_sub(copies_gone);
-        let data = copies_gone == 0 || (copies_gone == 1 && !may_commit_alone && others > 2);
-        let heals = data && stores_gone <= 1 && self.min_sync_standbys() >= spec.write_quorum_min;
-        let one_writer = self.settings.clocks == ClockClass::WithinBound && !lied;
+        let others = self.topology.members().len().saturating_sub(data_wipes);
+        let data = data_wipes == 0 || (data_wipes == 1 && !may_commit_alone && others > 2);
+        let heals = data && raft_wipes <= 1 && self.min_sync_standbys() >= spec.write_quorum_min;
+        let one_writer = self.settings.clocks == ClockClass::WithinBound && !ignores_fsync;
         let early = spec.early_takeover && spec.synchronous != SynchronousMode::Async;
         Guarantees {
             one_writer,
             one_open: one_writer && !early,
-            durable: !lied,
-            heals: heals && !lied,
-            agreed: !lied,
-            faulty_follower: self.only_follower().filter(|_| !lied),
+            durable: !ignores_fsync,
+            heals: heals && !ignores_fsync,
+            agreed: !ignores_fsync,
+            faulty_follower: self.only_follower().filter(|_| !ignores_fsync),
         }
     }
 
@@ -326,7 +327,7 @@ impl FaultPlan {
     pub fn validation_error(&self) -> Option<String> {
         let nodes = self.topology.nodes.len();
         if self.topology.voters().is_empty() || self.topology.members().is_empty() {
-            return Some("there must be a voter and a member".to_owned());
+            return Some("the topology needs at least one voter and one member".to_owned());
         }
         if let Some(reason) = quorate_domain::state::invariants::spec_problem(&self.settings.spec) {
             return Some(reason);
@@ -334,20 +335,20 @@ impl FaultPlan {
         for name in &self.settings.spec.bootstrap_members {
             let node = Topology::node_of(name).and_then(|n| self.topology.nodes.get(n));
             if node.is_none_or(|n| n.member.is_none()) {
-                return Some(format!("the cluster is to begin with {name}, which is nowhere"));
+                return Some(format!("initial member {name} is not in the topology"));
             }
         }
         let late =
             self.faults.iter().map(|f| f.at_ms).chain(self.operations.iter().map(|o| o.at_ms));
         if late.into_iter().any(|at| at >= self.horizon_ms) {
-            return Some("something begins at or after the horizon".to_owned());
+            return Some("a fault or operation starts at or after the horizon".to_owned());
         }
         if self.settings.latency_us_min > self.settings.latency_us_max {
-            return Some("the least latency is above the most".to_owned());
+            return Some("the minimum latency exceeds the maximum".to_owned());
         }
         let text = serde_json::to_value((&self.faults, &self.operations)).unwrap_or_default();
         if let Some(node) = largest_node(&text).filter(|n| *n >= nodes as u64) {
-            return Some(format!("there is no node {node}"));
+            return Some(format!("node {node} does not exist"));
         }
         let within = self.settings.clocks == ClockClass::WithinBound;
         let bound = i64::try_from(self.settings.spec.timing.clock_error_ppm).unwrap_or(i64::MAX);
@@ -358,11 +359,14 @@ impl FaultPlan {
             _ => false,
         });
         if within && (bad || rates.into_iter().any(|ppm| ppm.abs() > bound)) {
-            return Some("a clock leaves the bound that the plan says it keeps".to_owned());
+            return Some("a clock exceeds the error bound that the plan declares".to_owned());
         }
-        let lies = self.faults.iter().any(|f| matches!(f.what, FaultKind::LyingDisk { .. }));
-        if lies && self.settings.disks == DiskClass::Honest {
-            return Some("a disk lies, and the plan says that none does".to_owned());
+        let ignores_fsync =
+            self.faults.iter().any(|f| matches!(f.what, FaultKind::LyingDisk { .. }));
+        if ignores_fsync && self.settings.disks == DiskClass::Honest {
+            return Some(
+                "a disk ignores fsync, but the plan declares that all disks honor it".to_owned(),
+            );
         }
         None
     }

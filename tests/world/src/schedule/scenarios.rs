@@ -219,8 +219,8 @@ pub fn scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64, nodes: usiz
         }
         ScenarioKind::CrashInChange => {
             let gone = rng.log_uniform(1000, 12_000);
-            let who = NodeSelector::Standby(rng.index(2));
-            let kind = FaultKind::CrashMachine { node: who, torn: rng.percent(30) };
+            let standby = NodeSelector::Standby(rng.index(2));
+            let kind = FaultKind::CrashMachine { node: standby, torn: rng.percent(30) };
             s = s.fault(Fault::at(at, kind).lasting(gone));
             let event = *rng.pick(&[
                 TriggerEvent::SyncChangeBegun,

@@ -359,7 +359,7 @@ fn fencing_scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64) -> Scen
                 0 => s.fault(Fault::at(at, declines).lasting(stall_ms)),
                 _ => s,
             };
-            let held_up =
+            let blocking_fault =
                 Fault::at(at, kind).lasting(stall_ms).on(TriggerEvent::Active, rng.below(4));
             match rng.percent(40) {
                 true => s.act(
@@ -369,7 +369,7 @@ fn fencing_scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64) -> Scen
                 ),
                 false => s.fault(Fault::at(at + 1, FaultKind::KillGuard { node })),
             }
-            .fault(held_up)
+            .fault(blocking_fault)
         }
         // The guard's clock keeps running while its machine is suspended.
         _ => {

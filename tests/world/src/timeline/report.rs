@@ -61,7 +61,7 @@ impl RunReport<'_> {
             text.push('\n');
         }
         if omitted_total > 0 {
-            let _ = writeln!(text, "({omitted_total} lines of less importance are left out)");
+            let _ = writeln!(text, "({omitted_total} less important lines omitted)");
         }
         if let Some(violation) = self.violation {
             let _ = writeln!(text, "\nBroken: {}.", violation.rule.description());
@@ -141,7 +141,7 @@ mod tests {
         violation: Option<&Violation>,
         lines_max: usize,
     ) -> String {
-        let writes = ["write 7: begun at 1.000 s in session 3, refused".to_owned()];
+        let writes = ["write 7: started at 1.000 s in session 3, refused".to_owned()];
         RunReport { timeline, violation, writes: &writes, lines_max }.render()
     }
 
@@ -165,9 +165,9 @@ mod tests {
     3.500 s  n0  row       write 7 is refused
     4.000 s  n1  VIOLATION m1 shows 7
 
-Broken: a write that was refused never appears.
+Broken: a refused write is never visible.
 Found at 4.000 s: m1 shows 7.
-  write 7: begun at 1.000 s in session 3, refused
+  write 7: started at 1.000 s in session 3, refused
 ";
         assert_eq!(text, expected);
     }
@@ -184,13 +184,13 @@ Found at 4.000 s: m1 shows 7.
             Violation::new(CheckRule::AcknowledgedKept, 150_000, &[1], "5 is gone").with_rows([5]);
         let text = render_report(&timeline, Some(&violation), 20);
         assert!(text.lines().count() < 40, "{text}");
-        for there in ["n0 is killed", "write 5 is acknowledged", "write 150 is acknowledged"] {
-            assert!(text.contains(there), "{there}: {text}");
+        for present in ["n0 is killed", "write 5 is acknowledged", "write 150 is acknowledged"] {
+            assert!(text.contains(present), "{present}: {text}");
         }
-        for gone in ["line 3", "write 6 is", "write 151 is"] {
-            assert!(!text.contains(gone), "{gone}: {text}");
+        for omitted in ["line 3", "write 6 is", "write 151 is"] {
+            assert!(!text.contains(omitted), "{omitted}: {text}");
         }
-        assert!(text.contains("left out"));
+        assert!(text.contains("lines omitted"));
         // Without a violation, the end of the run matters most.
         assert!(render_report(&timeline, None, 20).contains("write 199 is"));
     }

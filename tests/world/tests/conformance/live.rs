@@ -66,7 +66,7 @@ impl RealServers {
     }
 
     fn server(&mut self, name: Name) -> &mut RealServer {
-        self.servers.get_mut(name).unwrap_or_else(|| panic!("there is no server {name}"))
+        self.servers.get_mut(name).unwrap_or_else(|| panic!("unknown server {name}"))
     }
 
     /// Registers a server whose data directory exists.
@@ -77,13 +77,13 @@ impl RealServers {
             postmaster: None,
             admin: None,
         };
-        assert!(self.servers.insert(name, server).is_none(), "{name} is there already");
+        assert!(self.servers.insert(name, server).is_none(), "server {name} already exists");
     }
 
     /// Sends a signal to the postmaster.
     fn signal_postmaster(&mut self, name: Name, signal: Signal) {
-        let postmaster = self.server(name).postmaster.as_ref().expect("a running server").id();
-        Proc::find(postmaster as i32).expect("a postmaster").signal(signal);
+        let postmaster = self.server(name).postmaster.as_ref().expect("the server is running").id();
+        Proc::find(postmaster as i32).expect("find the postmaster process").signal(signal);
     }
 
     /// Writes the settings and, if the server is running, waits until a session and the
@@ -101,18 +101,18 @@ impl RealServers {
         if checkpointer.state() != Some('T') {
             // PostgreSQL does not show the checkpointer's settings, but the kernel counts the bytes
             // that it has read.
-            self.await_that("the checkpointer has read the settings", |_| {
+            self.await_that("the checkpointer has reloaded the configuration", |_| {
                 checkpointer.bytes_read() >= before + size && checkpointer.state() == Some('S')
             });
         }
-        self.await_that("the session has the settings", |s| {
+        self.await_that("the session has reloaded the configuration", |s| {
             s.query_one(name, "SELECT current_setting('conformance.generation')") == generation
         });
     }
 
     /// Runs a query in the admin session and returns its rows.
     fn query(&mut self, name: Name, sql: &str) -> Result<Vec<Vec<String>>, String> {
-        let server = self.servers.get_mut(name).expect("a server");
+        let server = self.servers.get_mut(name).expect("the server exists");
         if let Some(session) = &server.admin {
             let rows = session.query(&self.runtime, sql);
             if rows.is_ok() {
@@ -149,14 +149,14 @@ impl RealServers {
         let pid = match process {
             Process::Sender(id) => id as i32,
             Process::Postmaster => {
-                self.server(name).postmaster.as_ref().expect("a running server").id() as i32
+                self.server(name).postmaster.as_ref().expect("the server is running").id() as i32
             }
             Process::Backend(write) => self.writes[write.0].1.pid,
             Process::Receiver => self.query_one(name, &kind("walreceiver")).parse().unwrap(),
             Process::WalWriter => self.query_one(name, &kind("walwriter")).parse().unwrap(),
             Process::Checkpointer => self.query_one(name, &kind("checkpointer")).parse().unwrap(),
         };
-        Proc::find(pid).expect("a process")
+        Proc::find(pid).expect("find the process")
     }
 
     /// Returns the last lines of a server's log.
@@ -184,7 +184,7 @@ impl Drop for RealServers {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for name in self.servers.keys() {
-                eprintln!("--- the log of {name}\n{}", self.log_tail(name));
+                eprintln!("--- server log of {name}\n{}", self.log_tail(name));
             }
         }
         process::kill_processes_in(self.sandbox.root());

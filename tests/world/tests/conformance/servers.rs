@@ -246,7 +246,7 @@ pub trait ServersExt: Servers + Sized {
             if let Some(value) = poll(self) {
                 return value;
             }
-            assert!(self.now() - started < WAIT_TIMEOUT, "waited in vain until {what}");
+            assert!(self.now() - started < WAIT_TIMEOUT, "timed out waiting until {what}");
             self.sleep_briefly();
         }
     }
@@ -260,14 +260,14 @@ pub trait ServersExt: Servers + Sized {
     fn assert_stays(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> bool) {
         let started = self.now();
         while self.now() - started < OBSERVATION_PERIOD {
-            assert!(condition(self), "did not stay: {what}");
+            assert!(condition(self), "condition stopped holding: {what}");
             self.sleep_briefly();
         }
     }
 
     /// Waits for the outcome of a write.
     fn await_outcome(&mut self, write: WriteId) -> Outcome {
-        self.until("the write has its answer", |s| s.outcome(write))
+        self.until("the write gets a response", |s| s.outcome(write))
     }
 
     /// Opens a session and inserts a row without waiting for the reply.
@@ -280,7 +280,7 @@ pub trait ServersExt: Servers + Sized {
     /// Waits for the outcome of a write while generating WAL, because walsenders check waiters only
     /// when their standbys reply.
     fn await_outcome_with_traffic(&mut self, name: Name, write: WriteId) -> Outcome {
-        self.until("the write has its answer", |s| {
+        self.until("the write gets a response", |s| {
             s.emit_wal(name);
             s.outcome(write)
         })
@@ -288,7 +288,7 @@ pub trait ServersExt: Servers + Sized {
 
     /// Asserts that a write keeps waiting while more WAL is generated.
     fn assert_keeps_waiting(&mut self, name: Name, write: WriteId) {
-        self.assert_stays("the write waits", |s| {
+        self.assert_stays("the write keeps waiting", |s| {
             s.emit_wal(name);
             s.is_waiting(write)
         });
@@ -296,13 +296,13 @@ pub trait ServersExt: Servers + Sized {
 
     /// Waits until all processes of a server have exited.
     fn await_exit(&mut self, name: Name) {
-        self.await_that("the server has ended", |s| !s.is_running(name) && !s.has_processes(name));
+        self.await_that("the server has exited", |s| !s.is_running(name) && !s.has_processes(name));
     }
 
     /// Waits until a server shows exactly these rows.
     fn await_rows(&mut self, name: Name, rows: &[i64]) {
         let expected: BTreeSet<i64> = rows.iter().copied().collect();
-        self.await_that("the server shows the rows", |s| s.rows(name) == expected);
+        self.await_that("the server returns the expected rows", |s| s.rows(name) == expected);
     }
 
     /// Inserts a row and waits for its acknowledgment.
@@ -335,7 +335,7 @@ pub trait ServersExt: Servers + Sized {
     /// Waits until `name` knows that `standby` has flushed all of its WAL.
     fn await_flush(&mut self, name: Name, standby: Name) {
         let target = self.flush_lsn(name);
-        self.await_that("the standby has flushed all", |s| {
+        self.await_that("the standby has flushed all WAL", |s| {
             s.senders(name)
                 .iter()
                 .any(|w| w.standby == standby && w.streaming && w.flushed >= target)
@@ -344,8 +344,8 @@ pub trait ServersExt: Servers + Sized {
 
     /// Waits until `standby` has replayed all WAL of `name`.
     fn await_replay(&mut self, name: Name, standby: Name) {
-        let target = self.flush_lsn(name).expect("a primary has a position");
-        self.await_that("the standby has replayed all", |s| s.replay_lsn(standby) >= target);
+        let target = self.flush_lsn(name).expect("a primary has a flush LSN");
+        self.await_that("the standby has replayed all WAL", |s| s.replay_lsn(standby) >= target);
     }
 
     /// Creates a primary `a` with these standbys, all caught up.
@@ -363,7 +363,7 @@ pub trait ServersExt: Servers + Sized {
     /// being in the list.
     fn apply_sync_names(&mut self, name: Name, names: &str, listed: &[Name]) {
         self.set_sync_names(name, names);
-        self.await_that("the walsenders have the new list", |s| {
+        self.await_that("the walsenders have reloaded synchronous_standby_names", |s| {
             s.senders(name).iter().all(|w| w.listed == listed.contains(&w.standby.as_str()))
         });
     }

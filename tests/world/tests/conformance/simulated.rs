@@ -39,7 +39,8 @@ impl SimulatedServers {
     pub fn new() -> Self {
         let mut harness = Harness::new();
         harness.initdb("template");
-        let mut template = harness.server_mut("template").set_dir(None).expect("a directory");
+        let mut template =
+            harness.server_mut("template").set_dir(None).expect("the server has a data directory");
         template.conf.sender_timeout = DISABLED_TIMEOUT;
         template.conf.receiver_timeout = DISABLED_TIMEOUT;
         Self { harness, template, writes: Vec::new() }
@@ -100,7 +101,7 @@ impl Servers for SimulatedServers {
     fn start(&mut self, name: Name) -> Result<(), String> {
         let standby = self.harness.dir(name).standby_signal;
         self.harness.start(name, standby)?;
-        self.until("the server starts or ends", |s| {
+        self.until("the server starts or exits", |s| {
             if !s.is_running(name) {
                 return Some(Err(s.harness.server_log().join("\n")));
             }
@@ -165,14 +166,18 @@ impl Servers for SimulatedServers {
         let pid = match process {
             Process::Sender(id) => id as u64,
             Process::Backend(write) => self.writes[write.0].client.session,
-            _ => panic!("the model does not end {process:?} alone"),
+            _ => panic!("the model cannot terminate {process:?} individually"),
         };
         self.with_server(name, |server, now| assert!(server.terminate(now, pid)));
     }
 
     fn follow(&mut self, name: Name, upstream: Option<Name>) {
         if !self.is_running(name) {
-            self.harness.server_mut(name).dir_mut().expect("a directory").standby_signal = true;
+            self.harness
+                .server_mut(name)
+                .dir_mut()
+                .expect("the server has a data directory")
+                .standby_signal = true;
         }
         match upstream {
             Some(upstream) => {
@@ -196,7 +201,7 @@ impl Servers for SimulatedServers {
 
     fn promote(&mut self, name: Name) -> u32 {
         self.with_server(name, |server, now| server.promote(now, None).unwrap());
-        self.await_that("the standby is a primary", |s| !s.in_recovery(name));
+        self.await_that("the standby is promoted", |s| !s.in_recovery(name));
         self.status(name).timeline.0
     }
 
@@ -222,7 +227,7 @@ impl Servers for SimulatedServers {
     }
 
     fn slot(&mut self, name: Name, standby: Name) -> Slot {
-        let slot = self.harness.slot(name, standby).expect("a slot");
+        let slot = self.harness.slot(name, standby).expect("the slot exists");
         Slot {
             active_pid: slot.active_pid.map(|pid| pid as i64),
             restart_lsn: slot.restart_lsn.map(|lsn| lsn.0),
@@ -255,7 +260,7 @@ impl Servers for SimulatedServers {
     }
 
     fn insert_lsn(&mut self, name: Name) -> Lsn {
-        self.harness.server(name).run().expect("a running server").wal.inserted().0
+        self.harness.server(name).run().expect("the server is running").wal.inserted().0
     }
 
     fn replay_lsn(&mut self, name: Name) -> Lsn {
@@ -284,10 +289,11 @@ impl Servers for SimulatedServers {
     }
 
     fn tear(&mut self, name: Name, from: Lsn, to: Option<Lsn>) {
-        let dir = self.harness.server_mut(name).dir_mut().expect("a directory");
+        let dir = self.harness.server_mut(name).dir_mut().expect("the server has a data directory");
         let newest =
             dir.wal.timelines().filter(|(_, log)| log.end().is_some_and(|end| end.0 > from));
-        let timeline = newest.map(|(timeline, _)| timeline).max().expect("WAL behind it");
+        let timeline =
+            newest.map(|(timeline, _)| timeline).max().expect("WAL exists after the torn LSN");
         dir.wal.tear(
             timeline,
             quorate_types::Lsn(from),
@@ -318,7 +324,7 @@ impl Servers for SimulatedServers {
 
     fn rewind_interrupted(&mut self, name: Name, source: Name) {
         let source = self.harness.server(source).rewind_source().unwrap();
-        let dir = self.harness.server_mut(name).dir_mut().expect("a directory");
+        let dir = self.harness.server_mut(name).dir_mut().expect("the server has a data directory");
         pg::tools::rewind_interrupted(dir, &source);
     }
 
@@ -402,20 +408,20 @@ impl Servers for SimulatedServers {
 /// Parses a list such as `ANY 2 (b, c)`. An empty string gives `None`.
 fn parse_names(text: &str) -> Option<SyncNames> {
     let (method, rest) = text.split_once(' ')?;
-    let (count, names) = rest.split_once(" (").expect("a list");
+    let (count, names) = rest.split_once(" (").expect("the setting has a list of standby names");
     let names = names.trim_end_matches(')').split(", ");
-    let count = count.parse().expect("a number");
+    let count = count.parse().expect("the number of standbys is an integer");
     Some(match method {
         "ANY" => SyncNames::any(count, names),
         "FIRST" => SyncNames::first(count, names),
-        _ => panic!("no method: {method}"),
+        _ => panic!("unknown synchronous replication method: {method}"),
     })
 }
 
 impl Drop for SimulatedServers {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- what was said\n{}", self.harness.server_log().join("\n"));
+            eprintln!("--- server log\n{}", self.harness.server_log().join("\n"));
         }
     }
 }

@@ -14,7 +14,7 @@ mod edges;
 const SECOND: u64 = 1_000_000_000;
 
 #[test]
-fn openrafts_suite_passes() {
+fn openraft_runtime_suite_passes() {
     Suite::<SimRuntime>::test_all();
 }
 
@@ -138,7 +138,7 @@ fn boot_time_jump_fires_passed_timers() {
 }
 
 #[test]
-fn a_suspended_machine_does_nothing_and_its_timers_are_late() {
+fn suspend_stops_tasks_and_delays_timers() {
     let world = World::new(1);
     let machine = world.machine("a", 0);
     let scope = world.scope(machine, "daemon");
@@ -209,7 +209,7 @@ fn same_seed_gives_same_run() {
 
 /// A seed gives the same run in a fresh process, so no state of this process affects it.
 #[test]
-fn a_seed_is_one_run_in_every_process() {
+fn same_seed_gives_same_run_across_processes() {
     const CHILD: &str = "QUORATE_WORLD_HASH";
     if std::env::var_os(CHILD).is_some() {
         println!("hash={:016x}", run(42));
@@ -219,7 +219,7 @@ fn a_seed_is_one_run_in_every_process() {
     for _ in 0..3 {
         let me = std::env::current_exe().unwrap();
         let output = std::process::Command::new(me)
-            .args(["--exact", "exec::a_seed_is_one_run_in_every_process", "--nocapture"])
+            .args(["--exact", "exec::same_seed_gives_same_run_across_processes", "--nocapture"])
             .env(CHILD, "1")
             .output()
             .unwrap();

@@ -88,7 +88,7 @@ fn load_count(counter: &AtomicU32) -> u32 {
 }
 
 #[test]
-fn a_call_is_answered_by_the_scope_that_serves() {
+fn call_is_handled_in_serving_scope() {
     let t = machine_pair(1);
     let scopes = Rc::new(RefCell::new(Vec::new()));
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -196,7 +196,7 @@ fn caller_timeout_cancels_handlers() {
 }
 
 #[test]
-fn loss_duplication_and_delay_happen_as_often_as_they_should() {
+fn loss_duplication_and_delay_match_configured_rates() {
     let t = machine_pair(6);
     let quality = LinkQuality {
         loss_ppm: 200_000,
@@ -224,9 +224,9 @@ fn loss_duplication_and_delay_happen_as_often_as_they_should() {
     // A duplicate may be lost as well.
     let twice = order.len() - distinct.len();
     assert!((520..760).contains(&twice), "{twice} arrived twice");
-    assert!(order.windows(2).any(|pair| pair[0] > pair[1]), "none overtook another");
+    assert!(order.windows(2).any(|pair| pair[0] > pair[1]), "no message was reordered");
     let late = delays.borrow().iter().filter(|delay| **delay > 500_000).count();
-    assert!((600..1_100).contains(&late), "{late} were late");
+    assert!((600..1_100).contains(&late), "{late} messages were delayed");
     assert!(delays.borrow().iter().all(|d| (100_000..=1_000_400_000).contains(d)));
     assert_eq!(net::counts().0, 10_000);
 }
@@ -243,7 +243,7 @@ fn duplicate_request_runs_twice_and_is_answered_once() {
 }
 
 #[test]
-fn lanes_are_cut_alone_and_cuts_are_counted() {
+fn lanes_are_cut_independently_and_cuts_are_counted() {
     let t = machine_pair(8);
     net::set_lane(PORT, 3);
     net::serve(t.server, PORT, echo(ms(0), &new_counter(), &new_counter()));
@@ -283,7 +283,7 @@ fn links_have_independent_random_streams() {
 }
 
 #[test]
-fn a_stream_keeps_order_and_loses_nothing() {
+fn stream_is_ordered_and_lossless() {
     let t = machine_pair(10);
     net::set_baseline(LinkQuality {
         loss_ppm: 200_000,
@@ -376,7 +376,7 @@ fn close_with_unread_data_resets() {
 /// Data that a machine had not delivered when it lost power never arrives, even after the link is
 /// restored.
 #[test]
-fn a_machine_without_power_delivers_nothing_more() {
+fn powered_off_machine_delivers_no_more_data() {
     let t = machine_pair(14);
     let (ours, theirs) = t.connected();
     let held = t.world.spawn(t.client, async move {
@@ -390,11 +390,11 @@ fn a_machine_without_power_delivers_nothing_more() {
     assert!(t.world.block_on(held).is_err());
     net::cut(t.a, t.b, false);
     t.run_for(ms(60_000));
-    assert!(!theirs.is_closed(), "nobody told it");
+    assert!(!theirs.is_closed(), "the peer is not notified of the power loss");
     // The machine reboots and no longer knows the connection.
     net::set_off(t.a, false);
     t.run_for(ms(60_000));
-    assert!(!theirs.is_closed(), "it has not asked");
+    assert!(!theirs.is_closed(), "the peer gets no reset before it sends");
     theirs.send(b"still there?".to_vec()).unwrap();
     assert_eq!(t.world.block_on(theirs.receive()), Err(StreamEnd::Reset));
 }

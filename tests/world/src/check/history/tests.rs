@@ -114,7 +114,7 @@ fn detects_lost_acknowledged_write() {
 }
 
 #[test]
-fn a_write_acknowledged_during_a_read_need_not_be_in_it() {
+fn read_may_miss_concurrently_acknowledged_write() {
     let mut p = Fixture::new();
     let session = p.history.connect();
     let value = p.begin(session);
@@ -291,6 +291,6 @@ fn every_write_can_be_described() {
     let session = p.history.connect();
     let b = p.begin(session);
     assert!(p.history.describe_write(a).contains("acknowledged by m0 in epoch 2"));
-    assert!(p.history.describe_write(b).contains("no answer yet"));
-    assert!(p.history.describe_write(77).contains("no client"));
+    assert!(p.history.describe_write(b).contains("no response yet"));
+    assert!(p.history.describe_write(77).contains("not submitted"));
 }

@@ -172,11 +172,12 @@ impl Harness {
     /// Clones `primary` into a new standby, creates a slot for it, and starts it.
     pub fn add_standby(&mut self, name: &str, primary: &str) {
         let slot = format!("slot_{name}");
-        self.create_slot(primary, &slot).unwrap_or_else(|e| panic!("no slot: {e}"));
-        self.base_backup(name, primary).unwrap_or_else(|e| panic!("no copy: {e}"));
+        self.create_slot(primary, &slot)
+            .unwrap_or_else(|e| panic!("could not create the replication slot: {e}"));
+        self.base_backup(name, primary).unwrap_or_else(|e| panic!("base backup failed: {e}"));
         self.dir_mut(name).conf = Settings::default();
         self.follow(name, primary, Some(&slot));
-        self.start(name, true).unwrap_or_else(|e| panic!("{name} does not start: {e}"));
+        self.start(name, true).unwrap_or_else(|e| panic!("could not start {name}: {e}"));
     }
 
     /// Runs `pg_rewind` on the stopped `target` against the running `source`.

@@ -67,7 +67,10 @@ impl RealServers {
         let output = command.output().unwrap();
         let messages = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{messages}");
-        let end = messages.lines().find_map(|l| l.split_once("log end point: ")).expect("an end");
+        let end = messages
+            .lines()
+            .find_map(|l| l.split_once("log end point: "))
+            .expect("the output contains the WAL end point");
         parse_lsn(end.1)
     }
 
@@ -82,7 +85,7 @@ impl RealServers {
 
     /// Runs `pg_rewind` to completion.
     pub(super) fn run_rewind(&mut self, name: Name, source: Name) -> RewindResult {
-        assert!(self.has_exited(name), "{name} runs");
+        assert!(self.has_exited(name), "{name} is still running");
         let port = self.server(source).port;
         let output = self.rewind_command(&self.sandbox.data_dir(name), port).output().unwrap();
         let messages =
@@ -100,7 +103,7 @@ impl RealServers {
     /// Runs `pg_rewind` and kills it when almost all data is transferred. A first run on a copy
     /// measures the amount.
     pub(super) fn interrupt_rewind(&mut self, name: Name, source: Name) {
-        assert!(self.has_exited(name), "{name} runs");
+        assert!(self.has_exited(name), "{name} is still running");
         let port = self.server(source).port;
         let (data, copy) = (self.sandbox.data_dir(name), self.sandbox.data_dir("measured"));
         self.sandbox.copy(&data, &copy);
@@ -111,11 +114,12 @@ impl RealServers {
 
         let part = Throttle::new(port, whole.bytes_received() - WITHHELD_BYTES);
         let mut rewind = self.rewind_command(&data, part.port()).spawn().unwrap();
-        self.await_that("the rewind waits for data", |_| part.is_stalled());
+        self.await_that("pg_rewind is waiting for data", |_| part.is_stalled());
         // `pg_rewind` writes what it has received before it asks for more, so wait until it is
         // idle.
-        let process = super::process::Proc::find(rewind.id() as i32).expect("the rewind");
-        self.assert_stays("the rewind waits for data", |_| process.is_alive());
+        let process =
+            super::process::Proc::find(rewind.id() as i32).expect("find the pg_rewind process");
+        self.assert_stays("pg_rewind is waiting for data", |_| process.is_alive());
         rewind.kill().unwrap();
         rewind.wait().unwrap();
     }
@@ -137,6 +141,6 @@ fn file_names(dir: &PathBuf) -> Vec<String> {
 
 /// Parses an LSN in PostgreSQL's text format.
 fn parse_lsn(text: &str) -> Lsn {
-    let (high, low) = text.trim().split_once('/').expect("a position");
+    let (high, low) = text.trim().split_once('/').expect("an LSN contains a slash");
     u64::from_str_radix(high, 16).unwrap() << 32 | u64::from_str_radix(low, 16).unwrap()
 }

@@ -32,7 +32,7 @@ impl Servers for RealServers {
 
     fn start(&mut self, name: Name) -> Result<(), String> {
         self.launch(name);
-        self.until("the server starts or ends", |s| {
+        self.until("the server starts or exits", |s| {
             if s.has_exited(name) {
                 return Some(Err(s.log_tail(name)));
             }
@@ -41,7 +41,7 @@ impl Servers for RealServers {
     }
 
     fn launch(&mut self, name: Name) {
-        assert!(self.has_exited(name), "{name} runs already");
+        assert!(self.has_exited(name), "{name} is already running");
         self.write_conf(name);
         let log = File::create(self.sandbox.root().join(format!("{name}.log"))).unwrap();
         let mut command = self.sandbox.program("postgres");
@@ -86,7 +86,7 @@ impl Servers for RealServers {
     }
 
     fn kill_postmaster(&mut self, name: Name) {
-        let mut postmaster = self.server(name).postmaster.take().expect("a running server");
+        let mut postmaster = self.server(name).postmaster.take().expect("the server is running");
         postmaster.kill().unwrap();
         postmaster.wait().unwrap();
         self.server(name).admin = None;
@@ -159,7 +159,7 @@ impl Servers for RealServers {
 
     fn promote(&mut self, name: Name) -> u32 {
         self.query_one(name, "SELECT pg_promote(false)");
-        self.await_that("the standby is a primary", |s| !s.in_recovery(name));
+        self.await_that("the standby is promoted", |s| !s.in_recovery(name));
         let file = self.query_one(name, "SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
         u32::from_str_radix(&file[..8], 16).unwrap()
     }
@@ -179,7 +179,7 @@ impl Servers for RealServers {
 
     fn pause_replay(&mut self, name: Name) {
         self.query_one(name, "SELECT pg_wal_replay_pause()");
-        self.await_that("replay pauses", |s| {
+        self.await_that("WAL replay is paused", |s| {
             s.query_one(name, "SELECT pg_get_wal_replay_pause_state()") == "paused"
         });
     }
@@ -242,7 +242,8 @@ impl Servers for RealServers {
     }
 
     fn insert_lsn(&mut self, name: Name) -> Lsn {
-        self.query_lsn(name, "pg_current_wal_insert_lsn()").expect("a position")
+        self.query_lsn(name, "pg_current_wal_insert_lsn()")
+            .expect("the server reports an insert LSN")
     }
 
     fn replay_lsn(&mut self, name: Name) -> Lsn {

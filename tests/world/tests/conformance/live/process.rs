@@ -81,5 +81,5 @@ pub fn kill_processes_in(dir: &Path) {
         super::poll_sleep();
     }
     // A second panic would abort a test that is already failing.
-    assert!(std::thread::panicking(), "processes are left in {}", dir.display());
+    assert!(std::thread::panicking(), "processes are still running in {}", dir.display());
 }

@@ -30,7 +30,7 @@ impl Sandbox {
     /// Locates the binaries and creates the directory.
     pub fn new() -> Self {
         let user = nix::unistd::geteuid().is_root().then(|| {
-            let user = User::from_name("postgres").unwrap().expect("a user named postgres");
+            let user = User::from_name("postgres").unwrap().expect("the OS user postgres exists");
             (user.uid.as_raw(), user.gid.as_raw())
         });
         // Servers fsync as in production. On tmpfs that takes no time, and no test crashes the
@@ -94,7 +94,8 @@ impl Sandbox {
     pub fn copy_template(&self, data: &Path) {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let version = self.run("postgres", ["--version"]);
-        let version = version.split_ascii_whitespace().nth(2).expect("a version");
+        let version =
+            version.split_ascii_whitespace().nth(2).expect("the output contains a version number");
         let hash = super::conf::fixed_settings_hash();
         let template = dir.join(format!("{TEMPLATE_PREFIX}-{version}-{hash:08x}"));
         let lock = File::create(dir.join(format!("{TEMPLATE_PREFIX}.lock"))).unwrap();
@@ -163,7 +164,8 @@ fn find_programs() -> PathBuf {
     if let Some(dir) = std::env::var_os("PGBIN") {
         return dir.into();
     }
-    let versions = fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
+    let versions =
+        fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed or PGBIN is set");
     versions
         .filter_map(|v| {
             let bin = v.ok()?.path().join("bin");
@@ -172,6 +174,6 @@ fn find_programs() -> PathBuf {
             runs.then_some((major, bin))
         })
         .max()
-        .expect("PostgreSQL, or PGBIN set")
+        .expect("PostgreSQL is installed or PGBIN is set")
         .1
 }

@@ -29,7 +29,7 @@ impl Session {
             let connect = tokio::time::timeout(RESPONSE_TIMEOUT, config.connect(NoTls));
             let (client, mut connection) = connect
                 .await
-                .map_err(|_| "no answer".to_owned())?
+                .map_err(|_| "connection timed out".to_owned())?
                 .map_err(|e| describe_error(&e))?;
             tokio::spawn(async move {
                 while let Some(Ok(message)) =
@@ -53,7 +53,7 @@ impl Session {
             let query = self.client.simple_query(sql);
             tokio::time::timeout(RESPONSE_TIMEOUT, query)
                 .await
-                .map_err(|_| format!("no answer to {sql}"))
+                .map_err(|_| format!("query timed out: {sql}"))
         })?;
         let messages = response.map_err(|e| describe_error(&e))?;
         let row = |message: SimpleQueryMessage| match message {

@@ -7,14 +7,14 @@ fn send_then_kill_postmaster(s: &mut impl ServersExt, name: Name) -> WriteId {
     let write = s.prepare(name, 1, CommitMode::On);
     s.freeze(name, Process::Backend(write));
     s.send(write);
-    s.assert_stays("there is no answer yet", |s| s.outcome(write).is_none());
+    s.assert_stays("the write has no response yet", |s| s.outcome(write).is_none());
     s.kill_postmaster(name);
     write
 }
 
 /// A commit that is waiting for standbys when the postmaster dies gets no reply, but is present
 /// after recovery (`syncrep.c`, `SyncRepWaitForLSN`: `WL_POSTMASTER_DEATH`).
-pub fn a_waiting_commit_is_lost_with_the_postmaster(s: &mut impl ServersExt) {
+pub fn waiting_commit_gets_no_reply_when_postmaster_dies(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -29,7 +29,7 @@ pub fn a_waiting_commit_is_lost_with_the_postmaster(s: &mut impl ServersExt) {
 
 /// A commit that was released before the postmaster died is acknowledged whenever its backend runs
 /// again (`syncrep.c`: the state in shared memory is checked first).
-pub fn a_released_commit_is_acknowledged_by_an_orphan(s: &mut impl ServersExt) {
+pub fn orphaned_backend_acknowledges_released_commit(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -40,7 +40,7 @@ pub fn a_released_commit_is_acknowledged_by_an_orphan(s: &mut impl ServersExt) {
     s.await_flush("a", "b");
     s.kill_postmaster("a");
     s.kill("b");
-    s.assert_stays("there is no answer yet", |s| s.outcome(write).is_none());
+    s.assert_stays("the write has no response yet", |s| s.outcome(write).is_none());
     s.thaw("a", Process::Backend(write));
     assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
     s.await_exit("a");
@@ -48,7 +48,7 @@ pub fn a_released_commit_is_acknowledged_by_an_orphan(s: &mut impl ServersExt) {
 
 /// An orphaned backend executes and acknowledges a statement that was sent before the postmaster
 /// died (`pqcomm.c`, `be-secure.c`: a backend notices the postmaster's death only when it waits).
-pub fn an_orphan_executes_what_it_was_sent(s: &mut impl ServersExt) {
+pub fn orphaned_backend_executes_pending_statement(s: &mut impl ServersExt) {
     s.create_primary("a");
     let write = send_then_kill_postmaster(s, "a");
     s.thaw("a", Process::Backend(write));
@@ -60,13 +60,13 @@ pub fn an_orphan_executes_what_it_was_sent(s: &mut impl ServersExt) {
 
 /// An orphaned backend does not execute a statement sent after the postmaster's death, because it
 /// notices the death first (`latch.c`, `WaitEventSetWait`: one event at a time, in order).
-pub fn an_orphan_does_not_execute_what_it_is_sent_later(s: &mut impl ServersExt) {
+pub fn orphaned_backend_ignores_later_statement(s: &mut impl ServersExt) {
     s.create_primary("a");
     let write = s.prepare("a", 1, CommitMode::On);
     s.freeze("a", Process::Backend(write));
     s.kill_postmaster("a");
     s.send(write);
-    s.assert_stays("there is no answer yet", |s| s.outcome(write).is_none());
+    s.assert_stays("the write has no response yet", |s| s.outcome(write).is_none());
     s.thaw("a", Process::Backend(write));
     assert_eq!(s.await_outcome(write), Outcome::Lost);
     s.await_exit("a");
@@ -76,11 +76,11 @@ pub fn an_orphan_does_not_execute_what_it_is_sent_later(s: &mut impl ServersExt)
 
 /// An orphaned backend that has to wait for standbys never replies, because the walsenders exit
 /// with the postmaster (`walsender.c`, `WalSndWait`).
-pub fn an_orphan_is_not_released(s: &mut impl ServersExt) {
+pub fn orphaned_backend_never_completes_sync_wait(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     let write = send_then_kill_postmaster(s, "a");
-    s.await_that("the receiver is gone", |s| !s.has_walreceiver("b"));
+    s.await_that("the walreceiver has exited", |s| !s.has_walreceiver("b"));
     s.thaw("a", Process::Backend(write));
     assert_eq!(s.await_outcome(write), Outcome::Lost);
     s.await_exit("a");
@@ -92,7 +92,7 @@ pub fn an_orphan_is_not_released(s: &mut impl ServersExt) {
 
 /// An orphaned backend of a standby cannot write either: the recovery flag is in shared memory and
 /// outlives the startup process (`xlog.c`, `RecoveryInProgress`).
-pub fn an_orphan_of_a_standby_writes_nothing(s: &mut impl ServersExt) {
+pub fn orphaned_standby_backend_cannot_write(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     let write = send_then_kill_postmaster(s, "b");
     s.thaw("b", Process::Backend(write));
@@ -106,7 +106,7 @@ pub fn an_orphan_of_a_standby_writes_nothing(s: &mut impl ServersExt) {
 
 /// A new postmaster does not start while a process of the old one holds its shared memory
 /// (`sysv_shmem.c`, `PGSharedMemoryCreate`: "pre-existing shared memory block is still in use").
-pub fn an_orphan_keeps_a_new_postmaster_away(s: &mut impl ServersExt) {
+pub fn orphaned_backend_blocks_new_postmaster(s: &mut impl ServersExt) {
     s.create_primary("a");
     let write = s.prepare("a", 1, CommitMode::On);
     s.freeze("a", Process::Backend(write));
@@ -119,7 +119,7 @@ pub fn an_orphan_keeps_a_new_postmaster_away(s: &mut impl ServersExt) {
 }
 
 /// A stopped auxiliary process also prevents a new postmaster from starting.
-pub fn a_stopped_checkpointer_keeps_a_new_postmaster_away(s: &mut impl ServersExt) {
+pub fn stopped_checkpointer_blocks_new_postmaster(s: &mut impl ServersExt) {
     s.create_primary("a");
     s.freeze("a", Process::Checkpointer);
     s.kill_postmaster("a");
@@ -132,7 +132,7 @@ pub fn a_stopped_checkpointer_keeps_a_new_postmaster_away(s: &mut impl ServersEx
 
 /// A fast shutdown terminates sessions, writes its checkpoint, and completes once the standbys have
 /// it (`walsender.c`, `WalSndDone`; manual, section 19.5). The standbys then have all WAL.
-pub fn a_fast_shutdown_waits_for_the_standbys(s: &mut impl ServersExt) {
+pub fn fast_shutdown_waits_for_standbys(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.freeze("b", Process::Receiver);
     s.put("a", 1);
@@ -148,7 +148,7 @@ pub fn a_fast_shutdown_waits_for_the_standbys(s: &mut impl ServersExt) {
 }
 
 /// A walsender can be terminated during a shutdown. Its standby then lacks the unsent WAL.
-pub fn a_shutdown_goes_on_without_a_walsender_that_ends(s: &mut impl ServersExt) {
+pub fn shutdown_continues_after_walsender_is_terminated(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     let sender = s.sender("a", "b").id;
     s.freeze("b", Process::Receiver);
@@ -163,7 +163,7 @@ pub fn a_shutdown_goes_on_without_a_walsender_that_ends(s: &mut impl ServersExt)
 
 /// A fast shutdown terminates a commit that waits for standbys without a reply. The commit
 /// persists.
-pub fn a_fast_shutdown_ends_waits(s: &mut impl ServersExt) {
+pub fn fast_shutdown_terminates_waiting_commits(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -178,7 +178,7 @@ pub fn a_fast_shutdown_ends_waits(s: &mut impl ServersExt) {
 
 /// When a backend is killed, all processes exit because shared memory may be corrupt. Waiting
 /// commits get no reply (`postmaster.c`, `HandleChildCrash`; manual, section 20.13).
-pub fn a_killed_backend_ends_the_server(s: &mut impl ServersExt) {
+pub fn killed_backend_terminates_server(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -191,7 +191,7 @@ pub fn a_killed_backend_ends_the_server(s: &mut impl ServersExt) {
 
 /// With `restart_after_crash`, the server restarts automatically and shows commits that no standby
 /// has (`postmaster.c`, `PostmasterStateMachine`; manual, section 20.13).
-pub fn restart_after_crash_shows_what_no_standby_has(s: &mut impl ServersExt) {
+pub fn restart_after_crash_exposes_unreplicated_commits(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.set_restart_after_crash("a", true);
@@ -201,14 +201,14 @@ pub fn restart_after_crash_shows_what_no_standby_has(s: &mut impl ServersExt) {
     s.kill_process("a", Process::Backend(victim));
     assert_eq!(s.await_outcome(write), Outcome::Lost);
     // A session from before the crash may still respond.
-    s.await_that("it accepts sessions", |s| s.can_connect("a") && s.accepts_queries("a"));
+    s.await_that("the server accepts sessions", |s| s.can_connect("a") && s.accepts_queries("a"));
     s.await_rows("a", &[1]);
     assert!(s.rows("b").is_empty());
 }
 
 /// A stopped postmaster accepts no new sessions. Open sessions and walsenders continue
 /// (`postmaster.c`, `ServerLoop`).
-pub fn a_stopped_postmaster_leaves_open_sessions_alone(s: &mut impl ServersExt) {
+pub fn open_sessions_continue_while_postmaster_is_stopped(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     let open = s.prepare("a", 1, CommitMode::On);
@@ -217,23 +217,23 @@ pub fn a_stopped_postmaster_leaves_open_sessions_alone(s: &mut impl ServersExt) 
     assert_eq!(s.await_outcome(open), Outcome::Acknowledged);
     assert!(!s.can_connect("a"));
     s.thaw("a", Process::Postmaster);
-    s.await_that("sessions are opened again", |s| s.can_connect("a"));
+    s.await_that("the server accepts sessions again", |s| s.can_connect("a"));
     s.await_rows("a", &[1]);
 }
 
 /// Settings written while the postmaster was stopped are loaded when it continues.
-pub fn a_stopped_postmaster_reads_settings_later(s: &mut impl ServersExt) {
+pub fn stopped_postmaster_reloads_settings_on_resume(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.freeze("a", Process::Postmaster);
     s.set_sync_names_nowait("a", "ANY 1 (b)");
-    s.assert_stays("the list is not read", |s| !s.sender("a", "b").listed);
+    s.assert_stays("synchronous_standby_names is not reloaded", |s| !s.sender("a", "b").listed);
     s.thaw("a", Process::Postmaster);
-    s.await_that("the list is read", |s| s.sender("a", "b").listed);
+    s.await_that("synchronous_standby_names is reloaded", |s| s.sender("a", "b").listed);
 }
 
 /// A stopped checkpointer blocks a fast shutdown, but not commits (`postmaster.c`,
 /// `PM_WAIT_BACKENDS` and `PM_SHUTDOWN`).
-pub fn a_stopped_checkpointer_holds_a_shutdown_up(s: &mut impl ServersExt) {
+pub fn stopped_checkpointer_blocks_shutdown(s: &mut impl ServersExt) {
     s.create_primary("a");
     s.freeze("a", Process::Checkpointer);
     s.put("a", 1);

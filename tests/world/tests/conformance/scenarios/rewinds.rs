@@ -19,7 +19,7 @@ fn diverged<S: ServersExt>(s: &mut S) {
 /// Until the source's first checkpoint on its new timeline, its control file names the old one, and
 /// `pg_rewind` succeeds without doing anything. After that checkpoint it rewinds the directory
 /// (`pg_rewind.c`, `main`: "source and target cluster are on the same timeline").
-pub fn a_rewind_before_the_first_checkpoint_does_nothing(s: &mut impl ServersExt) {
+pub fn rewind_before_first_checkpoint_does_nothing(s: &mut impl ServersExt) {
     diverged(s);
     s.freeze("b", Process::Checkpointer);
     assert_eq!(s.promote("b"), 2);
@@ -41,7 +41,7 @@ pub fn a_rewind_before_the_first_checkpoint_does_nothing(s: &mut impl ServersExt
 
 /// `pg_rewind` treats two servers with the same timeline ID as having the same history
 /// (`pg_rewind.c`, `main`).
-pub fn a_rewind_takes_equal_numbers_for_one_history(s: &mut impl ServersExt) {
+pub fn rewind_treats_equal_timeline_ids_as_same_history(s: &mut impl ServersExt) {
     diverged(s);
     assert_eq!(s.promote("b"), 2);
     s.checkpoint("b");
@@ -54,7 +54,7 @@ pub fn a_rewind_takes_equal_numbers_for_one_history(s: &mut impl ServersExt) {
 }
 
 /// A server whose WAL ends before the fork needs no rewind (`pg_rewind.c`, `main`: `divergerec`).
-pub fn a_rewind_of_a_server_behind_the_fork_does_nothing(s: &mut impl ServersExt) {
+pub fn rewind_of_server_behind_fork_does_nothing(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
@@ -76,7 +76,7 @@ pub fn a_rewind_of_a_server_behind_the_fork_does_nothing(s: &mut impl ServersExt
 /// "pg_rewind": "the data folder of the target is likely not in a state that can be recovered";
 /// `pg_rewind.c`, `perform_rewind`: files that only the target has are removed first, and the
 /// backup label and control file are written last).
-pub fn an_interrupted_rewind_leaves_a_broken_directory(s: &mut impl ServersExt) {
+pub fn interrupted_rewind_corrupts_data_directory(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);

@@ -5,7 +5,7 @@ use crate::servers::{CommitMode, Outcome, ServersExt};
 /// A standby whose `primary_conninfo` is cleared terminates its walreceiver and receives no more
 /// WAL. It keeps replaying what it has flushed (`xlogrecovery.c`,
 /// `StartupRequestWalReceiverRestart`).
-pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl ServersExt) {
+pub fn standby_without_upstream_receives_no_wal(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.pause_replay("b");
@@ -14,10 +14,10 @@ pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl ServersExt) {
     assert!(Some(s.replay_lsn("b")) < flushed);
     s.follow("b", None);
     s.resume_replay("b");
-    s.await_that("the receiver is gone", |s| !s.has_walreceiver("b"));
+    s.await_that("the walreceiver has exited", |s| !s.has_walreceiver("b"));
     s.await_rows("b", &[1]);
     s.put_local("a", 2);
-    s.assert_stays("the position is final", |s| {
+    s.assert_stays("the standby's LSN does not advance", |s| {
         s.flush_lsn("b") == flushed && s.rows("b") == [1].into()
     });
     assert!(s.senders("a").is_empty());
@@ -28,7 +28,7 @@ pub fn a_standby_that_follows_nobody_takes_no_wal(s: &mut impl ServersExt) {
 
 /// After a restart, a standby without an upstream has the WAL that it flushed, but reports no
 /// receive LSN (`walreceiverfuncs.c`: `GetWalRcvFlushRecPtr` reads shared memory).
-pub fn a_restarted_standby_has_what_it_flushed(s: &mut impl ServersExt) {
+pub fn restarted_standby_keeps_flushed_wal(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.pause_replay("b");
@@ -38,14 +38,14 @@ pub fn a_restarted_standby_has_what_it_flushed(s: &mut impl ServersExt) {
     s.start("b").unwrap();
     s.await_rows("b", &[1]);
     assert_eq!(s.flush_lsn("b"), None);
-    s.assert_stays("nothing is received", |s| {
+    s.assert_stays("the standby receives no WAL", |s| {
         s.flush_lsn("b").is_none() && !s.has_walreceiver("b")
     });
 }
 
 /// `default_transaction_read_only` blocks writes even in open sessions, but a session can override
 /// it (manual, section 20.11.1).
-pub fn read_only_by_default_is_no_fence(s: &mut impl ServersExt) {
+pub fn session_can_override_default_read_only(s: &mut impl ServersExt) {
     s.create_primary("a");
     let open = s.prepare("a", 1, CommitMode::On);
     s.set_read_only("a", true);
@@ -63,7 +63,7 @@ pub fn read_only_by_default_is_no_fence(s: &mut impl ServersExt) {
 }
 
 /// A standby refuses writes (manual, section 27.4.1).
-pub fn a_standby_refuses_writes(s: &mut impl ServersExt) {
+pub fn standby_refuses_writes(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     let write = s.insert("b", 1, CommitMode::On);
     assert_eq!(s.await_outcome(write), Outcome::Refused);

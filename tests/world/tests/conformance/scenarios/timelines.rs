@@ -4,7 +4,7 @@
 use crate::servers::{CommitMode, Outcome, Process, ServersExt};
 
 /// A cascaded standby switches timeline when its upstream is promoted (manual, section 27.2.7).
-pub fn a_standby_follows_a_promotion(s: &mut impl ServersExt) {
+pub fn standby_switches_timeline_when_upstream_is_promoted(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     s.create_standby("c", "b");
@@ -18,7 +18,7 @@ pub fn a_standby_follows_a_promotion(s: &mut impl ServersExt) {
 
 /// Promotion first replays all received WAL, even if replay was paused (`xlogrecovery.c`,
 /// `WaitForWALToBecomeAvailable`: the trigger is checked when WAL runs out).
-pub fn promotion_replays_all_that_was_received(s: &mut impl ServersExt) {
+pub fn promotion_replays_all_received_wal(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.pause_replay("b");
@@ -31,7 +31,7 @@ pub fn promotion_replays_all_that_was_received(s: &mut impl ServersExt) {
 
 /// A promotion waits for the walreceiver to exit, so a stopped walreceiver blocks it
 /// (`walreceiverfuncs.c`, `ShutdownWalRcv`).
-pub fn a_stopped_receiver_holds_a_promotion_up(s: &mut impl ServersExt) {
+pub fn stopped_walreceiver_blocks_promotion(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
@@ -39,14 +39,14 @@ pub fn a_stopped_receiver_holds_a_promotion_up(s: &mut impl ServersExt) {
     s.request_promotion("b");
     s.assert_stays("the promotion waits", |s| s.in_recovery("b"));
     s.thaw("b", Process::Receiver);
-    s.await_that("the standby is a primary", |s| !s.in_recovery("b"));
+    s.await_that("the standby is promoted", |s| !s.in_recovery("b"));
     s.put("b", 2);
     s.await_rows("b", &[1, 2]);
 }
 
 /// A session opened on a standby can write after the promotion (`xact.c`, `StartTransaction`:
 /// read-only while in recovery).
-pub fn a_session_of_a_standby_writes_after_its_promotion(s: &mut impl ServersExt) {
+pub fn standby_session_can_write_after_promotion(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     let early = s.prepare("b", 1, CommitMode::On);
     s.promote("b");
@@ -57,7 +57,7 @@ pub fn a_session_of_a_standby_writes_after_its_promotion(s: &mut impl ServersExt
 
 /// `synchronous_standby_names` set before a promotion applies from the first commit on
 /// (`checkpointer.c`: the checkpointer also reloads settings during recovery).
-pub fn a_list_set_on_a_standby_holds_after_its_promotion(s: &mut impl ServersExt) {
+pub fn standby_names_set_before_promotion_apply_after_it(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.set_sync_names("b", "ANY 1 (c)");
     s.kill("a");
@@ -70,7 +70,7 @@ pub fn a_list_set_on_a_standby_holds_after_its_promotion(s: &mut impl ServersExt
 
 /// Two standbys promoted from the same point pick the same timeline ID, because neither sees the
 /// other's history file (`timeline.c`, `findNewestTimeLine`).
-pub fn two_promotions_take_one_number(s: &mut impl ServersExt) {
+pub fn two_promotions_pick_same_timeline_id(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_replay("a", "b");
@@ -83,7 +83,7 @@ pub fn two_promotions_take_one_number(s: &mut impl ServersExt) {
 /// A standby silently follows a server that has a different history under the same timeline ID. It
 /// acknowledges commits while holding different rows (`walreceiver.c`, `WalReceiverMain` compares
 /// IDs; `timeline.c` identifies a timeline by its ID).
-pub fn another_history_of_the_same_number_is_accepted(s: &mut impl ServersExt) {
+pub fn other_history_with_same_timeline_id_is_accepted(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_replay("a", "b");
@@ -91,10 +91,12 @@ pub fn another_history_of_the_same_number_is_accepted(s: &mut impl ServersExt) {
     s.kill("a");
     for (name, row) in [("b", 100), ("c", 200)] {
         assert_eq!(s.promote(name), 2);
-        s.await_that("its first checkpoint is done", |s| s.checkpoint_timeline(name) == 2);
+        s.await_that("the new primary has completed its first checkpoint", |s| {
+            s.checkpoint_timeline(name) == 2
+        });
         s.put(name, row);
     }
-    assert_eq!(s.flush_lsn("b"), s.flush_lsn("c"), "the same amount of WAL");
+    assert_eq!(s.flush_lsn("b"), s.flush_lsn("c"), "b and c have the same flush LSN");
 
     s.kill("c");
     s.follow("c", Some("b"));
@@ -108,7 +110,7 @@ pub fn another_history_of_the_same_number_is_accepted(s: &mut impl ServersExt) {
 
 /// A standby does not switch to a timeline that forked off before its replay LSN (`xlogrecovery.c`,
 /// `rescanLatestTimeLine`: "forked off current database system timeline").
-pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl ServersExt) {
+pub fn timeline_forked_before_replay_lsn_is_not_followed(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
@@ -125,12 +127,12 @@ pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl ServersExt)
     assert_eq!(s.promote("b"), 2);
     s.put("b", 3);
     s.follow("c", Some("b"));
-    s.assert_stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
+    s.assert_stays("c does not follow its new upstream", |s| s.rows("c") == [1, 2].into());
     // It does not switch after a restart either.
     s.kill("c");
     let started = s.start("c");
     if started.is_ok() {
-        s.assert_stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
+        s.assert_stays("c does not follow its new upstream", |s| s.rows("c") == [1, 2].into());
     }
     assert!(started.is_ok(), "{started:?}");
 }
@@ -138,14 +140,14 @@ pub fn a_timeline_that_forked_too_early_is_not_followed(s: &mut impl ServersExt)
 /// A standby with WAL beyond the new timeline's fork still connects, and reports its replay LSN as
 /// flushed. That report releases commits that it does not have (`walreceiver.c`, `WalReceiverMain`:
 /// `LogstreamResult.Flush` starts at the replay LSN).
-pub fn a_diverged_standby_releases_commits_that_it_does_not_have(s: &mut impl ServersExt) {
+pub fn diverged_standby_acknowledges_commits_it_lacks(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
     s.freeze("b", Process::Receiver);
     s.fill("a", 1000..1200);
     s.put("a", 2);
-    s.await_that("c has all", |s| s.rows("c").contains(&2));
+    s.await_that("c has received all WAL", |s| s.rows("c").contains(&2));
     let ahead = s.replay_lsn("c");
     s.kill("a");
     s.kill("b");
@@ -170,14 +172,14 @@ pub fn a_diverged_standby_releases_commits_that_it_does_not_have(s: &mut impl Se
 /// The server correctly rejects a standby whose WAL is past the fork by a segment or more, because
 /// standbys request WAL from a segment start (`walreceiverfuncs.c`, `RequestXLogStreaming`;
 /// `walsender.c`, `StartReplication`: "not in this server's history").
-pub fn a_diverged_standby_is_refused_beyond_the_segment(s: &mut impl ServersExt) {
+pub fn standby_diverged_by_a_segment_is_refused(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
     s.freeze("b", Process::Receiver);
     s.fill("a", 1000..3000);
     s.put("a", 2);
-    s.await_that("c has all", |s| s.rows("c").contains(&2));
+    s.await_that("c has received all WAL", |s| s.rows("c").contains(&2));
     let ahead = s.replay_lsn("c");
     s.kill("a");
     s.kill("b");
@@ -194,13 +196,13 @@ pub fn a_diverged_standby_is_refused_beyond_the_segment(s: &mut impl ServersExt)
 
 /// False acknowledgments also happen within one timeline. A primary that lost the end of its WAL
 /// believes that its standby has the new WAL written at those LSNs.
-pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl ServersExt) {
+pub fn standby_ahead_of_primary_acknowledges_commits_it_lacks(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     let end = s.flush_lsn("a").unwrap();
     s.fill("a", 1000..1200);
     s.put("a", 2);
-    s.await_that("b has all", |s| s.rows("b").contains(&2));
+    s.await_that("b has received all WAL", |s| s.rows("b").contains(&2));
     let ahead = s.replay_lsn("b");
     s.kill("b");
     s.kill("a");
@@ -221,13 +223,13 @@ pub fn a_standby_ahead_releases_commits_that_it_does_not_have(s: &mut impl Serve
 
 /// A server rejects a standby that is ahead of it by a segment or more (`walsender.c`,
 /// `StartReplication`: "ahead of the WAL flush position of this server").
-pub fn a_standby_ahead_by_a_segment_is_refused(s: &mut impl ServersExt) {
+pub fn standby_ahead_by_a_segment_is_refused(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     let end = s.flush_lsn("a").unwrap();
     s.fill("a", 1000..3000);
     s.put("a", 2);
-    s.await_that("b has all", |s| s.rows("b").contains(&2));
+    s.await_that("b has received all WAL", |s| s.rows("b").contains(&2));
     s.kill("b");
     s.kill("a");
     s.tear("a", end, None);
@@ -242,7 +244,7 @@ pub fn a_standby_ahead_by_a_segment_is_refused(s: &mut impl ServersExt) {
 
 /// A standby does not follow a server whose timeline is older than its own (`walreceiver.c`,
 /// `WalReceiverMain`: "highest timeline of the primary is behind recovery timeline").
-pub fn a_server_on_an_older_timeline_is_not_followed(s: &mut impl ServersExt) {
+pub fn upstream_on_older_timeline_is_not_followed(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
@@ -253,7 +255,7 @@ pub fn a_server_on_an_older_timeline_is_not_followed(s: &mut impl ServersExt) {
     s.await_rows("c", &[1, 2]);
     s.put("a", 3);
     s.follow("c", Some("a"));
-    s.assert_stays("c stays where it is", |s| s.rows("c") == [1, 2].into());
+    s.assert_stays("c does not follow its new upstream", |s| s.rows("c") == [1, 2].into());
     s.put("b", 4);
     s.follow("c", Some("b"));
     s.await_rows("c", &[1, 2, 4]);
@@ -261,14 +263,14 @@ pub fn a_server_on_an_older_timeline_is_not_followed(s: &mut impl ServersExt) {
 
 /// A promotion picks the ID after the newest history file that it finds by counting up from its own
 /// timeline without a gap (`timeline.c`, `findNewestTimeLine`).
-pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl ServersExt) {
+pub fn history_files_raise_timeline_id_up_to_first_gap(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
     s.await_rows("c", &[1]);
     s.kill("a");
     s.plant_history("b", 5, 1);
-    assert_eq!(s.promote("b"), 2, "a gap hides what is behind it");
+    assert_eq!(s.promote("b"), 2, "history files after a gap are ignored");
     for timeline in 2..=5 {
         s.plant_history("c", timeline, 1);
     }
@@ -280,7 +282,7 @@ pub fn history_files_raise_the_number_up_to_a_gap(s: &mut impl ServersExt) {
 /// A running standby ignores a planted timeline that is not a child of its own. A starting standby
 /// picks the newest ID and exits (`xlogrecovery.c`, `rescanLatestTimeLine`, `InitWalRecovery`:
 /// "requested timeline is not a child").
-pub fn a_placed_timeline_stops_a_start_only(s: &mut impl ServersExt) {
+pub fn unrelated_history_file_only_prevents_startup(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);

@@ -6,24 +6,24 @@ use crate::servers::{CommitMode, Outcome, Process, ServersExt};
 /// `ANY k`: commits are released up to the k-th highest flush LSN among the listed standbys,
 /// whichever standby has it (`syncrep.c`, `SyncRepGetNthLatestSyncRecPtr`; manual, section
 /// 27.2.8.2).
-pub fn any_k_releases_at_the_kth_newest_flush(s: &mut impl ServersExt) {
+pub fn any_k_releases_at_kth_highest_flush_lsn(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c", "d"]);
     s.apply_sync_names("a", "ANY 2 (b, c, d)", &["b", "c", "d"]);
     s.freeze("b", Process::Receiver);
     s.freeze("c", Process::Receiver);
     let write = s.put_waiting("a", 1);
     s.await_flush("a", "d");
-    s.assert_stays("one of two flushes releases nobody", |s| s.is_waiting(write));
+    s.assert_stays("the commit waits after one of two required flushes", |s| s.is_waiting(write));
 
     s.thaw("c", Process::Receiver);
     assert_eq!(s.await_outcome(write), Outcome::Acknowledged);
     let frozen = s.sender("a", "b").flushed;
-    assert!(frozen < s.sender("a", "c").flushed, "b has not flushed it");
+    assert!(frozen < s.sender("a", "c").flushed, "b has not flushed the commit");
 }
 
 /// `FIRST k`: the first k connected standbys of the list must flush. A flush by a later one does
 /// not help (`syncrep.c`, `SyncRepGetOldestSyncRecPtr`).
-pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl ServersExt) {
+pub fn first_k_waits_for_highest_priority_standbys(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     s.freeze("b", Process::Receiver);
@@ -40,7 +40,7 @@ pub fn first_k_waits_for_the_first_of_the_list(s: &mut impl ServersExt) {
 
 /// `FIRST k`: when one of the first k disconnects, the next in the list replaces it (manual,
 /// section 27.2.8.2).
-pub fn first_k_takes_the_next_for_one_that_is_gone(s: &mut impl ServersExt) {
+pub fn first_k_replaces_disconnected_standby(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     s.freeze("b", Process::Receiver);
@@ -54,7 +54,7 @@ pub fn first_k_takes_the_next_for_one_that_is_gone(s: &mut impl ServersExt) {
 /// members from what each walsender has published in shared memory. While one walsender still has
 /// the old list, a mixture of both lists decides (`syncrep.c`, `SyncRepGetCandidateStandbys`,
 /// `SyncRepInitConfig`).
-pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl ServersExt) {
+pub fn walsender_with_old_list_counts_toward_new_quorum(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c", "d"]);
     s.apply_sync_names("a", "ANY 3 (b, c, d)", &["b", "c", "d"]);
     s.freeze("c", Process::Receiver);
@@ -72,7 +72,7 @@ pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl Se
 
     // Once all walsenders have the new list, it decides.
     s.thaw("a", Process::Sender(old));
-    s.await_that("b is listed no more", |s| !s.sender("a", "b").listed);
+    s.await_that("b is no longer a synchronous standby", |s| !s.sender("a", "b").listed);
     let write = s.put_waiting("a", 2);
     s.await_flush("a", "b");
     s.await_flush("a", "d");
@@ -83,7 +83,7 @@ pub fn a_walsender_with_the_old_list_counts_under_the_new_number(s: &mut impl Se
 
 /// A new list alone releases no commit. Waiters are checked only when a listed standby replies
 /// (`syncrep.c`, `SyncRepReleaseWaiters`; `walsender.c`, `ProcessStandbyReplyMessage`).
-pub fn a_new_list_takes_effect_with_the_next_reply(s: &mut impl ServersExt) {
+pub fn new_standby_names_apply_at_next_reply(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     s.freeze("b", Process::Receiver);
@@ -98,7 +98,7 @@ pub fn a_new_list_takes_effect_with_the_next_reply(s: &mut impl ServersExt) {
 }
 
 /// An empty list releases all waiters at once (`syncrep.c`, `SyncRepUpdateSyncStandbysDefined`).
-pub fn an_empty_list_releases_all(s: &mut impl ServersExt) {
+pub fn empty_standby_names_release_all_waiters(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -114,7 +114,7 @@ pub fn an_empty_list_releases_all(s: &mut impl ServersExt) {
 /// for a newly set list, and clearing the list releases no commit (`syncrep.c`,
 /// `SyncRepWaitForLSN`, `SyncRepUpdateSyncStandbysDefined`; `checkpointer.c`,
 /// `UpdateSharedMemoryConfig`).
-pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl ServersExt) {
+pub fn checkpointer_publishes_whether_standby_names_are_set(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.freeze("a", Process::Checkpointer);
     s.freeze("b", Process::Receiver);
@@ -123,7 +123,7 @@ pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl ServersExt) 
     s.thaw("a", Process::Checkpointer);
     let write = s.until("a commit waits", |s| {
         let write = s.insert("a", 2, CommitMode::On);
-        s.until("it waits or ends", |s| match s.outcome(write) {
+        s.until("the commit waits or completes", |s| match s.outcome(write) {
             Some(outcome) => {
                 assert_eq!(outcome, Outcome::Acknowledged);
                 Some(None)
@@ -141,7 +141,7 @@ pub fn the_checkpointer_says_whether_the_list_is_empty(s: &mut impl ServersExt) 
 
 /// A canceled wait succeeds with a warning. The commit persists and is visible, although possibly
 /// no standby has it (`syncrep.c`, `SyncRepWaitForLSN`).
-pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl ServersExt) {
+pub fn canceled_wait_commits_with_warning(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -157,12 +157,12 @@ pub fn a_cancelled_wait_is_a_commit_with_a_warning(s: &mut impl ServersExt) {
     s.follow("b", None);
     s.start("b").unwrap();
     s.promote("b");
-    assert!(s.rows("b").is_empty(), "the standby never had it");
+    assert!(s.rows("b").is_empty(), "the standby never received the commit");
 }
 
 /// A wait that is released before its backend sees the cancel request succeeds without a warning
 /// (`syncrep.c`, `SyncRepWaitForLSN`: the state in shared memory is checked first).
-pub fn a_release_wins_over_a_cancellation(s: &mut impl ServersExt) {
+pub fn released_wait_ignores_cancel_request(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -181,7 +181,7 @@ pub fn a_release_wins_over_a_cancellation(s: &mut impl ServersExt) {
     let write = s.put_waiting("a", 2);
     s.freeze("a", Process::Backend(write));
     s.cancel(write);
-    s.assert_stays("there is no answer yet", |s| s.outcome(write).is_none());
+    s.assert_stays("the write has no response yet", |s| s.outcome(write).is_none());
     s.thaw("a", Process::Backend(write));
     assert_eq!(s.await_outcome(write), Outcome::Warned);
     s.thaw("b", Process::Receiver);
@@ -189,7 +189,7 @@ pub fn a_release_wins_over_a_cancellation(s: &mut impl ServersExt) {
 
 /// A backend that is terminated while waiting exits without a reply. Its commit persists
 /// (`syncrep.c`, `SyncRepWaitForLSN`: `ProcDiePending`).
-pub fn a_terminated_wait_is_a_commit_without_an_answer(s: &mut impl ServersExt) {
+pub fn terminated_wait_commits_without_reply(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);
@@ -203,7 +203,7 @@ pub fn a_terminated_wait_is_a_commit_without_an_answer(s: &mut impl ServersExt) 
 
 /// A waiting commit is invisible on the primary, but visible on a standby that has replayed it
 /// (`xact.c`, `RecordTransactionCommit` waits before `ProcArrayEndTransaction`).
-pub fn a_waiting_commit_shows_on_standbys_only(s: &mut impl ServersExt) {
+pub fn waiting_commit_is_visible_only_on_standbys(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.apply_sync_names("a", "ANY 2 (b, c)", &["b", "c"]);
     s.freeze("c", Process::Receiver);
@@ -217,7 +217,7 @@ pub fn a_waiting_commit_shows_on_standbys_only(s: &mut impl ServersExt) {
 }
 
 /// `synchronous_commit = local` waits for no standby (manual, section 20.5.1).
-pub fn a_local_commit_waits_for_nobody(s: &mut impl ServersExt) {
+pub fn local_commit_waits_for_no_standby(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.freeze("b", Process::Receiver);

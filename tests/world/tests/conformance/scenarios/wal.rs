@@ -10,7 +10,7 @@ const TEAR_OFFSET_FROM_END: u64 = 16;
 
 /// Recovery ends at the first incomplete record, and keeps everything before it (`xlogreader.c`,
 /// `ValidXLogRecord`; manual, section 30.1).
-pub fn a_torn_tail_ends_recovery(s: &mut impl ServersExt) {
+pub fn recovery_stops_at_torn_record(s: &mut impl ServersExt) {
     s.create_primary("a");
     s.put("a", 1);
     let end = s.flush_lsn("a").unwrap();
@@ -27,7 +27,7 @@ pub fn a_torn_tail_ends_recovery(s: &mut impl ServersExt) {
 }
 
 /// Intact records after a damaged one are lost too (`xlogreader.c`, `ValidXLogRecord`).
-pub fn a_hole_hides_what_is_behind_it(s: &mut impl ServersExt) {
+pub fn records_after_corrupt_record_are_lost(s: &mut impl ServersExt) {
     s.create_primary("a");
     s.put("a", 1);
     let end = s.flush_lsn("a").unwrap();
@@ -41,7 +41,7 @@ pub fn a_hole_hides_what_is_behind_it(s: &mut impl ServersExt) {
 
 /// A standby whose last WAL was torn streams it again from its upstream (`xlogrecovery.c`,
 /// `WaitForWALToBecomeAvailable`).
-pub fn a_standby_fetches_a_torn_tail_again(s: &mut impl ServersExt) {
+pub fn standby_streams_torn_wal_again(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     let end = s.flush_lsn("a").unwrap();
@@ -51,7 +51,7 @@ pub fn a_standby_fetches_a_torn_tail_again(s: &mut impl ServersExt) {
     s.tear("b", end + TEAR_OFFSET, None);
     s.follow("b", None);
     s.start("b").unwrap();
-    s.assert_stays("what was torn is gone", |s| s.rows("b") == [1].into());
+    s.assert_stays("the torn WAL records stay lost", |s| s.rows("b") == [1].into());
     s.follow("b", Some("a"));
     s.await_rows("b", &[1, 2]);
 }
@@ -65,7 +65,7 @@ pub fn unflushed_wal_is_not_sent(s: &mut impl ServersExt) {
     s.await_rows("a", &[1]);
     let flushed = s.flush_lsn("a");
     assert!(Some(s.insert_lsn("a")) > flushed);
-    s.assert_stays("nothing is flushed, nothing is sent", |s| {
+    s.assert_stays("unflushed WAL is not sent", |s| {
         s.flush_lsn("a") == flushed && s.sender("a", "b").sent == flushed && s.rows("b").is_empty()
     });
     // A commit flushes all that was written before it.
@@ -90,7 +90,7 @@ pub fn unflushed_wal_is_lost_in_a_crash(s: &mut impl ServersExt) {
 
 /// After crash recovery, a primary shows commits that no standby has and that were never
 /// acknowledged, without waiting for a standby (manual, section 27.2.8.4).
-pub fn a_restarted_primary_shows_what_it_never_acknowledged(s: &mut impl ServersExt) {
+pub fn restarted_primary_exposes_unacknowledged_commits(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.apply_sync_names("a", "ANY 1 (b)", &["b"]);
     s.put("a", 1);
@@ -111,7 +111,7 @@ pub fn a_restarted_primary_shows_what_it_never_acknowledged(s: &mut impl Servers
 
 /// A base backup can be read only once it has been recovered to the end of the backup
 /// (`xlogrecovery.c`, `CheckRecoveryConsistency`: `backupEndPoint`; manual, section 26.3.3).
-pub fn a_base_backup_is_consistent_after_its_end_only(s: &mut impl ServersExt) {
+pub fn base_backup_is_consistent_only_after_backup_end(s: &mut impl ServersExt) {
     s.create_primary("a");
     s.put("a", 1);
     let end = s.backup("b", "a");
@@ -119,21 +119,25 @@ pub fn a_base_backup_is_consistent_after_its_end_only(s: &mut impl ServersExt) {
     // Tear the last record of the backup.
     s.tear("b", end - TEAR_OFFSET_FROM_END, None);
     s.launch("b");
-    s.assert_stays("the copy accepts nobody", |s| s.is_running("b") && !s.accepts_queries("b"));
+    s.assert_stays("the base backup refuses sessions", |s| {
+        s.is_running("b") && !s.accepts_queries("b")
+    });
     s.follow("b", Some("a"));
-    s.await_that("the copy accepts sessions", |s| s.accepts_queries("b"));
+    s.await_that("the base backup accepts sessions", |s| s.accepts_queries("b"));
     s.await_rows("b", &[1, 2]);
 }
 
 /// A base backup that is not recovered to its end exits instead of being promoted (`xlogrecovery.c`
 /// and `xlog.c`, `StartupXLOG`: "WAL ends before end of online backup").
-pub fn an_unfinished_base_backup_is_not_promoted(s: &mut impl ServersExt) {
+pub fn inconsistent_base_backup_cannot_be_promoted(s: &mut impl ServersExt) {
     s.create_primary("a");
     s.put("a", 1);
     let end = s.backup("b", "a");
     s.tear("b", end - TEAR_OFFSET_FROM_END, None);
     s.launch("b");
-    s.assert_stays("the copy accepts nobody", |s| s.is_running("b") && !s.accepts_queries("b"));
+    s.assert_stays("the base backup refuses sessions", |s| {
+        s.is_running("b") && !s.accepts_queries("b")
+    });
     s.request_promotion("b");
     s.await_exit("b");
     // A complete backup can be promoted.
@@ -146,7 +150,7 @@ pub fn an_unfinished_base_backup_is_not_promoted(s: &mut impl ServersExt) {
 /// A standby may have written pages that need WAL up to its minimum recovery point. If that WAL is
 /// lost, it accepts no connections until it has received it again (`xlog.c`,
 /// `UpdateMinRecoveryPoint`; `xlogrecovery.c`, `CheckRecoveryConsistency`).
-pub fn a_standby_torn_before_its_restartpoint_waits(s: &mut impl ServersExt) {
+pub fn standby_waits_for_wal_up_to_min_recovery_point(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     s.await_rows("b", &[1]);
@@ -163,7 +167,9 @@ pub fn a_standby_torn_before_its_restartpoint_waits(s: &mut impl ServersExt) {
     s.tear("b", torn + TEAR_OFFSET + 90, None);
     s.follow("b", None);
     s.launch("b");
-    s.assert_stays("the standby accepts nobody", |s| s.is_running("b") && !s.accepts_queries("b"));
+    s.assert_stays("the standby refuses sessions", |s| {
+        s.is_running("b") && !s.accepts_queries("b")
+    });
     s.follow("b", Some("a"));
     s.await_that("the standby accepts sessions", |s| s.accepts_queries("b"));
     s.await_rows("b", &[1, 2, 3]);
@@ -171,7 +177,7 @@ pub fn a_standby_torn_before_its_restartpoint_waits(s: &mut impl ServersExt) {
 
 /// A base backup can be taken from a standby, and is consistent at that standby's replay LSN
 /// (`xlogbackup`, manual, section 26.3.2).
-pub fn a_base_backup_of_a_standby_is_one(s: &mut impl ServersExt) {
+pub fn base_backup_can_be_taken_from_standby(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.put("a", 1);
     s.checkpoint("a");

@@ -4,7 +4,7 @@ use crate::servers::{Outcome, Process, ServersExt};
 
 /// A stopped walsender keeps its place in the list with its old LSNs, even after its standby is
 /// gone (`syncrep.c`, `SyncRepGetCandidateStandbys`: shared memory decides).
-pub fn a_stuck_walsender_keeps_its_place(s: &mut impl ServersExt) {
+pub fn stuck_walsender_keeps_its_sync_priority(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.apply_sync_names("a", "FIRST 1 (b, c)", &["b", "c"]);
     let stuck = s.sender("a", "b");
@@ -39,13 +39,13 @@ pub fn two_walsenders_of_one_standby_count_twice(s: &mut impl ServersExt) {
     s.start("b").unwrap();
     assert_eq!(s.await_outcome_with_traffic("a", write), Outcome::Acknowledged);
     let of_b = s.senders("a").iter().filter(|w| w.standby == "b").count();
-    assert_eq!(of_b, 2, "the half-open one and its successor");
-    assert!(s.sender("a", "c").flushed < stuck.flushed, "c never had it");
+    assert_eq!(of_b, 2, "b has a half-open walsender and a new one");
+    assert!(s.sender("a", "c").flushed < stuck.flushed, "c never flushed the commit");
 }
 
 /// A half-open walsender counts only with the last LSN that it received. For a later commit, its
 /// successor alone is not enough for `ANY 2`.
-pub fn a_half_open_walsender_counts_with_its_old_position(s: &mut impl ServersExt) {
+pub fn half_open_walsender_counts_with_its_last_lsn(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.apply_sync_names("a", "ANY 2 (b, c)", &["b", "c"]);
     s.freeze("c", Process::Receiver);
@@ -62,10 +62,10 @@ pub fn a_half_open_walsender_counts_with_its_old_position(s: &mut impl ServersEx
 
 /// A slot serves one walsender: while a half-open one holds it, the successor is refused
 /// (`slot.c`, `ReplicationSlotAcquire`).
-pub fn a_slot_refuses_the_successor_of_a_half_open_walsender(s: &mut impl ServersExt) {
+pub fn slot_held_by_half_open_walsender_refuses_reconnect(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.use_slot("b", "a");
-    s.await_that("the slot is used", |s| s.slot("a", "b").active_pid.is_some());
+    s.await_that("the slot is active", |s| s.slot("a", "b").active_pid.is_some());
     s.await_flush("a", "b");
     let stuck = s.sender("a", "b").id;
     assert_eq!(s.slot("a", "b").active_pid, Some(stuck));
@@ -73,7 +73,7 @@ pub fn a_slot_refuses_the_successor_of_a_half_open_walsender(s: &mut impl Server
     s.kill("b");
     s.start("b").unwrap();
     s.put_local("a", 1);
-    s.assert_stays("the standby gets nothing", |s| s.rows("b").is_empty());
+    s.assert_stays("the standby receives no WAL", |s| s.rows("b").is_empty());
     assert_eq!(s.slot("a", "b").active_pid, Some(stuck));
 
     s.thaw("a", Process::Sender(stuck));
@@ -83,32 +83,34 @@ pub fn a_slot_refuses_the_successor_of_a_half_open_walsender(s: &mut impl Server
 
 /// While its standby is down, a slot retains WAL from the standby's last flush LSN (`walsender.c`,
 /// `PhysicalConfirmReceivedLocation`; manual, section 27.2.6).
-pub fn a_slot_stays_where_its_standby_left(s: &mut impl ServersExt) {
+pub fn inactive_slot_stays_at_last_flush_lsn(s: &mut impl ServersExt) {
     s.create_cluster(&["b"]);
     s.use_slot("b", "a");
     s.put_local("a", 1);
-    s.await_that("the slot is used", |s| s.slot("a", "b").active_pid.is_some());
+    s.await_that("the slot is active", |s| s.slot("a", "b").active_pid.is_some());
     s.await_flush("a", "b");
     let left = s.flush_lsn("a");
-    s.await_that("the slot follows", |s| s.slot("a", "b").restart_lsn == left);
+    s.await_that("the slot's restart_lsn reaches the flush LSN", |s| {
+        s.slot("a", "b").restart_lsn == left
+    });
     s.kill("b");
-    s.await_that("the slot is free", |s| s.slot("a", "b").active_pid.is_none());
+    s.await_that("the slot is inactive", |s| s.slot("a", "b").active_pid.is_none());
     s.put_local("a", 2);
     s.checkpoint("a");
     assert_eq!(s.slot("a", "b").restart_lsn, left);
 
     s.start("b").unwrap();
     s.await_rows("b", &[1, 2]);
-    s.await_that("the slot moves on", |s| s.slot("a", "b").restart_lsn > left);
+    s.await_that("the slot advances", |s| s.slot("a", "b").restart_lsn > left);
 }
 
 /// A slot retains the WAL that its standby still needs. Without a slot that WAL is removed, and the
 /// standby cannot continue (`xlog.c`, `KeepLogSeg`; `walsender.c`: "requested WAL segment has
 /// already been removed").
-pub fn a_slot_keeps_wal_for_a_standby_that_is_away(s: &mut impl ServersExt) {
+pub fn slot_retains_wal_for_disconnected_standby(s: &mut impl ServersExt) {
     s.create_cluster(&["b", "c"]);
     s.use_slot("b", "a");
-    s.await_that("the slot is used", |s| s.slot("a", "b").active_pid.is_some());
+    s.await_that("the slot is active", |s| s.slot("a", "b").active_pid.is_some());
     s.keep_no_wal("a");
     s.kill("b");
     s.kill("c");
@@ -117,9 +119,9 @@ pub fn a_slot_keeps_wal_for_a_standby_that_is_away(s: &mut impl ServersExt) {
     s.checkpoint("a");
     s.put("a", 1);
     s.start("b").unwrap();
-    s.await_that("b has all", |s| s.rows("b").contains(&1));
+    s.await_that("b has received all WAL", |s| s.rows("b").contains(&1));
     s.await_flush("a", "b");
     s.checkpoint("a");
     s.start("c").unwrap();
-    s.assert_stays("c gets nothing", |s| s.rows("c").is_empty());
+    s.assert_stays("c receives no WAL", |s| s.rows("c").is_empty());
 }

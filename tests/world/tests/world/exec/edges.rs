@@ -78,7 +78,7 @@ fn destructors_run_in_their_scope_and_cannot_spawn_after_kill() {
 }
 
 #[test]
-fn a_scope_that_is_killed_in_its_own_poll_is_dropped_at_its_wait() {
+fn scope_killed_during_its_poll_is_dropped_at_next_await() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
     let drops = Rc::new(RefCell::new(Vec::new()));
@@ -113,7 +113,7 @@ fn exits_are_observed_and_dead_wakers_do_nothing() {
     let _sender = world.spawn(victim, async move {
         tx.send(1).await.unwrap();
         let _ = rx2.recv().await;
-        unreachable!("nothing of a killed scope runs");
+        unreachable!("a task of a killed scope must not run");
     });
     let other = world.spawn(other, async move {
         assert_eq!(rx.recv().await, Some(1));
@@ -183,13 +183,13 @@ fn busy_loop_is_detected_and_killed() {
     let panics = world.take_panics();
     assert_eq!(panics.len(), 1, "{panics:?}");
     assert_eq!((panics[0].at, panics[0].scope.as_str()), (SECOND, "a/spinner"));
-    assert!(panics[0].text.contains("never waits"));
+    assert!(panics[0].text.contains("busy loop"));
     let spin: Result<(), _> = world.block_on(spin);
     assert_eq!(spin, Err(JoinError::Killed));
 }
 
 #[test]
-fn timers_follow_their_clock_when_it_changes_under_them() {
+fn pending_timers_follow_clock_changes() {
     let world = World::new(1);
     let machine = world.machine("a", 0);
     let scope = world.scope(machine, "daemon");
@@ -336,7 +336,7 @@ fn worlds_on_one_thread_are_independent() {
 }
 
 #[test]
-fn a_hook_sees_each_step_and_may_end_the_run() {
+fn hook_observes_each_step_and_can_stop_the_run() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
     for n in 0..4 {
@@ -357,7 +357,7 @@ fn a_hook_sees_each_step_and_may_end_the_run() {
 }
 
 #[test]
-fn a_world_that_ends_drops_everything() {
+fn dropping_world_drops_all_tasks() {
     let held = Arc::new(());
     {
         let world = World::new(1);

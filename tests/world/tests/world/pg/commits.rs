@@ -29,8 +29,12 @@ fn commit_waits_for_configured_number_of_standbys() {
     let client = harness.connect("a").unwrap();
     let ticket = harness.write(&client, 2).unwrap();
     assert_eq!(harness.outcome(ticket), None);
-    assert_eq!(harness.rows("a").unwrap(), [1], "nobody sees it before");
-    assert_eq!(harness.rows("d").unwrap(), [1, 2], "but where it was applied");
+    assert_eq!(harness.rows("a").unwrap(), [1], "a waiting commit is invisible on the primary");
+    assert_eq!(
+        harness.rows("d").unwrap(),
+        [1, 2],
+        "a waiting commit is visible on a standby that replayed it"
+    );
     harness.heal("a", "c");
     assert_eq!(harness.outcome(ticket), ACKED);
     assert_eq!(harness.rows("a").unwrap(), [1, 2]);
@@ -46,13 +50,17 @@ fn first_waits_for_highest_priority_connected_standby() {
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), None);
     harness.terminate_walsender("a", "b");
-    assert_eq!(harness.outcome(ticket), None, "it is released by a confirmation only");
+    assert_eq!(
+        harness.outcome(ticket),
+        None,
+        "only a standby's acknowledgment releases the commit"
+    );
     harness.advance(Duration::from_secs(2));
     assert_eq!(harness.outcome(ticket), ACKED);
 }
 
 #[test]
-fn a_cancelled_wait_ends_with_a_warning_and_is_visible() {
+fn canceled_wait_warns_and_commit_is_visible() {
     let mut harness = sync_cluster(&["b"], 1);
     harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
@@ -64,7 +72,7 @@ fn a_cancelled_wait_ends_with_a_warning_and_is_visible() {
 }
 
 #[test]
-fn a_terminated_wait_loses_the_connection_and_is_visible() {
+fn terminated_wait_closes_connection_and_commit_is_visible() {
     let mut harness = sync_cluster(&["b"], 1);
     harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
@@ -110,7 +118,11 @@ fn walsender_uses_its_loaded_settings() {
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), None);
     harness.set_walsender_stuck("a", "b", false);
-    assert_eq!(harness.outcome(ticket), None, "it reads its settings first");
+    assert_eq!(
+        harness.outcome(ticket),
+        None,
+        "the walsender reloads its settings before it releases commits"
+    );
     harness.heal("a", "c");
     assert_eq!(harness.outcome(ticket), ACKED);
 }
@@ -162,13 +174,13 @@ fn standby_names_apply_after_checkpointer_reload() {
         quorate_world::pg::StoppedProcesses { checkpointer: true, ..Default::default() },
     );
     harness.set_synchronous_names("a", Some(SyncNames::any(1, ["b"])));
-    assert_eq!(harness.put("a", 1), ACKED, "nobody waits yet");
+    assert_eq!(harness.put("a", 1), ACKED, "commits do not wait until the checkpointer reloads");
     harness.set_stopped("a", Default::default());
     assert_eq!(harness.put("a", 2), None);
 }
 
 #[test]
-fn a_hung_disk_holds_commits_and_nothing_else() {
+fn hung_disk_blocks_only_commits() {
     let mut harness = async_cluster(&["b"]);
     harness.set_disk("a", DiskFaults { hung: true, ..DiskFaults::default() });
     let client = harness.connect("a").unwrap();
@@ -201,7 +213,7 @@ fn diverged_standby_acknowledges_wal_it_lacks() {
     harness.follow("a", "c", Some("slot_a"));
     harness.start("a", true).unwrap();
     harness.unfollow("b");
-    assert_eq!(harness.put("c", 30), ACKED, "a has confirmed it, and does not have it");
+    assert_eq!(harness.put("c", 30), ACKED, "a acknowledges a commit that it lacks");
     assert_eq!(harness.rows("c").unwrap(), [1, 30]);
     for server in ["a", "b"] {
         assert_eq!(harness.rows(server).unwrap(), (1..=9).collect::<Vec<_>>(), "{server}");

@@ -24,7 +24,11 @@ fn crash_recovery_exposes_unreplicated_commits() {
     harness.kill_all("a");
     assert_eq!(harness.outcome(ticket), Some(RequestOutcome::Lost));
     harness.start("a", false).unwrap();
-    assert_eq!(harness.rows("a").unwrap(), [1], "though nobody confirmed it");
+    assert_eq!(
+        harness.rows("a").unwrap(),
+        [1],
+        "the row is visible although no standby acknowledged it"
+    );
 }
 
 #[test]
@@ -42,7 +46,7 @@ fn restart_after_crash_restarts_automatically() {
 }
 
 #[test]
-fn a_torn_tail_ends_at_the_last_whole_record() {
+fn recovery_stops_at_last_complete_record() {
     // Row 1 is flushed. Row 2 is written, but the disk hangs. Then the host crashes.
     for (survive, rows) in [(0, vec![1]), (1, vec![1]), (2, vec![1, 2])] {
         let mut harness = async_cluster(&[]);
@@ -84,7 +88,7 @@ fn disk_failure_terminates_server() {
         assert!(harness.start("a", false).is_err());
         harness.set_disk("a", DiskFaults::default());
         harness.start("a", false).unwrap();
-        assert_eq!(harness.rows("a").unwrap(), [1], "it was written, and may be there");
+        assert_eq!(harness.rows("a").unwrap(), [1], "WAL that was written survives the crash");
     }
 }
 
@@ -110,7 +114,7 @@ fn orphaned_backends_keep_committing() {
     harness.kill_postmaster("a");
     let ticket = harness.write(&client, 1).unwrap();
     assert_eq!(harness.outcome(ticket), ACKED);
-    assert!(harness.rows("b").unwrap().is_empty(), "the walsenders have ended");
+    assert!(harness.rows("b").unwrap().is_empty(), "the walsenders have exited");
     assert_eq!(harness.connect("a"), Err(ServerError::NotRunning));
     assert!(harness.start("a", false).unwrap_err().contains("still in use"));
     harness.advance(Duration::from_secs(16));
@@ -120,7 +124,7 @@ fn orphaned_backends_keep_committing() {
 }
 
 #[test]
-fn a_waiting_commit_of_an_orphan_is_not_acknowledged_once_it_notices() {
+fn orphan_does_not_acknowledge_waiting_commit_after_noticing_postmaster_death() {
     let mut harness = sync_cluster(&["b"], 1);
     harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
@@ -149,7 +153,7 @@ fn stopped_orphan_executes_pending_write_on_resume() {
 }
 
 #[test]
-fn a_released_commit_is_acknowledged_also_by_an_orphan() {
+fn orphan_acknowledges_released_commit() {
     let mut harness = sync_cluster(&["b"], 1);
     harness.partition("a", "b");
     let client = harness.connect("a").unwrap();
@@ -190,14 +194,14 @@ fn unresponsive_standby_delays_fast_shutdown() {
     harness.set_stopped("b", StoppedProcesses { all: true, ..StoppedProcesses::default() });
     harness.stop("a", ShutdownMode::Fast);
     assert!(harness.is_running("a"));
-    assert_eq!(harness.control("a").state, DbState::ShutDown, "its own work is done");
+    assert_eq!(harness.control("a").state, DbState::ShutDown, "the shutdown checkpoint is written");
     assert_eq!(harness.connect("a"), Err(ServerError::ShuttingDown));
     harness.advance(Duration::from_secs(11));
     assert!(!harness.is_running("a"), "wal_sender_timeout");
 }
 
 #[test]
-fn a_smart_stop_waits_for_clients() {
+fn smart_shutdown_waits_for_clients() {
     let mut harness = async_cluster(&[]);
     let client = harness.connect("a").unwrap();
     harness.stop("a", ShutdownMode::Smart);
@@ -208,7 +212,7 @@ fn a_smart_stop_waits_for_clients() {
 }
 
 #[test]
-fn an_immediate_stop_is_a_crash() {
+fn immediate_shutdown_acts_like_crash() {
     let mut harness = async_cluster(&[]);
     harness.put("a", 1);
     harness.stop("a", ShutdownMode::Immediate);
@@ -218,7 +222,7 @@ fn an_immediate_stop_is_a_crash() {
 }
 
 #[test]
-fn a_stop_before_recovery_changes_nothing() {
+fn shutdown_before_recovery_changes_nothing() {
     let mut harness = async_cluster(&[]);
     harness.put("a", 1);
     harness.kill_all("a");
@@ -295,7 +299,7 @@ fn host() -> (SimHost, GuardId) {
 }
 
 #[test]
-fn the_kernel_kills_the_tree_at_its_deadline_whatever_is_stopped() {
+fn deadline_kills_process_tree_even_if_stopped() {
     let (mut host, id) = host();
     let at = |s| BootTime::default().plus(Duration::from_secs(s));
     host.arm(&id, at(3)).unwrap();
@@ -323,13 +327,13 @@ fn deadline_applies_to_one_guard_instance() {
 }
 
 #[test]
-fn a_stopped_postmaster_answers_no_new_connection() {
+fn stopped_postmaster_accepts_no_new_connections() {
     let mut harness: Harness = async_cluster(&[]);
     let client = harness.connect("a").unwrap();
     harness.set_stopped("a", StoppedProcesses { postmaster: true, ..StoppedProcesses::default() });
     assert_eq!(harness.connect("a"), Err(ServerError::Unresponsive));
     let ticket = harness.write(&client, 1).unwrap();
-    assert_eq!(harness.outcome(ticket), ACKED, "an old one goes on");
+    assert_eq!(harness.outcome(ticket), ACKED, "an existing session keeps working");
 }
 
 #[test]

@@ -56,8 +56,12 @@ fn standby_follows_other_history_with_same_timeline_id() {
     harness.start("c", true).unwrap();
     assert_eq!(harness.status("c").unwrap().streaming, Some(Timeline(2)));
     harness.set_synchronous_names("b", Some(quorate_world::pg::SyncNames::any(1, ["c"])));
-    assert_eq!(harness.put("b", 21), ACKED, "acknowledged by a standby");
-    assert_eq!(harness.rows("c").unwrap(), [21, 30], "which holds different rows");
+    assert_eq!(harness.put("b", 21), ACKED, "the standby acknowledges the commit");
+    assert_eq!(
+        harness.rows("c").unwrap(),
+        [21, 30],
+        "the acknowledging standby has different rows"
+    );
     assert_eq!(harness.rows("b").unwrap(), [20, 21]);
 }
 
@@ -101,7 +105,7 @@ fn standby_past_fork_does_not_switch_timeline() {
 }
 
 #[test]
-fn a_primary_of_an_older_timeline_is_refused() {
+fn primary_on_older_timeline_is_refused() {
     let mut harness = async_cluster(&["b", "c"]);
     assert!(harness.promote("b"));
     harness.create_slot("b", "slot_c").unwrap();
@@ -114,7 +118,7 @@ fn a_primary_of_an_older_timeline_is_refused() {
 }
 
 #[test]
-fn a_standby_needs_every_history_in_between() {
+fn standby_needs_all_intermediate_history_files() {
     let mut harness = async_cluster(&["b", "c"]);
     for number in 2..=4 {
         harness.write_history("b", TimelineHistory::placeholder(Timeline(number)));
@@ -151,6 +155,6 @@ fn promotion_does_not_stop_old_primary() {
     let begin = harness.history("b", 2).unwrap().start_lsn();
     assert_eq!(begin, harness.history("b", 2).unwrap().ancestors[0].end);
     assert!(begin > Lsn(0));
-    assert_eq!(harness.put("a", 1), ACKED, "two primaries");
+    assert_eq!(harness.put("a", 1), ACKED, "the old primary still acknowledges commits");
     assert_eq!(harness.put("b", 2), ACKED);
 }

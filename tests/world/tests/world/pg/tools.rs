@@ -46,7 +46,7 @@ fn rewind_discards_diverged_commits() {
 }
 
 #[test]
-fn a_rewind_before_the_first_checkpoint_does_nothing() {
+fn rewind_before_first_checkpoint_does_nothing() {
     let mut harness = diverged_pair();
     // The checkpoint after the promotion is slow.
     let slow = quorate_world::pg::DurationRange::millis(60_000, 60_000);
@@ -58,7 +58,11 @@ fn a_rewind_before_the_first_checkpoint_does_nothing() {
     assert_eq!(harness.rewind("a", "b").unwrap(), RewindOutcome::NotRequired);
     rejoin_as_standby(&mut harness);
     harness.advance(WAIT_TIMEOUT);
-    assert_eq!(harness.rows("a").unwrap(), [1, 10], "it still has what nobody else has");
+    assert_eq!(
+        harness.rows("a").unwrap(),
+        [1, 10],
+        "the old primary still has its diverged commit"
+    );
     harness.stop("a", ShutdownMode::Fast);
     assert!(harness.checkpoint("b"));
     let rewound = harness.rewind("a", "b").unwrap();
@@ -81,7 +85,7 @@ fn rewind_requires_clean_shutdown() {
 }
 
 #[test]
-fn a_prefix_needs_no_rewind() {
+fn wal_prefix_of_source_needs_no_rewind() {
     let mut harness = async_cluster(&["b"]);
     harness.put("a", 1);
     harness.stop("a", ShutdownMode::Fast);
@@ -91,7 +95,7 @@ fn a_prefix_needs_no_rewind() {
 }
 
 #[test]
-fn a_rewound_directory_is_not_readable_before_it_has_caught_up() {
+fn rewound_server_is_not_readable_until_consistent() {
     let mut harness = diverged_pair();
     assert!(harness.promote("b"));
     assert!(harness.checkpoint("b"));
@@ -148,7 +152,7 @@ fn base_backup_fails_if_source_is_promoted() {
 }
 
 #[test]
-fn wal_is_kept_for_slots_and_removed_without() {
+fn wal_is_retained_only_for_slots() {
     let mut harness = async_cluster(&["b", "c"]);
     harness.stop("b", ShutdownMode::Fast);
     harness.stop("c", ShutdownMode::Fast);
