@@ -24,7 +24,7 @@ if [ "${1:-}" = --short ]; then
     cluster::switchovers::switchover_and_back_under_load
     cluster::failovers::a_diverged_primary_is_rewound
     cluster::operations::members_are_restarted_reloaded_and_reinitialized
-    driver::settings::what_no_start_survives_is_never_written
+    driver::settings::settings_that_prevent_startup_are_never_written
     pool_isolation::state_set_by_a_trigger_stays_with_its_client
     pool_logins::a_new_login_gets_what_a_direct_login_gets
     reads::primary_only_state_is_read_on_the_primary

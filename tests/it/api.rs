@@ -28,7 +28,7 @@ use crate::fake_node::{FakeNode, FakeServer, ProposalMode, main_cluster, member}
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    timeout(TIMEOUT, future).await.expect("it took too long")
+    timeout(TIMEOUT, future).await.expect("the call completes within the timeout")
 }
 
 async fn api(served: &FakeServer) -> ControlPlaneClient<Channel> {
@@ -45,7 +45,7 @@ fn switchover_to(target: &str) -> v1::SwitchoverRequest {
 }
 
 #[tokio::test]
-async fn the_leader_shows_agreed_and_observed_state() {
+async fn leader_shows_committed_and_observed_state() {
     let served = FakeServer::new(FakeNode::leader()).await;
     let request =
         v1::GetStatusRequest { cluster: String::new(), linearizable: true, glance: false };
@@ -175,7 +175,11 @@ async fn malformed_requests_name_the_field() {
     let status = api.explain(absent).await.unwrap_err();
     assert_eq!((status.code(), rules(&status)), (Code::NotFound, vec!["cluster.exists".into()]));
     assert!(status.message().contains("main"), "{status}");
-    assert_eq!(*served.fake.barriers.lock().unwrap(), 1, "only the last one came so far");
+    assert_eq!(
+        *served.fake.barriers.lock().unwrap(),
+        1,
+        "only the last request reaches the read barrier"
+    );
 }
 
 #[tokio::test]
@@ -206,7 +210,7 @@ async fn control_plane_header_is_optional_but_must_match() {
 /// The control plane leadership moves automatically soon after a change of primary. A switchover
 /// requested at that moment must not be refused because no member has reported yet.
 #[tokio::test]
-async fn a_leader_that_was_just_elected_waits_for_the_first_reports() {
+async fn new_leader_waits_for_the_first_reports() {
     let served = FakeServer::new(FakeNode::leader()).await;
     let observed = served.fake.view().clusters.clone();
     served.fake.update_view(|view| {
@@ -226,7 +230,7 @@ async fn a_leader_that_was_just_elected_waits_for_the_first_reports() {
 
 /// Removing a member also waits for the first reports to a new leader.
 #[tokio::test]
-async fn a_leader_that_was_just_elected_does_not_miss_the_other_standbys() {
+async fn new_leader_waits_for_the_reports_of_all_standbys() {
     let served = FakeServer::new(FakeNode::leader()).await;
     let observed = served.fake.view().clusters.clone();
     served.fake.update_view(|view| {
@@ -266,7 +270,7 @@ async fn a_dry_run_changes_nothing() {
 }
 
 /// Waits until a request that did not wait for better reports would have been refused.
-async fn checks_have_begun(fake: &FakeNode) {
+async fn wait_for_checks_to_start(fake: &FakeNode) {
     // The read barrier comes directly before the checks.
     while *fake.barriers.lock().unwrap() == 0 {
         tokio::task::yield_now().await;
@@ -299,7 +303,7 @@ async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
     let mut api = api(&served).await;
     primary_sees_b_streaming(&served.fake, false);
     let reconnect = async {
-        checks_have_begun(&served.fake).await;
+        wait_for_checks_to_start(&served.fake).await;
         primary_sees_b_streaming(&served.fake, true);
     };
     let (response, ()) =
@@ -329,7 +333,7 @@ async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
         assert!(quorate_domain::plan::standby_is_reconnecting(state, observed, view.now));
     });
     let report = async {
-        checks_have_begun(&served.fake).await;
+        wait_for_checks_to_start(&served.fake).await;
         swap_condition_of_b(&mut condition);
     };
     let (response, ()) =
@@ -357,7 +361,7 @@ async fn a_new_leader_waits_for_a_renewal_before_it_accepts_a_failover() {
     };
     set_lease_age(None);
     let renew = async {
-        checks_have_begun(&served.fake).await;
+        wait_for_checks_to_start(&served.fake).await;
         set_lease_age(Some(Duration::ZERO));
     };
     let request = v1::FailoverRequest { cluster: "main".into(), ..Default::default() };
@@ -431,7 +435,7 @@ async fn wait_returns_when_the_operation_finishes() {
 }
 
 #[tokio::test]
-async fn a_status_watch_sends_changes_and_heartbeats_and_ends_with_the_node() {
+async fn status_watch_sends_changes_and_heartbeats_until_shutdown() {
     let served = FakeServer::new(FakeNode::leader()).await;
     let request = v1::WatchStatusRequest { heartbeat_ms: 500, ..Default::default() };
     let mut stream = api(&served).await.watch_status(request).await.unwrap().into_inner();
@@ -604,14 +608,14 @@ async fn client_follows_a_redirect_to_the_leader() {
 }
 
 #[tokio::test]
-async fn the_client_finds_an_operation_whose_start_was_unclear() {
+async fn client_finds_its_operation_after_an_unknown_outcome() {
     let leader = FakeServer::new(FakeNode::leader()).await;
     *leader.fake.proposals.lock().unwrap() = ProposalMode::UnknownOutcome;
     let mut client = Client::new(&[leader.address.to_string()], TIMEOUT).unwrap();
     let request = v1::SwitchoverRequest { requested_by: "me".to_owned(), ..switchover_to("b") };
     let found = with_timeout(client.switchover(request)).await.unwrap().operation.unwrap();
     assert_eq!((found.id, found.requested_by.as_str()), (1, "me"));
-    assert_eq!(leader.fake.cluster().next_operation, 2, "it was proposed once");
+    assert_eq!(leader.fake.cluster().next_operation, 2, "the operation was proposed once");
 }
 
 /// Starts a TCP proxy that drops the connection as soon as an operation has started, before the
@@ -654,7 +658,7 @@ async fn reply_lost_after_commit_is_retried() {
     let mut client = Client::new(&[proxy_dropping_first_reply(&leader).await], TIMEOUT).unwrap();
     let started = with_timeout(client.switchover(switchover_to("b"))).await.unwrap();
     assert_eq!((started.target.as_str(), started.operation.unwrap().id), ("b", 1));
-    assert_eq!(leader.fake.cluster().next_operation, 2, "it was started once");
+    assert_eq!(leader.fake.cluster().next_operation, 2, "the operation was started once");
 }
 
 #[tokio::test]
@@ -665,7 +669,10 @@ async fn server_without_request_ids_is_not_retried() {
     let unclear = with_timeout(client.switchover(switchover_to("b"))).await;
     assert!(matches!(unclear, Err(quorate_client::Error::UnknownOutcome { .. })), "{unclear:?}");
     assert_eq!(old.fake.cluster().next_operation, 2);
-    assert!(old.fake.cluster().requests.is_empty(), "older controllers could not read it");
+    assert!(
+        old.fake.cluster().requests.is_empty(),
+        "older controllers cannot read a stored request ID"
+    );
 }
 
 #[tokio::test]

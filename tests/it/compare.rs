@@ -16,11 +16,11 @@ fn overlapping_writers_are_detected() {
             .collect()
     };
     for (a, b, ms, what) in [
-        (&[(0, 1), (9, 10)][..], &[(20, 21), (30, 31)][..], 0, "one after the other"),
-        (&[(0, 1), (9, 25)][..], &[(20, 21), (30, 31)][..], 0, "the last row was on its way"),
-        (&[(0, 1), (29, 30)][..], &[(20, 21), (40, 41)][..], 8, "the old one goes on"),
-        (&[(0, 1), (90, 91)][..], &[(20, 21), (40, 41)][..], 19, "the old one comes back"),
-        (&[(0, 1), (90, 91)][..], &[][..], 0, "one alone"),
+        (&[(0, 1), (9, 10)][..], &[(20, 21), (30, 31)][..], 0, "consecutive writers"),
+        (&[(0, 1), (9, 25)][..], &[(20, 21), (30, 31)][..], 0, "the last row was in flight"),
+        (&[(0, 1), (29, 30)][..], &[(20, 21), (40, 41)][..], 8, "the old primary keeps writing"),
+        (&[(0, 1), (90, 91)][..], &[(20, 21), (40, 41)][..], 19, "the old primary resumes writing"),
+        (&[(0, 1), (90, 91)][..], &[][..], 0, "a single writer"),
     ] {
         let servers = [rows(a), rows(b), Vec::new()];
         assert_eq!(split_brain_duration(&servers), Duration::from_millis(ms), "{what}");

@@ -53,7 +53,10 @@ fn the_demo_is_one_control_plane_of_three_nodes() {
         assert_eq!(c.node.advertise.port(), 7401 + i as u16);
         assert_eq!(c.members[0].address.port(), 5501 + i as u16);
         assert!(c.node.advertise.is_loopback() && c.members[0].address.is_loopback());
-        assert!(c.node.data_dir.starts_with(root().join("local")), "data beside the file");
+        assert!(
+            c.node.data_dir.starts_with(root().join("local")),
+            "data_dir is relative to the file"
+        );
         assert_eq!(c.control_plane, first.control_plane);
         assert_eq!(c.secret_file, first.secret_file);
         assert_eq!(c.controllers, first.controllers);

@@ -122,7 +122,7 @@ fn traffic_between_nodes_is_encrypted() {
 }
 
 #[test]
-fn nodes_of_two_versions_talk_until_encryption_is_required() {
+fn mixed_versions_communicate_until_encryption_is_required() {
     run(async {
         let (ours, before) = (tls_identity(), legacy_identity());
         let (here, there) = (start_node(&ours).await, start_node(&before).await);

@@ -66,7 +66,7 @@ impl EventFollower {
     }
 
     fn next_id(&self) -> u64 {
-        let line = self.lines.recv_timeout(LINE_TIMEOUT).expect("another event");
+        let line = self.lines.recv_timeout(LINE_TIMEOUT).expect("receive the next event");
         let event: Value = serde_json::from_str(&line).unwrap();
         assert_eq!(event["cluster"], "main");
         event["id"].as_u64().unwrap()
@@ -86,7 +86,7 @@ impl Drop for EventFollower {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_followed_from_node_to_node() {
+async fn event_stream_resumes_on_another_node() {
     let first = FakeServer::new(FakeNode::leader()).await;
     let second = FakeServer::new(FakeNode::leader()).await;
     let both = format!("{},{}", first.address, second.address);
@@ -106,7 +106,7 @@ async fn events_are_followed_from_node_to_node() {
     push_event(&second.fake, 10);
     assert_eq!(follower.next_id(), 10);
     follower.wait_for_stderr("2 events, 8 to 9, are no longer retained");
-    assert!(follower.lines.try_recv().is_err(), "nothing twice");
+    assert!(follower.lines.try_recv().is_err(), "no event is printed twice");
 }
 
 #[tokio::test(flavor = "multi_thread")]

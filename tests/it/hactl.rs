@@ -20,7 +20,7 @@ fn hactl(args: &[&str]) -> Command {
 }
 
 fn run(command: &mut Command) -> (Option<i32>, String, String) {
-    let Output { status, stdout, stderr } = command.output().expect("hactl cannot be run");
+    let Output { status, stdout, stderr } = command.output().expect("run hactl");
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     (status.code(), text(&stdout), text(&stderr))
 }
@@ -164,7 +164,7 @@ async fn exit_codes_reflect_the_outcome() {
         assert_eq!(got, Some(code), "{args}: {out}{err}");
         assert!(out.contains(part) || err.contains(part), "{args}: {out}{err}");
     }
-    assert_eq!(leader.fake.cluster().next_operation, 2, "it was started once");
+    assert_eq!(leader.fake.cluster().next_operation, 2, "the operation was started once");
 }
 
 #[tokio::test]

@@ -13,13 +13,13 @@ use quorate_host::resolver;
 
 /// Environment variable that passes the node's state directory to the child process.
 const CHILD_DIR_ENV: &str = "QUORATE_TEST_NAMES";
-const TEST_NAME: &str = "names::known_names_lead_somewhere_while_the_resolver_is_away";
+const TEST_NAME: &str = "names::cached_names_resolve_while_dns_is_unreachable";
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node caches host names and restarts after the resolver has become unreachable. It can still
 /// bind and connect to those names. A name that was never resolved fails.
 #[test]
-fn known_names_lead_somewhere_while_the_resolver_is_away() {
+fn cached_names_resolve_while_dns_is_unreachable() {
     if let Some(dir) = std::env::var_os(CHILD_DIR_ENV) {
         return run_child(Path::new(&dir));
     }

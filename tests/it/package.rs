@@ -30,20 +30,20 @@ fn installed_upgraded_and_purged_without_an_outage() {
         quorate_testkit::skip!("installing a package needs root");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let programs = Path::new(env!("CARGO_BIN_EXE_hanode")).parent().expect("a directory");
+    let programs = Path::new(env!("CARGO_BIN_EXE_hanode")).parent().expect("hanode's directory");
     let (profile, target) = match programs.file_name().and_then(|n| n.to_str()) {
         Some("debug") => ("dev", programs.parent()),
         Some(profile) => (profile, programs.parent()),
         None => panic!("{}", programs.display()),
     };
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a directory");
     let package = |version: &str| -> PathBuf {
         let output = dir.path().join(version);
         let mut build = Command::new(root.join("scripts/deb.sh"));
         build.arg(profile).arg(&output).arg(version);
-        run(build.env("CARGO_TARGET_DIR", target.expect("a directory")));
-        let mut entries = std::fs::read_dir(&output).expect("it was made");
-        entries.next().expect("one package").expect("it can be read").path()
+        run(build.env("CARGO_TARGET_DIR", target.expect("the target directory")));
+        let mut entries = std::fs::read_dir(&output).expect("read the output directory");
+        entries.next().expect("one package").expect("read the directory entry").path()
     };
     let (old, new) = (package("0.1.0-1"), package("0.1.0-2"));
     let _turn = ClusterPermit::acquire();

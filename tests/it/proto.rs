@@ -16,7 +16,7 @@ fn is_item(path: &[i32]) -> bool {
 
 #[test]
 fn everything_is_documented() {
-    let set = FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).expect("descriptors");
+    let set = FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).expect("decode the descriptors");
     let mut undocumented = Vec::new();
     let mut items = 0;
     for file in set.file.iter().filter(|f| f.package().starts_with("quorate.")) {
@@ -29,7 +29,7 @@ fn everything_is_documented() {
         }
     }
     assert!(items > 100, "{items}");
-    assert_eq!(undocumented, [""; 0], "without a comment that is a sentence");
+    assert_eq!(undocumented, [""; 0], "these items lack a full-sentence comment");
 }
 
 fn reads_as_a_sentence(location: &Location) -> bool {

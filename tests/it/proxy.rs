@@ -42,12 +42,12 @@ fn port(node: &Node, port: u16) -> Endpoint {
 
 async fn connect_client(endpoint: Endpoint) -> Conn {
     let config = application(&[endpoint], false);
-    until("a client is let in", STEP_TIMEOUT, || async { Conn::open(&config).await.ok() }).await
+    until("a client connects", STEP_TIMEOUT, || async { Conn::open(&config).await.ok() }).await
 }
 
 /// Waits until the node's read-only port leads to a standby. A proxy's routes lag the status.
 async fn wait_for_standby_route(node: &Node) {
-    until("the read-only port leads to a standby", STEP_TIMEOUT, || async {
+    until("the read-only port routes to a standby", STEP_TIMEOUT, || async {
         let reader = connect_client(port(node, RO)).await;
         (reader.must("SELECT pg_is_in_recovery()").await == "t").then_some(())
     })
@@ -82,7 +82,7 @@ async fn clients_follow_the_primary() {
     wait_for_standby_route(entry_node).await;
     let _reader = connect_client(port(entry_node, RO)).await;
 
-    eprintln!("-- whom a switchover would disturb is known beforehand");
+    eprintln!("-- a dry run lists the sessions that a switchover would interrupt");
     let (bound, open) =
         (connect_client(port(entry_node, RW)).await, connect_client(port(entry_node, RW)).await);
     bound.must("CREATE TEMP TABLE mine (n int)").await;
@@ -101,7 +101,7 @@ async fn clients_follow_the_primary() {
     .await;
     drop((bound, open));
 
-    eprintln!("-- a switchover");
+    eprintln!("-- switchover");
     let held = connect_client(port(entry_node, RW)).await;
     held.must("SET work_mem = '3MB'").await;
     assert!(held.must(SERVER_NAME_SQL).await.ends_with(&first.member));
@@ -117,7 +117,7 @@ async fn clients_follow_the_primary() {
     assert!(server_name.ends_with(&second.member), "{server_name}");
     assert_eq!(held.must("SHOW work_mem").await, "3MB");
 
-    eprintln!("-- the primary dies");
+    eprintln!("-- the primary crashes");
     writers.extend(cluster.probes());
     let between = cluster.wait_healthy().await;
     second.tree().postmaster().signal(libc::SIGKILL);
@@ -131,7 +131,7 @@ async fn clients_follow_the_primary() {
             Err(_) => Some(()),
         }
     };
-    until("nobody stays with the old primary", HEAL_TIMEOUT, follows).await;
+    until("no session remains on the old primary", HEAL_TIMEOUT, follows).await;
     assert!(cluster.wait_healthy().await.epoch() > before.epoch() + 1);
     cluster.verify_rows(writers, since).await;
     assert!(first.daemon().is_alive());
@@ -148,8 +148,8 @@ async fn a_switchover_waits_for_a_slow_transaction() {
     let section = proxy_section().replacen("[proxy]\n", &keys, 1);
     let file = cluster.dir().join("proxy.toml");
     write_file(&file, &format!("endpoints = [{}]\n{section}", endpoints.join(", ")), 0o644);
-    let mut alone = first.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let mut alone = ChildGuard(alone.spawn().expect("a proxy"));
+    let mut standalone = first.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
+    let mut standalone = ChildGuard(standalone.spawn().expect("start the proxy"));
     let (_idle, slow) =
         (connect_client(port(first, RW)).await, connect_client(port(first, RW)).await);
     cluster
@@ -172,7 +172,7 @@ async fn a_switchover_waits_for_a_slow_transaction() {
             let output = cluster.hactl(&["status"]).await.stdout;
             output.contains("waiting for open transactions to finish").then_some(())
         };
-        until("the primary waits", HEAL_TIMEOUT, waits).await;
+        until("the switchover waits for open transactions", HEAL_TIMEOUT, waits).await;
         slow.must("INSERT INTO slow VALUES (2); SELECT pg_sleep(1)").await;
         slow.must("COMMIT").await;
         // The primary stops long before `drain_ms` expires.
@@ -187,8 +187,8 @@ async fn a_switchover_waits_for_a_slow_transaction() {
         format!("{} 2", second.host)
     );
 
-    eprintln!("-- a proxy that has died holds no switchover up for ever");
-    alone.0.kill().expect("its end");
+    eprintln!("-- a crashed proxy does not block a switchover indefinitely");
+    standalone.0.kill().expect("kill the proxy");
     let answer = cluster.switchover(&first.member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
 }
@@ -217,7 +217,7 @@ async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
     };
     let line = until("the proxy logs the refusal", HEAL_TIMEOUT, refused).await;
     // The pattern for fail2ban in docs/security.md relies on this.
-    let (before, after) = line.split_once('=').expect("fields");
+    let (before, after) = line.split_once('=').expect("the log line has fields");
     assert!(before.ends_with("login refused: client"), "{line}");
     assert!(after.starts_with("127.0.0.1 sqlstate=28000 cluster="), "{line}");
 }
@@ -248,8 +248,10 @@ async fn clients_are_served_without_any_controller() {
     let before = disconnects();
     cluster.controllers()[0].kill_daemon().await;
     // Detecting this takes longer than a lease.
-    poll_until("the proxy is cut off", STEP_TIMEOUT, || (disconnects() > before).then_some(()))
-        .await;
+    poll_until("the proxy loses the control plane", STEP_TIMEOUT, || {
+        (disconnects() > before).then_some(())
+    })
+    .await;
     let writes = "SELECT current_setting('cluster_name'), txid_current()";
     assert_eq!(held.must(writes).await, server);
     for by in [RW, POOL, AUTO] {
@@ -281,15 +283,14 @@ async fn proxy_and_daemon_survive_each_other() {
     let own = proxy(node).await;
     node.start();
     let changed = || async { (proxy(node).await != own).then_some(()) };
-    until("the next proxy has the ports", STEP_TIMEOUT, changed).await;
+    until("the new proxy has taken over the ports", STEP_TIMEOUT, changed).await;
     // The old proxy keeps serving its existing clients, and only those.
     assert_eq!(client.must("SELECT 1").await, "1");
     assert_eq!(connect_client(port(node, RW)).await.must("SELECT 1").await, "1");
     drop(client);
-    poll_until("the proxy before has ended", STEP_TIMEOUT, || (!own.is_alive()).then_some(()))
-        .await;
+    poll_until("the old proxy has exited", STEP_TIMEOUT, || (!own.is_alive()).then_some(())).await;
 
-    eprintln!("-- a client that wants to be sure");
+    eprintln!("-- a client verifies the server certificate");
     let root = cluster.dir().join("root.crt").to_str().expect("UTF-8").to_owned();
     let answer = cluster.hactl(&["dsn", "--root-cert", &root]).await;
     assert_eq!(answer.code, 0, "{answer:?}");
@@ -303,7 +304,7 @@ async fn proxy_and_daemon_survive_each_other() {
     let asked = psql.args(["-XAtqc", encrypted, &to]).output().expect("psql");
     assert_eq!(String::from_utf8_lossy(&asked.stdout).trim(), "t", "{asked:?}");
 
-    eprintln!("-- a host without a node");
+    eprintln!("-- a standalone proxy");
     let endpoints: Vec<String> = cluster.nodes.iter().map(|n| format!("\"{}\"", n.api())).collect();
     let file = cluster.dir().join("proxy.toml");
     let host = Endpoint { host: node.host.clone(), port: RW + 10 };
@@ -318,15 +319,21 @@ async fn proxy_and_daemon_survive_each_other() {
     let checked = node.hanode(&["check", "--config", &file]).output().expect("hanode check");
     assert!(checked.status.success(), "{checked:?}");
     let log = cluster.dir().join("proxy.log");
-    let mut alone = node.hanode(&["proxy", "--config", &file]);
-    let mut alone = alone.stderr(fs::File::create(&log).expect("a log")).spawn().expect("a proxy");
+    let mut standalone = node.hanode(&["proxy", "--config", &file]);
+    let mut standalone = standalone
+        .stderr(fs::File::create(&log).expect("create the log file"))
+        .spawn()
+        .expect("start the proxy");
     let client = connect_client(host.clone()).await;
     assert!(client.must(SERVER_NAME_SQL).await.ends_with(&node.member));
-    let twin = node.hanode(&["proxy", "--config", &file]).output().expect("hanode proxy");
-    assert!(String::from_utf8_lossy(&twin.stderr).contains("could not listen"), "{twin:?}");
+    let duplicate = node.hanode(&["proxy", "--config", &file]).output().expect("hanode proxy");
+    assert!(
+        String::from_utf8_lossy(&duplicate.stderr).contains("could not listen"),
+        "{duplicate:?}"
+    );
 
-    eprintln!("-- it is reloaded, with a file that is wrong and with another port");
-    let first = Proc::find(alone.id() as i32).expect("it runs");
+    eprintln!("-- reload with an invalid file, then with another port");
+    let first = Proc::find(standalone.id() as i32).expect("the proxy is running");
     let wait_for_log = async |words: &str| {
         poll_until(words, STEP_TIMEOUT, || {
             fs::read_to_string(&log).ok()?.contains(words).then_some(())
@@ -341,21 +348,26 @@ async fn proxy_and_daemon_survive_each_other() {
     first.signal(libc::SIGHUP);
     wait_for_log("stopped accepting connections").await;
     let next = process::all().into_iter().find(|p| p.parent() == Some(first.pid()));
-    let next = next.expect("its successor");
+    let next = next.expect("find the new proxy process");
     assert_eq!(client.must("SELECT 1").await, "1");
     assert_eq!(connect_client(port(node, RO + 20)).await.must("SELECT 1").await, "1");
     drop(client);
-    let status =
-        poll_until("the first has ended", STEP_TIMEOUT, || alone.try_wait().expect("a child"))
-            .await;
+    let status = poll_until("the old proxy process has exited", STEP_TIMEOUT, || {
+        standalone.try_wait().expect("poll the child process")
+    })
+    .await;
     assert!(status.success(), "{status}");
     let _client = connect_client(host).await;
 
-    eprintln!("-- everything stops, though the daemon is gone");
+    eprintln!("-- a stop works without a running daemon");
     let own = proxy(node).await;
     node.terminate_daemon().await;
     node.stop().await;
-    poll_until("the proxy has ended", STEP_TIMEOUT, || (!own.is_alive()).then_some(())).await;
+    poll_until("the node's proxy has exited", STEP_TIMEOUT, || (!own.is_alive()).then_some(()))
+        .await;
     next.signal(libc::SIGINT);
-    poll_until("the other one has ended", STEP_TIMEOUT, || (!next.is_alive()).then_some(())).await;
+    poll_until("the standalone proxy has exited", STEP_TIMEOUT, || {
+        (!next.is_alive()).then_some(())
+    })
+    .await;
 }

@@ -10,14 +10,14 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, restart_timing, until};
 /// Runs an example against a node and returns its exit code, stdout and stderr.
 async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (script, args) = args.split_once(' ').expect("a verb");
+    let (script, args) = args.split_once(' ').expect("a script and its arguments");
     let mut command = Command::new(root.join("scripts/run-python.sh"));
     command.arg(root.join("examples/python").join(script));
     command.args(["--endpoint", endpoint]).args(args.split(' '));
     // Do not write bytecode into the checkout.
     command.env("PYTHONDONTWRITEBYTECODE", "1");
     let run = tokio::task::spawn_blocking(move || command.output().expect("run-python.sh"));
-    let output = run.await.expect("no panic");
+    let output = run.await.expect("the task does not panic");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
@@ -38,7 +38,7 @@ async fn both_examples_show_watch_and_switch_over() {
     // Use a follower, which must redirect the client.
     let follower = cluster.nodes.iter().find(|n| n.name != leader).expect("a follower").api();
 
-    eprintln!("-- stubs that are generated from proto/");
+    eprintln!("-- stubs generated from proto/");
     let (code, out, err) = example(&follower, "stubs.py status").await;
     assert_eq!(code, Some(0), "{out}{err}");
     assert!(out.contains(&format!("primary {primary}")), "{out}");
@@ -55,7 +55,7 @@ async fn both_examples_show_watch_and_switch_over() {
     let (code, _, err) = example(&follower, "stubs.py switchover nope").await;
     assert!(code == Some(1) && err.contains("NOT_FOUND"), "{err}");
 
-    eprintln!("-- reflection alone");
+    eprintln!("-- server reflection without stubs");
     let (code, out, err) = example(&follower, "reflection.py services").await;
     assert_eq!(code, Some(0), "{out}{err}");
     for part in ["quorate.v1.ControlPlane", "Switchover(SwitchoverRequest)", "-> stream of "] {
@@ -69,9 +69,9 @@ async fn both_examples_show_watch_and_switch_over() {
     assert!(code == Some(0) && out.contains("\"from_leader\": true"), "{out}{err}");
     let (code, out, err) = example(&follower, "reflection.py switchover main").await;
     assert!(code == Some(0) && out.contains("\"target\""), "{out}{err}");
-    assert_eq!(cluster.primary().await.member, primary, "until here nothing was changed");
+    assert_eq!(cluster.primary().await.member, primary, "the dry runs changed nothing");
 
-    eprintln!("-- and one that is done");
+    eprintln!("-- a real switchover");
     let (code, out, err) = example(&follower, "stubs.py switchover main --really").await;
     assert!(code == Some(0) && out.contains("is primary"), "{out}{err}");
     assert_ne!(cluster.primary().await.member, primary);

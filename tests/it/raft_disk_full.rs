@@ -39,29 +39,32 @@ impl Transport for NoPeers {
 }
 
 async fn open(disk: &StoreDisk) -> (Arc<KvRocks>, RaftHandle<Rt>) {
-    let engine = Arc::new(KvRocks::open(disk.dir()).expect("the store"));
+    let engine = Arc::new(KvRocks::open(disk.dir()).expect("open the store"));
     let peer = Peer { name: "n1".to_owned(), address: "n1:1".to_owned() };
     let options = Options::new(1, BTreeMap::from([(1, peer)]), "full");
     let clock = Arc::new(BootClock);
     let starting = quorate_raft::open::<Rt, _>(options, engine.clone(), NoPeers, clock)
         .await
-        .expect("it opens");
-    let handle = starting.start().await.expect("it starts");
+        .expect("open the Raft node");
+    let handle = starting.start().await.expect("start the Raft node");
     let role = handle.role();
-    poll_until("it leads", STEP_TIMEOUT, || role.get().established.then_some(())).await;
+    poll_until("the node is the Raft leader", STEP_TIMEOUT, || {
+        role.get().established.then_some(())
+    })
+    .await;
     (engine, handle)
 }
 
 fn command(number: usize) -> Command {
-    let mut spec = ClusterSpec::new(vec![MemberName::new("x").expect("a name")]);
+    let mut spec = ClusterSpec::new(vec![MemberName::new("x").expect("a valid name")]);
     spec.parameters.insert("filler".to_owned(), "x".repeat(300 << 10));
-    let cluster = ClusterName::new(format!("c{number}")).expect("a name");
+    let cluster = ClusterName::new(format!("c{number}")).expect("a valid name");
     Command { cluster, at: WallMillis(0), change: Change::CreateCluster { spec } }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn store_is_reopened_after_a_full_disk() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a directory");
     let Some(small) = SmallDisk::mount(&dir.path().join("raft"), 60) else {
         quorate_testkit::skip!("cannot mount a file system");
     };
@@ -74,7 +77,7 @@ async fn store_is_reopened_after_a_full_disk() {
         for name in &acknowledged {
             assert!(state.cluster(name).is_some(), "round {round}: {name} is lost");
         }
-        assert!(disk.check_space().expect("a look").reserved);
+        assert!(disk.check_space().expect("check disk space").reserved);
         small.fill_to(0);
         let refused = loop {
             number += 1;
@@ -89,10 +92,10 @@ async fn store_is_reopened_after_a_full_disk() {
         };
         assert!(matches!(refused, ProposeError::Fatal(_) | ProposeError::Unknown), "{refused}");
         assert!(matches!(handle.wait_for_fatal().await, FatalReason::Store(_)));
-        assert!(handle.read_barrier(STEP_TIMEOUT).await.is_err(), "it takes no part any more");
+        assert!(handle.read_barrier(STEP_TIMEOUT).await.is_err(), "the failed node refuses reads");
         handle.shutdown().await;
         drop(handle);
-        poll_until("everything lets go of the store", STEP_TIMEOUT, || {
+        poll_until("all references to the store are dropped", STEP_TIMEOUT, || {
             (Arc::strong_count(&engine) == 1).then_some(())
         })
         .await;

@@ -53,20 +53,21 @@ fn feature_level_waits_for_all_nodes_and_never_drops() {
             let _ = group.nodes[&3].transfer_leadership(1, SHORT_TIMEOUT).await;
         }
         let before = hellos();
-        until("everybody is asked", || hellos() >= before + 4).await;
+        until("the leader has queried all nodes", || hellos() >= before + 4).await;
         assert!(group.nodes.values().all(|node| level(node) == FeatureLevel::FIRST));
 
         group.stop(3).await;
         LAST_NODE_LEVEL.store(1, Ordering::SeqCst);
         start(&mut group, &[3]).await;
         for (id, node) in &group.nodes {
-            until(&format!("node {id} is of level 1"), || level(node) == FeatureLevel(1)).await;
+            until(&format!("node {id} is at feature level 1"), || level(node) == FeatureLevel(1))
+                .await;
         }
 
         // A version with a lower level refuses the store and names both levels.
         LAST_NODE_LEVEL.store(0, Ordering::SeqCst);
         group.stop(3).await;
-        let refused = group.try_open(3, members(3)).await.err().expect("a refusal");
+        let refused = group.try_open(3, members(3)).await.err().expect("the older node is refused");
         let StartError::Identity(IdentityError::Level { got, known }) = refused else {
             panic!("{refused}");
         };
@@ -91,7 +92,7 @@ fn older_node_cannot_join() {
         start(&mut group, &[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
         let node = group.nodes[&leader].clone();
-        until("level 1", || level(&node) == FeatureLevel(1)).await;
+        until("the feature level is 1", || level(&node) == FeatureLevel(1)).await;
 
         LAST_NODE_LEVEL.store(0, Ordering::SeqCst);
         group.stores.insert(4, KvMem::new());
@@ -106,7 +107,7 @@ fn older_node_cannot_join() {
         node.propose_nodes(command, SHORT_TIMEOUT).await.unwrap();
         let asked = |id| group.net.calls(id, Method::Hello);
         let before: u64 = (1..=3).map(asked).sum();
-        until("it is asked", || (1..=3).map(asked).sum::<u64>() > before + 8).await;
+        until("the joining node is queried", || (1..=3).map(asked).sum::<u64>() > before + 8).await;
         let metrics = node.metrics();
         assert!(!metrics.learners.contains_key(&4) && !metrics.voters.contains_key(&4));
         drop(older);
@@ -115,7 +116,7 @@ fn older_node_cannot_join() {
         let newer = group.open_among(4, members(4)).await;
         group.nodes.insert(4, newer.start().await.unwrap());
         let all = || node.metrics().voters.into_keys().collect::<BTreeSet<_>>();
-        until("it votes", || all().len() == 4).await;
-        until("it has the level", || level(&group.nodes[&4]) == FeatureLevel(1)).await;
+        until("node 4 is a voter", || all().len() == 4).await;
+        until("node 4 is at feature level 1", || level(&group.nodes[&4]) == FeatureLevel(1)).await;
     });
 }

@@ -43,7 +43,7 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool + Send) {
             Rt::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(Rt::timeout(WAIT_TIMEOUT, wait).await.is_ok(), "never: {what}");
+    assert!(Rt::timeout(WAIT_TIMEOUT, wait).await.is_ok(), "timed out waiting for: {what}");
 }
 
 #[derive(Default)]
@@ -204,7 +204,7 @@ impl Group {
     /// Waits for an established leader among `ids`.
     pub(crate) async fn leader(&self, ids: &[u64]) -> u64 {
         let mut found = None;
-        until("a leader", || {
+        until("a leader is elected", || {
             found = ids.iter().copied().find(|id| {
                 let role = self.nodes[id].role().get();
                 role.established
@@ -249,7 +249,7 @@ async fn membership_step(
     peer: Peer,
 ) -> MembershipPrecondition {
     let mut bound = None;
-    until("the group is ready for a step", || {
+    until("the group is ready for a membership change", || {
         bound = leader.group().filter(|(group, _)| match step {
             MembershipStep::Promote(id) => group.committed && group.caught_up.contains(&id),
             _ => group.committed,
@@ -259,7 +259,7 @@ async fn membership_step(
     .await;
     let (_, anchor) = bound.unwrap();
     leader.change_nodes(step, peer, anchor, WAIT_TIMEOUT).await.unwrap();
-    until("the step is published", || {
+    until("the membership change is published", || {
         let moved = |(group, now): (quorate_domain::state::nodes::RaftGroupView, _)| {
             group.committed && group.configs.len() == 1 && now != anchor
         };
@@ -324,7 +324,7 @@ fn a_group_elects_applies_and_survives_restarts() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_passes_no_barrier() {
+fn partitioned_leader_fails_the_read_barrier() {
     run(async {
         let mut group = Group::new(3);
         group.start(&[1, 2, 3]).await;
@@ -338,7 +338,7 @@ fn a_leader_that_is_cut_off_passes_no_barrier() {
         assert!(refused.is_err());
         assert_eq!(group.add_cluster(&rest).await, 2);
         let refused = group.nodes[&old].read_barrier(SHORT_TIMEOUT).await;
-        assert!(refused.is_err(), "it is deposed and does not know it");
+        assert!(refused.is_err(), "a deposed leader must fail the read barrier");
         group.net.heal();
         until("the old leader follows", || !group.nodes[&old].role().get().is_leader).await;
         // The unanswered command may or may not have been committed, but all nodes agree.
@@ -376,7 +376,7 @@ fn leader_that_can_send_but_not_receive_is_replaced() {
         assert!(value == 2 || value == 3, "{value}");
         group.net.heal();
         group.wait_for_count(value).await;
-        until("the deaf one follows", || !group.nodes[&deaf].role().get().is_leader).await;
+        until("the old leader steps down", || !group.nodes[&deaf].role().get().is_leader).await;
     });
 }
 
@@ -394,12 +394,20 @@ fn rejoining_follower_does_not_depose_a_healthy_leader() {
         // The isolated follower keeps sending pre-votes to both peers without success.
         let asked = group.net.calls(follower, Method::PreVote);
         let asks = || group.net.calls(follower, Method::PreVote) >= asked + 8;
-        until("it wants to be elected", asks).await;
-        assert_eq!(group.net.calls(follower, Method::Vote), voted, "it asked for a real vote");
-        assert_eq!(group.nodes[&follower].metrics().term, before.term, "its term grew");
+        until("the follower requests pre-votes", asks).await;
+        assert_eq!(
+            group.net.calls(follower, Method::Vote),
+            voted,
+            "the follower requested a real vote"
+        );
+        assert_eq!(
+            group.nodes[&follower].metrics().term,
+            before.term,
+            "the follower's term increased"
+        );
         group.net.heal();
         let value = group.add_cluster(&[leader]).await;
-        until("it catches up", || cluster_count(&group.nodes[&follower]) == value).await;
+        until("the follower catches up", || cluster_count(&group.nodes[&follower]) == value).await;
         let after = group.nodes[&leader].role().get();
         assert_eq!((after.term, after.since, after.is_leader), (before.term, before.since, true));
     });
@@ -438,7 +446,7 @@ fn two_of_three_form_a_group_in_any_order() {
         let second = group.open(2).await;
         // The second node forms the group before the first has sent any request.
         group.nodes.insert(2, second.start().await.unwrap());
-        until("it wants votes", || group.net.calls(2, Method::Vote) > 0).await;
+        until("node 2 requests votes", || group.net.calls(2, Method::Vote) > 0).await;
         group.nodes.insert(1, first.start().await.unwrap());
         assert_eq!(group.add_cluster(&[1, 2]).await, 1);
         group.wait_for_count(1).await;
@@ -456,7 +464,7 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
         let leader = group.leader(&[1, 2]).await;
         let other = 3 - leader;
         let handle = group.nodes[&leader].clone();
-        assert!(group.nodes[&other].group().is_none(), "only a leader takes steps");
+        assert!(group.nodes[&other].group().is_none(), "only the leader changes membership");
         let before =
             membership_step(&handle, MembershipStep::RemoveVoter(3), Peer::default()).await;
         let follower = &group.nodes[&other];
@@ -473,7 +481,7 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
             before,
             SHORT_TIMEOUT,
         );
-        assert_eq!(late.await, Err(MembershipError::InProgress), "the membership has moved on");
+        assert_eq!(late.await, Err(MembershipError::InProgress), "the membership has changed");
 
         group.stores.insert(4, KvMem::new());
         let mut among = members(4);
@@ -515,7 +523,7 @@ fn empty_node_waits_for_unreachable_peers() {
 
         // Node 3 of the first group has had all this time to start.
         let started = Rt::timeout(Duration::from_millis(100), started).await;
-        assert!(started.is_err(), "it must wait for node 2");
+        assert!(started.is_err(), "the empty node must wait for node 2");
     });
 }
 
@@ -561,7 +569,7 @@ fn a_follower_far_behind_gets_a_snapshot() {
         for n in 2..=300 {
             assert_eq!(group.add_cluster(&[1, 2]).await, n);
         }
-        until("the log is purged", || {
+        until("the Raft log is purged", || {
             group.nodes.values().all(|node| node.metrics().purged > Some(100))
         })
         .await;
@@ -616,7 +624,7 @@ fn leader_with_a_stalled_disk_steps_down() {
         stall_flags[&old].store(true, Ordering::SeqCst);
         // The followers commit this entry without the leader's disk.
         let _ = group.nodes[&old].propose(add(), SHORT_TIMEOUT).await;
-        until("it is seen", || group.nodes[&old].metrics().disk_stalled).await;
+        until("the disk stall is detected", || group.nodes[&old].metrics().disk_stalled).await;
         let refused = group.nodes[&old].read_barrier(SHORT_TIMEOUT).await.unwrap_err();
         assert_eq!(refused, BarrierError::DiskStalled);
         group.leader(&rest).await;
@@ -625,7 +633,7 @@ fn leader_with_a_stalled_disk_steps_down() {
         stall_flags[&old].store(false, Ordering::SeqCst);
         while group.stores[&old].step() {}
         group.wait_for_count(value).await;
-        until("it is over", || !group.nodes[&old].metrics().disk_stalled).await;
+        until("the disk stall is over", || !group.nodes[&old].metrics().disk_stalled).await;
     });
 }
 
@@ -647,8 +655,8 @@ fn idle_leader_with_a_stalled_disk_steps_down_if_others_can_write() {
         assert!(!node.probe_disk(Duration::from_millis(20)).await);
         let asked = || group.net.calls(old, Method::Hello);
         let before = asked();
-        until("the others were asked and are asked again", || asked() >= before + 4).await;
-        node.read_barrier(SHORT_TIMEOUT).await.expect("it leads as before");
+        until("the leader has queried its peers twice", || asked() >= before + 4).await;
+        node.read_barrier(SHORT_TIMEOUT).await.expect("the node is still the leader");
 
         for id in &rest {
             stall_flags[id].store(false, Ordering::SeqCst);
@@ -681,8 +689,9 @@ fn long_disk_stall_fails_the_store_until_reopened() {
         group.nodes[&leader].transfer_leadership(3 - leader, WAIT_TIMEOUT).await.unwrap();
         group.add_cluster(&[1, 2]).await;
         // The node reports the failure itself, so that its supervisor can reopen the store.
-        let reason =
-            Rt::timeout(WAIT_TIMEOUT, group.nodes[&3].wait_for_fatal()).await.expect("an end");
+        let reason = Rt::timeout(WAIT_TIMEOUT, group.nodes[&3].wait_for_fatal())
+            .await
+            .expect("the store fails");
         assert!(matches!(&reason, FatalReason::Store(e) if e.contains("vote")), "{reason}");
         stalled.store(false, Ordering::SeqCst);
         while group.stores[&3].step() {}
@@ -696,7 +705,7 @@ fn long_disk_stall_fails_the_store_until_reopened() {
 
 /// A transfer cannot be canceled: once it starts, the followers ignore the old leader.
 #[test]
-fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
+fn leadership_is_not_transferred_to_an_unreachable_controller() {
     run(async {
         let mut group = Group::new(3);
         group.options = stable_leader;
@@ -705,21 +714,25 @@ fn leadership_is_not_handed_to_a_controller_that_does_not_answer() {
         let leader = group.leader(&[1, 2, 3]).await;
         let node = group.nodes[&leader].clone();
         let ids = || node.successors(100).into_iter().map(|(id, _)| id).collect::<BTreeSet<_>>();
-        until("both could lead", || ids().len() == 2).await;
+        until("both followers are transfer candidates", || ids().len() == 2).await;
         let [cut, third] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
         else {
-            panic!("two others")
+            panic!("expected two followers")
         };
         // Both stay connected to the third node, which remains a follower.
         group.net.isolate(cut, [leader]);
         let contact_age = Duration::from_secs(1);
-        until("it is silent", || node.metrics().contacts.get(&cut) > Some(&contact_age)).await;
+        until("the isolated follower times out", || {
+            node.metrics().contacts.get(&cut) > Some(&contact_age)
+        })
+        .await;
         let before = node.role().get();
         let refused = node.transfer_leadership(cut, Duration::from_millis(300)).await;
         assert_eq!(refused, Err(TransferError::Behind(cut)));
         assert!(!ids().contains(&cut));
-        until("only the third node could lead", || ids() == BTreeSet::from([third])).await;
-        node.read_barrier(SHORT_TIMEOUT).await.expect("it leads as before");
+        until("only the third node is a transfer candidate", || ids() == BTreeSet::from([third]))
+            .await;
+        node.read_barrier(SHORT_TIMEOUT).await.expect("the node is still the leader");
         assert_eq!(node.role().get(), before);
         node.transfer_leadership(third, WAIT_TIMEOUT).await.unwrap();
     });
@@ -735,14 +748,15 @@ fn dead_leader_is_not_advertised() {
         let [other, last] =
             [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..]
         else {
-            panic!("two others")
+            panic!("expected two followers")
         };
         let node = group.nodes[&last].clone();
-        until("it is named", || node.known_leader().is_some_and(|l| l.id == leader)).await;
+        until("the leader is advertised", || node.known_leader().is_some_and(|l| l.id == leader))
+            .await;
         // No quorum is left for an election.
         group.stop(other).await;
         group.stop(leader).await;
-        until("it is not named any more", || node.known_leader().is_none()).await;
+        until("the leader is no longer advertised", || node.known_leader().is_none()).await;
         let refused = node.propose(add(), SHORT_TIMEOUT).await;
         assert_eq!(refused, Err(ProposeError::NotLeader { leader: None }));
     });

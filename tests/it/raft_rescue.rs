@@ -52,12 +52,14 @@ fn recover(group: &Group, id: u64, receipts: Vec<Receipt>, lost: &[u64]) -> Reco
 }
 
 async fn wait_for_fatal(node: &RaftHandle<Rt>) -> FatalReason {
-    Rt::timeout(WAIT_TIMEOUT, node.wait_for_fatal()).await.expect("it ends")
+    Rt::timeout(WAIT_TIMEOUT, node.wait_for_fatal())
+        .await
+        .expect("the node stops with a fatal error")
 }
 
 async fn open_error(group: &Group, id: u64) -> StartError {
     match group.try_open(id, members(3)).await {
-        Ok(_) => panic!("node {id} takes part again"),
+        Ok(_) => panic!("node {id} rejoined the group"),
         Err(error) => error,
     }
 }
@@ -80,7 +82,7 @@ fn old_majority_stops_on_contact_with_the_new_generation() {
         group.start(&[1]).await;
         assert_eq!(group.leader(&[1]).await, 1);
         assert_eq!(group.nodes[&1].generation(), generation);
-        assert_eq!(group.add_cluster(&[1]).await, 6, "nothing of before is lost");
+        assert_eq!(group.add_cluster(&[1]).await, 6, "no earlier entry is lost");
         // The old nodes are unaware and continue. Their decisions belong to the old generation.
         assert_eq!(group.add_cluster(&[2, 3]).await, 6);
         assert_eq!(group.nodes[&2].generation(), Generation::FIRST);
@@ -94,7 +96,7 @@ fn old_majority_stops_on_contact_with_the_new_generation() {
             assert!(matches!(propose, ProposeError::Fatal(FatalReason::Superseded { .. })));
             assert!(group.nodes[&id].read_barrier(SHORT_TIMEOUT).await.is_err());
         }
-        assert_eq!(group.leader(&[1]).await, 1, "nobody outvoted it");
+        assert_eq!(group.leader(&[1]).await, 1, "the recovered node is still the leader");
         assert_eq!(cluster_count(&group.nodes[&1]), 6);
         for id in [2, 3] {
             group.stop(id).await;
@@ -102,7 +104,7 @@ fn old_majority_stops_on_contact_with_the_new_generation() {
             let StartError::Identity(IdentityError::Superseded { by, .. }) = error else {
                 panic!("{error}");
             };
-            assert_eq!(by, generation, "it ended for good");
+            assert_eq!(by, generation, "the node is permanently superseded");
         }
     });
 }
@@ -165,13 +167,13 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
         group.nodes.insert(4, node);
         assert_eq!(group.add_cluster(&[2, 4]).await, 44);
         group.wait_for_count(44).await;
-        until("both vote", || group.nodes[&4].metrics().voters.len() == 2).await;
+        until("both nodes are voters", || group.nodes[&4].metrics().voters.len() == 2).await;
     });
 }
 
 /// The group was formed by a version that had no generations or did not store one.
 #[test]
-fn a_group_without_a_generation_becomes_the_first() {
+fn group_without_a_generation_becomes_the_first_generation() {
     run(async {
         for written in [None, Some(0)] {
             let mut group = Group::new(3);
@@ -201,9 +203,9 @@ fn a_group_without_a_generation_becomes_the_first() {
 /// Rewrites the identity record of a store in the form of an older version.
 fn write_generation(engine: &dyn KvEngine, generation: Option<u64>) {
     const IDENTITY: &[u8] = b"identity";
-    let record = engine.get(Keyspace::Meta, IDENTITY).unwrap().expect("an identity");
+    let record = engine.get(Keyspace::Meta, IDENTITY).unwrap().expect("the identity record exists");
     let mut own: serde_json::Value = serde_json::from_slice(&record[4..]).unwrap();
-    let fields = own.as_object_mut().expect("fields");
+    let fields = own.as_object_mut().expect("a JSON object");
     match generation {
         Some(number) => fields.insert("generation".to_owned(), number.into()),
         None => fields.remove("generation"),

@@ -43,7 +43,8 @@ fn reverted_follower_does_not_elect_a_node_missing_its_lost_entries() {
         let snapshot = group.stores[&reverted].snapshot();
         group.net.isolate(behind, [leader, reverted]);
         let entries = group.add_cluster(&[leader, reverted]).await;
-        until("both have the entry", || cluster_count(&group.nodes[&leader]) == entries).await;
+        until("both nodes have the entry", || cluster_count(&group.nodes[&leader]) == entries)
+            .await;
         group.stop(reverted).await;
         group.stores.insert(reverted, snapshot);
 

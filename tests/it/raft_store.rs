@@ -114,7 +114,7 @@ fn slow_disk_is_visible_and_nothing_is_acknowledged_early() {
 /// At every crash point of a run with truncation and purge, the Raft log reopens without a gap and
 /// has every acknowledged entry.
 #[test]
-fn any_crash_point_leaves_a_whole_log() {
+fn any_crash_point_leaves_a_consistent_log() {
     for steps in 0..12 {
         for keep in 0..8 {
             run(async {
@@ -155,7 +155,7 @@ const CHILD_DIR_ENV: &str = "QUORATE_TEST_APPEND_DIR";
 
 /// Not a test: the body of the child process that gets killed.
 #[test]
-fn child_that_appends() {
+fn appending_child_process() {
     let Some(dir) = std::env::var_os(CHILD_DIR_ENV).map(PathBuf::from) else { return };
     run(async {
         let mut log = open(&dir).unwrap();
@@ -181,9 +181,9 @@ impl Drop for KillOnDrop {
 fn child_test_name() -> String {
     let module = module_path!().split_once("::").map_or("", |(_, rest)| rest);
     if module.is_empty() {
-        "child_that_appends".to_owned()
+        "appending_child_process".to_owned()
     } else {
-        format!("{module}::child_that_appends")
+        format!("{module}::appending_child_process")
     }
 }
 
@@ -203,7 +203,7 @@ fn killed_process_keeps_acknowledged_entries() {
         let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
         let wanted = acked.map_or(0, |a: u64| a + 1) + 40 + 13 * round;
         while acked < Some(wanted) {
-            let line = lines.next().expect("the child ended by itself").unwrap();
+            let line = lines.next().expect("the child is still running").unwrap();
             if let Some(index) = line.rsplit_once("acked ").and_then(|(_, i)| i.parse().ok()) {
                 acked = Some(index);
             }
@@ -313,7 +313,7 @@ fn a_torn_write_is_dropped_and_the_rest_opens() {
 /// A power failure during a synced, unacknowledged write may also tear the unsynced writes before
 /// it.
 #[test]
-fn a_power_cut_between_writes_without_a_sync_is_no_damage() {
+fn power_loss_between_unsynced_writes_is_not_corruption() {
     const PAGE: usize = 4096;
     let (live, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let mut start_offset = 0;
@@ -391,7 +391,7 @@ fn a_flipped_bit_in_a_table_stops_the_node() {
 }
 
 #[test]
-fn damage_below_the_database_is_noticed_by_our_own_checksum() {
+fn record_checksum_detects_corruption() {
     run(async {
         let engine = KvMem::new();
         let mut log = Log::open(Arc::new(engine.clone())).unwrap();

@@ -72,7 +72,7 @@ async fn until_answered<F: Future<Output = bool> + Send>(
         }
         unanswered
     };
-    Rt::timeout(WAIT_TIMEOUT, calls).await.expect("an answer")
+    Rt::timeout(WAIT_TIMEOUT, calls).await.expect("the call gets a response")
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn controller_reconnects_after_several_unanswered_heartbeats() {
         .await;
         // On a busy machine, fewer than three calls may fit into that time.
         let waited = boot_now().since(started);
-        assert!(waited >= 3 * deadline, "a busy peer is not dialled again and again");
+        assert!(waited >= 3 * deadline, "a busy peer must not be redialed repeatedly");
         assert_eq!(accepted.load(Ordering::SeqCst), 2);
     });
 }

@@ -41,7 +41,7 @@ fn dir() -> PathBuf {
 /// Checks whether a directory has the binaries of release 28092b2, the only one without a proxy.
 pub fn is_first_release(programs: &Path) -> bool {
     let mut hanode = std::process::Command::new(programs.join("hanode"));
-    !hanode.args(["help", "proxy"]).output().expect("the released hanode").status.success()
+    !hanode.args(["help", "proxy"]).output().expect("run the released hanode").status.success()
 }
 
 fn read(name: &str) -> String {
@@ -90,10 +90,10 @@ fn the_same_log_gives_the_same_state() {
         let lines: Vec<&str> = text.lines().collect();
         let [first, entries @ .., last] = lines.as_slice() else { panic!("{file}") };
         let (mut state, written) = round_trip::<ControlState>(first);
-        assert_eq!(written, json(first), "{file}: the state is written otherwise");
+        assert_eq!(written, json(first), "{file}: the state serializes differently");
         for line in entries {
             let (entry, written) = round_trip::<Entry>(line);
-            assert_eq!(written, json(line), "{file}: an entry is written otherwise");
+            assert_eq!(written, json(line), "{file}: an entry serializes differently");
             let position =
                 RaftPosition { term: entry.log_id.leader_id.term, index: entry.log_id.index };
             match entry.payload {
@@ -113,13 +113,13 @@ fn the_same_log_gives_the_same_state() {
         let (now, then) = (serde_json::to_value(&state).unwrap(), json(last));
         let differs =
             first_difference(&then, &now, "").or_else(|| first_difference(&now, &then, ""));
-        assert_eq!(differs, None, "{file}: the same commands give another state");
+        assert_eq!(differs, None, "{file}: the same commands produce a different state");
     }
     assert!(commands > 100, "{commands}");
 }
 
 #[test]
-fn messages_are_understood_both_ways() {
+fn messages_are_compatible_in_both_directions() {
     type Answer<T> = Result<T, session::RpcError>;
     type Reply<T> = Result<T, raft::PeerRefusal>;
     let mut kinds = BTreeSet::new();
@@ -148,7 +148,7 @@ fn messages_are_understood_both_ways() {
             "chunk" => round_trip::<raft::SnapshotChunk<(Vote, SnapshotMeta)>>(&text).1,
             "chunk-reply" => round_trip::<Reply<raft::ChunkReply<()>>>(&text).1,
             "member-record" => round_trip::<MemberRecord>(&text).1,
-            other => panic!("{other}: not read here"),
+            other => panic!("{other}: unknown message type"),
         };
         assert_eq!(first_difference(old, &new, kind), None, "{text}");
         kinds.insert(kind.to_owned());
@@ -206,7 +206,7 @@ fn protobuf_api_is_backward_compatible() {
     for file in ["protobuf.txt", "b3ad1af/protobuf.txt"] {
         let then = read(file);
         let gone: Vec<&str> = then.lines().filter(|line| !now.contains(*line)).collect();
-        assert_eq!(gone, [""; 0], "{file}: these are gone or changed");
+        assert_eq!(gone, [""; 0], "{file}: these items were removed or changed");
         assert!(then.lines().count() > 300);
     }
 }

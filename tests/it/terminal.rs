@@ -49,7 +49,7 @@ impl Terminal {
             libc::fcntl(ours, libc::F_SETFD, libc::FD_CLOEXEC);
             (OwnedFd::from_raw_fd(ours), OwnedFd::from_raw_fd(theirs))
         };
-        let copy = || Stdio::from(theirs.try_clone().expect("a descriptor"));
+        let copy = || Stdio::from(theirs.try_clone().expect("duplicate the descriptor"));
         command.stdin(copy()).stdout(copy()).stderr(copy());
         // SAFETY: both calls are async-signal-safe. They make this the controlling terminal of a
         // new session, so that Ctrl-C raises a signal.
@@ -63,7 +63,7 @@ impl Terminal {
         let child = command.spawn().expect("hactl");
         drop((command, theirs));
         let keyboard = File::from(ours);
-        let mut screen = keyboard.try_clone().expect("a descriptor");
+        let mut screen = keyboard.try_clone().expect("duplicate the descriptor");
         let output = Arc::new(Mutex::new(Vec::new()));
         let all = output.clone();
         let reader = std::thread::spawn(move || {
@@ -92,15 +92,15 @@ impl Terminal {
     }
 
     fn type_text(&mut self, text: &str) {
-        self.keyboard.write_all(text.as_bytes()).expect("typed");
+        self.keyboard.write_all(text.as_bytes()).expect("write to the terminal");
     }
 
     /// Waits for the exit and returns its status with all output.
     async fn finish(mut self) -> (ExitStatus, String) {
-        let ended = || self.child.try_wait().expect("a child");
+        let ended = || self.child.try_wait().expect("poll the child process");
         let mut ended = ended;
-        let status = poll_until("the end of hactl", STEP_TIMEOUT, &mut ended).await;
-        self.reader.join().expect("no panic");
+        let status = poll_until("hactl exits", STEP_TIMEOUT, &mut ended).await;
+        self.reader.join().expect("the task does not panic");
         let text = String::from_utf8_lossy(&self.output.lock().unwrap()).replace("\r\n", "\n");
         (status, text)
     }
@@ -147,7 +147,7 @@ async fn piped(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
     let mut command = hactl(endpoint, args);
     command.stdin(Stdio::null());
     let run = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
-    let out = run.await.expect("no panic");
+    let out = run.await.expect("the task does not panic");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (out.status.code(), text(&out.stdout), text(&out.stderr))
 }
@@ -177,7 +177,7 @@ async fn no_line_is_wider_than_the_terminal() {
     let wide = strip_ansi(&run_in_terminal(&endpoint, "status", 250, None).await);
     let (_, pipe, _) = piped(&endpoint, "status").await;
     let header = |text: &str| text.lines().find(|l| l.starts_with("MEMBER")).map(str::to_owned);
-    assert_eq!(header(&wide), header(&pipe), "every column is there:\n{wide}\n{pipe}");
+    assert_eq!(header(&wide), header(&pipe), "all columns are shown:\n{wide}\n{pipe}");
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn colors_follow_the_terminal_and_options() {
     let colored = |text: &str| text.contains("\x1b[");
     let on = async |args, env| colored(&run_in_terminal(&endpoint, args, 100, env).await);
     assert!(on("status", None).await);
-    assert!(on("status", Some(("NO_COLOR", ""))).await, "an empty NO_COLOR says nothing");
+    assert!(on("status", Some(("NO_COLOR", ""))).await, "an empty NO_COLOR is ignored");
     assert!(!on("status", Some(("NO_COLOR", "1"))).await);
     assert!(!on("status", Some(("TERM", "dumb"))).await);
     assert!(on("status --color always", Some(("NO_COLOR", "1"))).await);
@@ -217,11 +217,11 @@ async fn closed_pipe_exits_quietly() {
         let mut child = KillOnDrop(command.spawn().expect("hactl"));
         let fake = leader.fake.clone();
         let mut n = 0;
-        let status = poll_until(&format!("the end of {args}"), STEP_TIMEOUT, || {
+        let status = poll_until(&format!("hactl {args} exits"), STEP_TIMEOUT, || {
             // A watch writes only when something changes.
             n += 1;
             fake.update_cluster(|cluster| cluster.next_operation += u64::from(n % 20 == 0));
-            child.0.try_wait().expect("a child")
+            child.0.try_wait().expect("poll the child process")
         })
         .await;
         let mut err = String::new();
@@ -246,8 +246,8 @@ async fn dangerous_commands_ask_for_confirmation() {
     terminal.wait_for_text("[y/N]").await;
     terminal.type_text("\x03");
     let (status, _) = terminal.finish().await;
-    assert!(!status.success(), "Ctrl-C at a question is a no");
-    assert!(leader.fake.cluster().operation.is_none(), "nothing was begun");
+    assert!(!status.success(), "Ctrl-C at a prompt cancels the command");
+    assert!(leader.fake.cluster().operation.is_none(), "no operation was started");
 
     // Without a terminal the command is refused at once, with a hint.
     let (code, out, err) = piped(&endpoint, "switchover --to b").await;
@@ -262,16 +262,16 @@ async fn dangerous_commands_ask_for_confirmation() {
     terminal.type_text("y\n");
     let (status, text) = terminal.finish().await;
     assert!(status.success() && text.contains("operation 1: switchover"), "{text}");
-    assert!(leader.fake.cluster().operation.is_some(), "it was begun");
+    assert!(leader.fake.cluster().operation.is_some(), "the operation was started");
 }
 
 #[tokio::test]
-async fn ctrl_c_ends_the_wait_and_not_the_operation() {
+async fn ctrl_c_interrupts_the_wait_but_not_the_operation() {
     let leader = FakeServer::new(FakeNode::leader()).await;
     let mut terminal = Terminal::run(hactl(&leader.address.to_string(), "switchover --yes"), 60);
     terminal.wait_for_text("operation 1: switchover to b of cluster main").await;
     // The progress line is redrawn with the elapsed time.
-    poll_until("the elapsed time to advance", STEP_TIMEOUT, || {
+    poll_until("the elapsed time advances", STEP_TIMEOUT, || {
         let text = terminal.text();
         let elapsed = |line: &str| line.strip_suffix(" s")?.rsplit(' ').next()?.parse::<f64>().ok();
         let times: Vec<f64> = text.split("\r\x1b[K").filter_map(elapsed).collect();
@@ -283,7 +283,7 @@ async fn ctrl_c_ends_the_wait_and_not_the_operation() {
     assert_eq!(status.code(), Some(4), "{text}");
     assert!(text.contains("operation 1 is still running"), "{text}");
     assert!(text.contains("hint: run `hactl operation show 1`"), "{text}");
-    assert!(leader.fake.cluster().operation.is_some(), "it goes on");
+    assert!(leader.fake.cluster().operation.is_some(), "the operation is still running");
     let long = text.split(['\r', '\n']).map(strip_ansi).find(|l| l.chars().count() > 76);
     assert_eq!(long, None, "{text}");
 }
@@ -318,7 +318,7 @@ const ENTER_ALT_SCREEN: &str = "\x1b[?1049h";
 const LEAVE_ALT_SCREEN: &str = "\x1b[?1049l";
 
 #[tokio::test]
-async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was() {
+async fn top_shows_clusters_runs_commands_and_restores_the_terminal() {
     let leader = FakeServer::new(FakeNode::leader()).await;
     let endpoint = leader.address.to_string();
     let mut terminal = Terminal::run(hactl(&endpoint, "top"), 100);
@@ -338,7 +338,7 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
     terminal.type_text("\n");
     // A change does a dry run first and asks for confirmation.
     let alt_screen_count = |terminal: &Terminal| terminal.text().matches(ENTER_ALT_SCREEN).count();
-    poll_until("the picture again", STEP_TIMEOUT, || {
+    poll_until("the screen is redrawn", STEP_TIMEOUT, || {
         (alt_screen_count(&terminal) == 2).then_some(())
     })
     .await;
@@ -350,14 +350,14 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
     terminal.type_text("n\n");
     terminal.wait_for_text("error: canceled").await;
     terminal.type_text("\n");
-    poll_until("the picture again", STEP_TIMEOUT, || {
+    poll_until("the screen is redrawn", STEP_TIMEOUT, || {
         (alt_screen_count(&terminal) == 3).then_some(())
     })
     .await;
     terminal.type_text("q");
     let (status, text) = terminal.finish().await;
     assert!(status.success() && text.trim_end().ends_with(LEAVE_ALT_SCREEN), "{text}");
-    assert!(leader.fake.cluster().operation.is_none(), "nothing was begun");
+    assert!(leader.fake.cluster().operation.is_none(), "no operation was started");
 
     // SIGTERM is handled even while a command runs.
     for in_command in [false, true] {
@@ -370,7 +370,7 @@ async fn top_shows_the_clusters_runs_commands_and_leaves_the_terminal_as_it_was(
             terminal.type_text("e");
             terminal.wait_for_text("Press Enter to return").await;
         }
-        let pid = i32::try_from(terminal.child.id()).expect("a process");
+        let pid = i32::try_from(terminal.child.id()).expect("the PID fits in i32");
         // SAFETY: `kill` takes only integers, and the PID is our child's.
         assert_eq!(unsafe { libc::kill(pid, libc::SIGTERM) }, 0);
         if in_command {

@@ -198,12 +198,12 @@ fn every_state_is_shown_and_user_text_is_escaped() {
     });
     browser.wait_for_text("50 clusters");
     let worst = "document.querySelector('#clusters a b').textContent === 'c42'";
-    browser.until("the worst comes first", STEP_TIMEOUT, worst);
+    browser.until("the least healthy cluster is first", STEP_TIMEOUT, worst);
     assert_eq!(browser.value("document.querySelectorAll('#clusters a').length"), 50);
     browser.value("document.getElementById('filter').focus()");
     browser.type_text("c7");
     browser.until(
-        "the filter leaves one",
+        "the filter leaves one cluster",
         STEP_TIMEOUT,
         "document.querySelectorAll('#clusters a').length === 1",
     );
@@ -257,7 +257,7 @@ fn actions_need_a_token_and_the_displayed_epoch() {
     assert!(fake.cluster().operation.is_none());
     browser.click("dialog [data-act=close]");
     let new = "document.getElementById('one').innerText.includes('timeline 4')";
-    browser.until("the page shows the new timeline", STEP_TIMEOUT, new);
+    browser.until("the web UI shows the new timeline", STEP_TIMEOUT, new);
 
     browser.click("[data-act=pause]");
     browser.wait_for_text("Pause this cluster?");

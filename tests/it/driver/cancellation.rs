@@ -15,7 +15,7 @@ async fn cancel_when<T>(work: impl Future<Output = T>, mut condition: impl FnMut
         true => Poll::Ready(true),
         false => work.as_mut().poll(context).map(|_| false),
     });
-    assert!(canceled.await, "it ended before it could be left");
+    assert!(canceled.await, "the future completed before it could be canceled");
 }
 
 /// A barrier that is canceled between the reload and the termination of the old walsenders does not
@@ -25,7 +25,7 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
     let duty = maintenance_duty(&["b"]);
-    retry_until_ready("upkeep", || a.db.maintain(&duty)).await;
+    retry_until_ready("maintenance", || a.db.maintain(&duty)).await;
     let b = env.member("b").await;
     b.clone_and_start(&a.follow_duty(2, &lineage)).await;
     b.wait_for_streaming(2).await;
@@ -37,7 +37,7 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
     };
     let names = "synchronous_standby_names";
     let in_force = async |wanted: &str| {
-        eventually("the names are in force", || async {
+        eventually("synchronous_standby_names is applied", || async {
             let found = a.session().setting(names).await.unwrap();
             (found.as_deref() == Some(wanted)).then_some(())
         })
@@ -62,13 +62,17 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
                         break;
                     }
                 }
-                done = &mut work => panic!("it was not held up: {done:?}"),
+                done = &mut work => panic!("the call was not blocked by the lock: {done:?}"),
             }
         }
     }
     session.query("ROLLBACK").await.unwrap();
     in_force(&config.standby_names_setting()).await;
-    assert_eq!(walsender().await, Some(before), "it was left before that");
+    assert_eq!(
+        walsender().await,
+        Some(before),
+        "the call was canceled before the walsender restart"
+    );
     let opened = a.db.open_writes(Epoch(2), &config, &spec).await;
     assert!(matches!(opened, Err(Error::Unconfirmed(_))), "{opened:?}");
     retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
@@ -89,11 +93,11 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
 /// If maintenance is canceled between writing the settings and reloading them, the next run reloads
 /// them. The revision is not reported as applied before that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_that_were_written_are_reloaded() {
+async fn written_settings_are_reloaded() {
     let env = DriverEnv::new();
     let (a, _, _) = first_primary(&env).await;
     let duty = maintenance_duty(&[]);
-    let first = retry_until_ready("upkeep", || a.db.maintain(&duty)).await;
+    let first = retry_until_ready("maintenance", || a.db.maintain(&duty)).await;
     assert_eq!(first.settings.revision, 1);
     let mut wanted = MaintenanceInput { revision: 2, ..maintenance_duty(&[]) };
     wanted.spec.parameters.insert("work_mem".into(), "5MB".into());
@@ -101,7 +105,7 @@ async fn settings_that_were_written_are_reloaded() {
     let written = || std::fs::read_to_string(&file).unwrap().contains("work_mem = '5MB'");
     cancel_when(a.db.maintain(&wanted), written).await;
     assert_ne!(a.session().setting("work_mem").await.unwrap().as_deref(), Some("5MB"));
-    let upkeep = retry_until_ready("upkeep", || a.db.maintain(&wanted)).await;
+    let upkeep = retry_until_ready("maintenance", || a.db.maintain(&wanted)).await;
     assert_eq!(upkeep.settings.revision, 2);
     assert_eq!(a.session().setting("work_mem").await.unwrap().as_deref(), Some("5MB"));
 }

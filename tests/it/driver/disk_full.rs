@@ -15,7 +15,7 @@ async fn disk_level(member: &DriverMember) -> SpaceLevel {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_is_survived() {
+async fn member_survives_a_full_disk() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
     let duty = a.follow_duty(2, &lineage);
@@ -37,7 +37,7 @@ async fn a_full_disk_is_survived() {
     disk.fill_to(20 << 20);
     assert_eq!(disk_level(&b).await, SpaceLevel::Critical);
     let estimate = b.db.space_for_copy(&duty).await.unwrap();
-    assert!(estimate.needed_bytes > 80 << 20, "the data and what stays free: {estimate:?}");
+    assert!(estimate.needed_bytes > 80 << 20, "data plus reserve: {estimate:?}");
     assert!(
         estimate.free_bytes < estimate.needed_bytes && estimate.removed.is_empty(),
         "{estimate:?}"
@@ -49,8 +49,8 @@ async fn a_full_disk_is_survived() {
         "{error}"
     );
     assert_eq!(b.db.inspect().await.unwrap(), DataDirState::Empty);
-    assert!(!layout.new_dir().exists(), "nothing of it is left");
-    assert!(disk.free() + (1 << 20) > free, "its room is free again: {} of {free}", disk.free());
+    assert!(!layout.new_dir().exists(), "the partial clone is removed");
+    assert!(disk.free() + (1 << 20) > free, "disk space is freed: {} of {free}", disk.free());
 
     // Directories kept aside are removed oldest first, but only those that the limits would remove
     // anyway.
@@ -61,7 +61,7 @@ async fn a_full_disk_is_survived() {
         std::fs::write(format!("{aside_dir}/file"), vec![1; mib << 20]).unwrap();
     }
     disk.fill_to(60 << 20);
-    let aside = eventually("what is kept aside is counted", || async {
+    let aside = eventually("the old data directories are measured", || async {
         let aside = b.db.scan_disks().await.unwrap().aside;
         aside.iter().all(|a| a.bytes > 0).then_some(aside)
     })
@@ -86,7 +86,7 @@ async fn a_full_disk_is_survived() {
     b.db.save_record(&record).await.unwrap();
     assert!(
         disk_level(&b).await > SpaceLevel::Critical,
-        "a reserve is kept where there is room for it"
+        "the reserve is created when there is enough disk space"
     );
     disk.fill_to(0);
     assert_eq!(disk.free(), 0);

@@ -69,7 +69,7 @@ async fn clone_keeps_the_disk_layout() {
     fs::create_dir_all(configured.parent().unwrap()).unwrap();
     symlink(&real, &configured).unwrap();
     let b = DriverMember::new(settings).await;
-    assert!(b.db.inspect().await.is_err(), "a link that leads nowhere is no empty place");
+    assert!(b.db.inspect().await.is_err(), "a dangling symlink is not an empty directory");
     create_dir_owned_like(&a.settings.layout.pgdata, &real);
     assert_eq!(b.db.inspect().await.unwrap(), DataDirState::Empty);
     b.clone_and_start(&duty).await;
@@ -95,7 +95,7 @@ async fn clone_keeps_the_disk_layout() {
         b.clone_and_start(&duty).await;
         b.wait_for_streaming(2).await;
         assert_eq!(b.row_count("far").await, Some(1));
-        assert_eq!(fs::read_link(&configured).unwrap(), real, "the link is the operator's");
+        assert_eq!(fs::read_link(&configured).unwrap(), real, "the operator's symlink is kept");
         let now = fs::canonicalize(real.join("pg_wal")).unwrap();
         assert_eq!(fs::metadata(&now).unwrap().dev(), device, "{}", now.display());
         assert_eq!(fs::read_to_string(real.join("server.key")).unwrap(), "of b");
@@ -103,7 +103,7 @@ async fn clone_keeps_the_disk_layout() {
             assert!(wal.join("archive_status").exists() && now != wal, "the old WAL is kept");
             assert!(tablespace_dir(&real) != old_space && old_space.join(".").exists());
         } else {
-            eventually("the first goes with what was kept aside", || async {
+            eventually("the first WAL and tablespace directories are removed", || async {
                 (!old_space.exists() && !wal.join("archive_status").exists()).then_some(())
             })
             .await;
@@ -171,7 +171,7 @@ async fn late_mounted_volume_is_used() {
     symlink(&real, &configured).unwrap();
     assert_eq!(a.db.inspect().await.unwrap(), DataDirState::Empty);
     let id = a.db.initialize(&spec()).await.unwrap();
-    assert!(real.join("PG_VERSION").exists(), "it is made where the link leads");
+    assert!(real.join("PG_VERSION").exists(), "PGDATA is created at the symlink's target");
     assert_eq!(fs::read_link(&configured).unwrap(), real);
     assert!(a.db.external_dirs().await.unwrap().is_empty());
 
@@ -186,7 +186,7 @@ async fn late_mounted_volume_is_used() {
     assert_eq!(
         find_unmounted(&record, &parts),
         parts.first(),
-        "what PostgreSQL makes anew is no WAL"
+        "a recreated, empty WAL directory counts as unmounted"
     );
 }
 
@@ -226,7 +226,7 @@ async fn rewind_survives_loss_of_its_source() {
     a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
     let end = a.session().primary_status().await.unwrap().flush.unwrap();
-    eventually("it is replayed", || async {
+    eventually("the standby replays the insert", || async {
         (b.session().standby_status().await.ok()?.replay? >= end).then_some(())
     })
     .await;

@@ -18,7 +18,7 @@ use quorate_types::{Epoch, SystemId};
 use super::harness::*;
 
 #[tokio::test]
-async fn a_record_that_cannot_be_read_is_an_error() {
+async fn unreadable_member_record_is_an_error() {
     let env = DriverEnv::new();
     let a = env.member("a").await;
     assert_eq!(a.db.load_record().await.unwrap(), None);
@@ -49,7 +49,9 @@ async fn directories_inaccessible_to_postgresql_are_reported() {
     let result = PgDatabase::new(settings.clone()).await;
     // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
-        let Err(Error::Host(reason)) = result else { panic!("it was accepted") };
+        let Err(Error::Host(reason)) = result else {
+            panic!("the inaccessible directory was accepted")
+        };
         assert!(reason.contains("chmod o+x"), "{reason}");
     } else {
         quorate_testkit::skip_part!("running PostgreSQL as another user needs root");
@@ -159,7 +161,7 @@ async fn retried_barrier_terminates_walsenders_only_once() {
     let late = a.db.confirm_sync(Epoch(2), &config, false, &spec).await.unwrap_err();
     assert!(matches!(late, Error::TimedOut { .. }), "{late}");
     drop(frozen);
-    let back = eventually("the standby is back", || async {
+    let back = eventually("the standby reconnects", || async {
         let pid = walsender().await;
         (pid.is_some() && pid != before).then_some(pid)
     })
@@ -170,8 +172,10 @@ async fn retried_barrier_terminates_walsenders_only_once() {
     // A different setting restarts the walsender.
     let none = sync_config(2, &[]);
     retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &none, false, &spec)).await;
-    eventually("a new walsender", || async { walsender().await.filter(|pid| Some(*pid) != back) })
-        .await;
+    eventually("a new walsender starts", || async {
+        walsender().await.filter(|pid| Some(*pid) != back)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,7 +249,7 @@ async fn foreign_cluster_is_not_cloned_and_missing_wal_is_reported() {
 
     // Drop the standby's slot, so that the WAL it needs is recycled.
     let mut session = a.session();
-    eventually("the slot is unused", || async {
+    eventually("the slot is inactive", || async {
         let slots = a.session().slots().await.unwrap();
         slots.get("quorate_b").is_some_and(|s| s.active_pid.is_none()).then_some(())
     })
@@ -261,7 +265,7 @@ async fn foreign_cluster_is_not_cloned_and_missing_wal_is_reported() {
     }
     a.db.maintain(&maintenance_duty(&["b"])).await.unwrap();
     b.start(StartMode::Following(duty.clone())).await;
-    let reason = eventually("it is told that WAL is gone", || async {
+    let reason = eventually("the standby reports removed WAL", || async {
         match b.db.observe().await {
             Ok(ServerStatus::Standby { lacks_wal, .. }) => lacks_wal,
             _ => None,

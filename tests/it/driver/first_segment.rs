@@ -24,7 +24,8 @@ async fn sealed_standby(env: &DriverEnv) -> (DriverMember, DriverMember, SealedW
     c.seal(3).await;
     let sql = format!("INSERT INTO public.t SELECT generate_series(2, {ROWS})");
     a.session().query(&sql).await.unwrap();
-    eventually("all rows", || async { (b.row_count("t").await == Some(ROWS)).then_some(()) }).await;
+    eventually("b has all rows", || async { (b.row_count("t").await == Some(ROWS)).then_some(()) })
+        .await;
     a.kill_and_prove().await;
     let at = b.seal(3).await;
     (b, c, at)
@@ -77,5 +78,6 @@ async fn standby_is_promoted_with_all_acknowledged_wal() {
     assert_eq!(lineage, at.lineage.with(Epoch(4), at.lsn));
     b.db.maintain(&maintenance_duty(&["c"])).await.unwrap();
     c.follow(&b.follow_duty(4, &lineage)).await;
-    eventually("all rows", || async { (c.row_count("t").await == Some(ROWS)).then_some(()) }).await;
+    eventually("c has all rows", || async { (c.row_count("t").await == Some(ROWS)).then_some(()) })
+        .await;
 }

@@ -44,7 +44,7 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     };
     match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(value) => value,
-        Err(_) => panic!("waited too long for: {what}"),
+        Err(_) => panic!("timed out waiting for: {what}"),
     }
 }
 
@@ -66,7 +66,7 @@ pub async fn retry_until_ready<T, F: Future<Output = Result<T, Error>>>(
     };
     match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(value) => value,
-        Err(_) => panic!("waited too long for: {what}"),
+        Err(_) => panic!("timed out waiting for: {what}"),
     }
 }
 
@@ -299,7 +299,7 @@ impl DriverMember {
     }
 
     pub async fn wait_for_streaming(&self, epoch: u64) {
-        eventually("streaming", || async {
+        eventually("the standby is streaming", || async {
             match self.db.observe().await {
                 Ok(ServerStatus::Standby { streaming: Some(t), .. }) => {
                     (t.epoch() == Epoch(epoch)).then_some(())

@@ -37,7 +37,7 @@ async fn two_members_complete_the_lifecycle() {
     b.wait_for_streaming(2).await;
     let (epoch, end) = b.db.primary_lsn(&duty).await.unwrap();
     assert_eq!(epoch, Epoch(2));
-    eventually("the copy passes the position", || async {
+    eventually("the clone flushes WAL up to the primary's LSN", || async {
         match b.db.observe().await {
             Ok(ServerStatus::Standby { flushed, .. }) => (flushed >= end).then_some(()),
             _ => None,
@@ -59,7 +59,7 @@ async fn two_members_complete_the_lifecycle() {
         .query("SET synchronous_commit = on; INSERT INTO public.t VALUES (2)")
         .await
         .unwrap();
-    eventually("the standby is seen by its slot", || async {
+    eventually("the primary identifies the standby by its slot", || async {
         match a.db.observe().await {
             Ok(ServerStatus::Primary { standbys, .. }) => {
                 standbys.get(&b.name).is_some_and(|s| s.streaming && s.flushed >= end).then_some(())
@@ -88,7 +88,7 @@ async fn two_members_complete_the_lifecycle() {
     assert_ne!(guard, guard_a);
     let (at_a, at_b) = tokio::join!(a.seal(3), b.seal(3));
     assert_eq!(at_a, at_b);
-    let guard_b = b.db.reattach().await.unwrap().expect("it runs").guard;
+    let guard_b = b.db.reattach().await.unwrap().expect("the server is running").guard;
     b.arm(&guard_b).await;
     let config = sync_config(3, &["a"]);
     let lineage = retry_until_ready("promote", || b.db.promote(Epoch(3), &config, &spec)).await;
@@ -121,7 +121,7 @@ async fn two_members_complete_the_lifecycle() {
     b.start(quorate_agent::driver::StartMode::Following(duty)).await;
     b.wait_for_streaming(4).await;
     a.session().query("INSERT INTO public.t VALUES (4)").await.unwrap();
-    eventually("the row of the new primary", || async {
+    eventually("the new primary's row is replicated", || async {
         (b.row_count("t").await == Some(4)).then_some(())
     })
     .await;
@@ -143,7 +143,7 @@ async fn driver_reattaches_to_a_running_server() {
     drop(a);
 
     let a = DriverMember::new(settings.clone()).await;
-    let attached = a.db.reattach().await.unwrap().expect("it runs");
+    let attached = a.db.reattach().await.unwrap().expect("the server is running");
     assert_eq!(attached.guard, guard);
     assert_eq!(attached.fencing, Fencing::PidNamespace);
     assert_eq!(attached.kill_at, Some(at));

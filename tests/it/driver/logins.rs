@@ -27,12 +27,12 @@ struct MemberPair {
 
 impl MemberPair {
     async fn new(env: &DriverEnv) -> Self {
-        let (lead, _, lineage) = first_primary(env).await;
-        let other = env.member("b").await;
-        let duty = lead.follow_duty(2, &lineage);
-        let guard = other.clone_and_start(&duty).await;
-        other.wait_for_streaming(2).await;
-        Self { primary: lead, standby: other, guard, epoch: 2, duty }
+        let (primary, _, lineage) = first_primary(env).await;
+        let standby = env.member("b").await;
+        let duty = primary.follow_duty(2, &lineage);
+        let guard = standby.clone_and_start(&duty).await;
+        standby.wait_for_streaming(2).await;
+        Self { primary, standby, guard, epoch: 2, duty }
     }
 
     /// Opens a session as an operator would, with only the superuser's password.
@@ -73,7 +73,7 @@ impl MemberPair {
     async fn run_maintenance(&self) {
         let upkeep_duty =
             MaintenanceInput { active: true, ..maintenance_duty(&[self.standby.name.as_str()]) };
-        retry_until_ready("upkeep", || self.primary.db.maintain(&upkeep_duty)).await;
+        retry_until_ready("maintenance", || self.primary.db.maintain(&upkeep_duty)).await;
     }
 }
 
@@ -187,7 +187,7 @@ async fn access_of_other_members_is_restored() {
         let session =
             LocalTarget { dbname: dbname.into(), ..pair.primary.session().target().clone() };
         SqlSession::new(session, TEST_TIMEOUT).query(lockout).await.unwrap();
-        eventually("other members are let in", || async {
+        eventually("the other members can log in", || async {
             pair.run_maintenance().await;
             try_logins(&pair).await.ok()
         })
@@ -228,15 +228,15 @@ async fn login_trigger_does_not_block_switchover() {
 
 /// A server with no free connection slot, even for the agent, is still shut down cleanly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_needs_no_session() {
+async fn stop_works_without_a_free_connection() {
     let env = DriverEnv::new();
     let pair = MemberPair::new(&env).await;
     let settings = pair.primary.settings.clone();
     let target = pair.primary.session().target().clone();
     // A restarted agent has no open session.
-    let MemberPair { primary: lead, standby: other, .. } = pair;
-    drop(lead);
-    let lead = DriverMember::new(settings).await;
+    let MemberPair { primary, standby, .. } = pair;
+    drop(primary);
+    let primary = DriverMember::new(settings).await;
     let mut taken = Vec::new();
     loop {
         let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
@@ -245,14 +245,15 @@ async fn a_stop_needs_no_session() {
             Err(connection::Error::TooManyConnections(_)) => break,
             Err(e) => panic!("{e}"),
         }
-        assert!(taken.len() < 100, "there is no end of sessions");
+        assert!(taken.len() < 100, "the connection limit was never reached");
     }
-    lead.db.reattach().await.unwrap().expect("it runs");
-    lead.db.stop_for_switchover(&other.name, &always_requested()).await.unwrap();
-    assert!(
-        matches!(&*lead.db.tree().borrow(), ProcessTree::Exiting { how } if how.contains("code 0"))
-    );
-    lead.prove_stopped().await;
-    lead.start_sealed(3).await;
-    assert_eq!(lead.seal(3).await, other.seal(3).await);
+    primary.db.reattach().await.unwrap().expect("the server is running");
+    primary.db.stop_for_switchover(&standby.name, &always_requested()).await.unwrap();
+    assert!(matches!(
+        &*primary.db.tree().borrow(),
+        ProcessTree::Exiting { how } if how.contains("code 0")
+    ));
+    primary.prove_stopped().await;
+    primary.start_sealed(3).await;
+    assert_eq!(primary.seal(3).await, standby.seal(3).await);
 }

@@ -40,14 +40,14 @@ async fn slot(member: &DriverMember, name: &str) -> Option<ReplicationSlot> {
 }
 
 async fn wait_for_inactive_slot(member: &DriverMember, name: &str) -> ReplicationSlot {
-    eventually("the slot is unused", || async {
+    eventually("the slot is inactive", || async {
         slot(member, name).await.filter(|s| s.active_pid.is_none())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slots_are_kept_for_members_that_come_back() {
+async fn slots_are_kept_for_briefly_absent_members() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
     // A new leader has no reports yet, so no slot is created or dropped.
@@ -58,13 +58,13 @@ async fn slots_are_kept_for_members_that_come_back() {
     assert_eq!(slot(&a, "quorate_b").await, None);
     assert!(
         notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await).is_empty(),
-        "the first one is no news"
+        "creating the first slot causes no notice"
     );
     assert!(slot(&a, "quorate_b").await.is_some());
     let b = env.member("b").await;
     b.clone_and_start(&a.follow_duty(2, &lineage)).await;
     b.wait_for_streaming(2).await;
-    eventually("the slot is used", || async {
+    eventually("the slot is active", || async {
         slot(&a, "quorate_b").await.filter(|s| s.active_pid.is_some())
     })
     .await;
@@ -97,9 +97,9 @@ async fn slots_are_kept_for_members_that_come_back() {
     for gone in [maintenance_duty_for(&[("b", true, LONG_ABSENCE_SECS)]), disk_full] {
         assert!(
             notice_codes(&run_maintenance(&a, &gone).await).is_empty(),
-            "it may only connect anew"
+            "the slot is not dropped at once: the standby may be reconnecting"
         );
-        let notices = eventually("it is dropped", || async {
+        let notices = eventually("the slot is dropped", || async {
             Some(notice_codes(&run_maintenance(&a, &gone).await)).filter(|n| !n.is_empty())
         })
         .await;
@@ -144,12 +144,12 @@ async fn slots_are_kept_for_members_that_come_back() {
     assert!(slot(&a, "tool").await.is_some_and(|s| !lost(&s)));
     assert!(!session.create_slot("tool", true).await.unwrap());
     let kept = session.setting("max_slot_wal_keep_size").await.unwrap();
-    assert_eq!(kept.as_deref(), Some("1MB"), "the operator's word stands");
+    assert_eq!(kept.as_deref(), Some("1MB"), "the operator's setting is kept");
 
     // The standby detects that it needs a re-clone.
     let started = std::time::Instant::now();
     b.start(StartMode::Following(a.follow_duty(2, &lineage))).await;
-    let reason = eventually("it is told that WAL is gone", || async {
+    let reason = eventually("the standby reports removed WAL", || async {
         match b.db.observe().await {
             Ok(ServerStatus::Standby { lacks_wal, .. }) => lacks_wal,
             _ => None,
@@ -157,7 +157,7 @@ async fn slots_are_kept_for_members_that_come_back() {
     })
     .await;
     assert!(reason.contains("has already been removed on"), "{reason}");
-    eprintln!("told after {:?}", started.elapsed());
+    eprintln!("removed WAL reported after {:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +169,7 @@ async fn external_slot_is_copied_to_standbys() {
     let b = env.member("b").await;
     b.clone_and_start(&a.follow_duty(2, &lineage)).await;
     b.wait_for_streaming(2).await;
-    let copy = eventually("the standby has it", || async {
+    let copy = eventually("the slot is copied to the standby", || async {
         notice_codes(&run_maintenance(&b, &maintenance_duty(&["a"])).await);
         slot(&b, "tool").await
     })
@@ -187,7 +187,7 @@ async fn inactive_slot_releases_its_xmin() {
     b.wait_for_streaming(2).await;
     let holds = |wanted: bool| {
         let a = &a;
-        eventually("the slot holds back what its standby needs", move || async move {
+        eventually("the slot holds its standby's xmin", move || async move {
             slot(a, "quorate_b").await.filter(|s| s.holds_xmin == wanted)
         })
     };
@@ -211,9 +211,9 @@ async fn inactive_slot_releases_its_xmin() {
     let absent = maintenance_duty_for(&[("b", true, 20)]);
     assert!(
         notice_codes(&run_maintenance(&a, &absent).await).is_empty(),
-        "it may come back at once"
+        "xmin is not released at once: the standby may be reconnecting"
     );
-    let notices = eventually("it is released", || async {
+    let notices = eventually("the slot's xmin is released", || async {
         Some(notice_codes(&run_maintenance(&a, &absent).await)).filter(|n| !n.is_empty())
     })
     .await;
@@ -332,7 +332,7 @@ async fn manual_setting_changes_are_reverted() {
         session.query("ALTER SYSTEM SET synchronous_standby_names = ''").await.unwrap();
         if reloaded {
             session.reload().await.unwrap();
-            eventually("it is in force", || async {
+            eventually("the manual setting is applied", || async {
                 let found = a.session().setting("synchronous_standby_names").await.unwrap();
                 found.is_some_and(|f| f.is_empty()).then_some(())
             })
@@ -347,7 +347,7 @@ async fn manual_setting_changes_are_reverted() {
         assert!(!fs::read_to_string(&auto).unwrap().contains("synchronous_standby_names"));
         let status = a.session().primary_status().await.unwrap();
         assert_eq!(status.synchronous_standby_names, config.standby_names_setting());
-        assert_ne!(walsender().await, before, "every walsender was begun anew");
+        assert_ne!(walsender().await, before, "every walsender was restarted");
         assert_eq!(
             notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
             [NoticeCode::SettingsRepaired]
@@ -366,14 +366,14 @@ async fn manual_setting_changes_are_reverted() {
 
     // Maintenance also covers a standby that the driver has reattached to.
     let settings = b.settings.clone();
-    let attached = b.db.reattach().await.unwrap().expect("it runs");
+    let attached = b.db.reattach().await.unwrap().expect("the server is running");
     let address = a.address();
     let role = quorate_agent::driver::RunRole::Following { epoch: Epoch(2), address };
     let run = quorate_agent::driver::RunState { guard: attached.guard, role, ready: true };
     b.db.save_run(&run).await.unwrap();
     drop(b);
     let b = DriverMember::new(settings).await;
-    b.db.reattach().await.unwrap().expect("it runs");
+    b.db.reattach().await.unwrap().expect("the server is running");
     b.session().query("ALTER SYSTEM SET primary_conninfo = 'host=nowhere'").await.unwrap();
     assert_eq!(
         notice_codes(&run_maintenance(&b, &maintenance_duty(&["a"])).await),
@@ -494,7 +494,7 @@ async fn impostor_standby_is_terminated() {
     let receive = |name: &str| ExternalReceiver::new(&a, dir.path(), name);
     for count in [1, 2] {
         let mut receiver = receive("B");
-        eventually("it is cut off", || {
+        eventually("the impostor is disconnected", || {
             let ended = receiver.0.try_wait().unwrap();
             let a = &a;
             async move {
@@ -513,7 +513,7 @@ async fn impostor_standby_is_terminated() {
     }
     // A receiver with its own name is left alone, and so is the member.
     let mut receiver = receive("archive");
-    eventually("it streams", || async {
+    eventually("the external receiver is streaming", || async {
         let status = a.session().primary_status().await.unwrap();
         let own = status.walsenders.iter().find(|w| w.application_name == "archive");
         own.filter(|w| w.state == "streaming").map(drop)
@@ -546,7 +546,7 @@ async fn impostor_cannot_acknowledge_commits_with_private_names() {
         retry_until_ready("following", || b.db.follow(&duty, &spec)),
         retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)),
     );
-    eventually("the standby is seen as the member", || async {
+    eventually("the standby is identified as the member", || async {
         let Ok(ServerStatus::Primary { standbys, .. }) = a.db.observe().await else { return None };
         standbys.get(&b.name).is_some_and(|s| s.streaming).then_some(())
     })
@@ -560,7 +560,7 @@ async fn impostor_cannot_acknowledge_commits_with_private_names() {
     let mut writer = SqlSession::new(a.session().target().clone(), TEST_TIMEOUT);
     let commit = tokio::spawn(async move { writer.query(insert).await.map(drop) });
     // The receiver has flushed all WAL including the commit, but the commit still waits.
-    eventually("the stranger has what the commit waits for", || async {
+    eventually("the impostor has received the commit's WAL", || async {
         let waiting = "SELECT count(*) AS n FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         let waits = a.session().row(waiting).await.ok()?.parse::<u64>("n").ok()? == 1;
         let status = a.session().primary_status().await.ok()?;

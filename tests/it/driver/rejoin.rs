@@ -45,25 +45,25 @@ async fn cascading_standby_clones_and_streams() {
     let id = c.db.clone_from(&from, &spec, Arc::new(|_, _| {})).await.unwrap();
     assert!(
         !c.db.control_info().await.unwrap().self_contained,
-        "it has not replayed its backup yet"
+        "the clone has not replayed its base backup yet"
     );
     c.db.save_record(&c.record(id)).await.unwrap();
     c.start(StartMode::Following(duty.clone())).await;
     c.wait_for_streaming(2).await;
     let count = |row| async move { (row == Some(1)).then_some(()) };
-    eventually("the row is there", || async { count(c.row_count("t").await).await }).await;
+    eventually("the row is replicated", || async { count(c.row_count("t").await).await }).await;
 
     // Cascading: WAL comes only from the upstream standby.
     assert!(a.db.maintain(&maintenance_duty(&["b", "c"])).await.unwrap().problems.is_empty());
     retry_until_ready("behind", || c.db.follow(&cascading, &spec)).await;
-    eventually("it streams from the standby", || async {
+    eventually("c streams from the upstream standby", || async {
         let slots = b.session().slots().await.ok()?;
         slots.get("quorate_c")?.active_pid.map(drop)
     })
     .await;
     c.wait_for_streaming(2).await;
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
-    eventually("the row comes through", || async {
+    eventually("the row reaches the cascading standby", || async {
         (c.row_count("t").await == Some(2)).then_some(())
     })
     .await;
@@ -73,7 +73,7 @@ async fn cascading_standby_clones_and_streams() {
     let sql = "INSERT INTO public.t SELECT generate_series(10, 60000)";
     a.session().query(sql).await.unwrap();
     let end = a.session().primary_status().await.unwrap().flush.unwrap();
-    eventually("its slot on the primary is unused", || async {
+    eventually("c's slot on the primary is inactive", || async {
         let slots = a.session().slots().await.ok()?;
         slots.get("quorate_c")?.active_pid.is_none().then_some(())
     })
@@ -81,14 +81,14 @@ async fn cascading_standby_clones_and_streams() {
     let before = restart().await;
     assert!(before < Some(end), "{before:?}");
     a.db.advance_slots(&[(c.name.clone(), Lsn(0)), (member("x"), end)]).await.unwrap();
-    assert_eq!(restart().await, before, "nothing that it may still need is given up");
+    assert_eq!(restart().await, before, "WAL that c may still need is retained");
     a.db.advance_slots(&[(c.name.clone(), end)]).await.unwrap();
     assert_eq!(restart().await, Some(end));
 
     // A requested replay delay takes effect.
     let delayed = StandbyDuty { delay_ms: 3_600_000, ..cascading.clone() };
     retry_until_ready("late", || c.db.follow(&delayed, &spec)).await;
-    eventually("the delay is in force", || async {
+    eventually("the replay delay is applied", || async {
         let delay = c.session().setting("recovery_min_apply_delay").await.ok()??;
         (delay == "1h").then_some(())
     })
@@ -111,7 +111,7 @@ async fn cascading_standby_clones_and_streams() {
     // The primary still has the WAL that the standby needs.
     c.follow(&duty).await;
     a.session().query("INSERT INTO public.t VALUES (3)").await.unwrap();
-    eventually("the row of the primary", || async {
+    eventually("the primary's row is replicated", || async {
         let rows = c.session().query("SELECT FROM public.t WHERE n = 3").await.ok()?;
         (rows.len() == 1).then_some(())
     })
@@ -172,13 +172,13 @@ async fn manually_promoted_standby_is_rewound() {
         a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
         a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
         let end = a.session().primary_status().await.unwrap().flush.unwrap();
-        eventually("it is replayed", || async {
+        eventually("the standby replays all WAL", || async {
             let replay = b.session().standby_status().await.ok()?.replay?;
             (replay >= end).then_some(())
         })
         .await;
         b.session().query("SELECT pg_promote(true)").await.unwrap();
-        eventually("it is seen", || async {
+        eventually("the manual promotion is observed", || async {
             matches!(b.db.observe().await, Ok(ServerStatus::Primary { .. })).then_some(())
         })
         .await;
@@ -199,16 +199,16 @@ async fn manually_promoted_standby_is_rewound() {
         }
         assert!(!timeline_files(&b, 3).is_empty());
         let examined = b.db.control_info().await.unwrap();
-        assert_eq!(examined.primary_epoch, Some(Epoch(3)), "it was nobody's to lead");
+        assert_eq!(examined.primary_epoch, Some(Epoch(3)), "the manual promotion began timeline 3");
 
         // If the same timeline ID has since been granted, IDs cannot distinguish the two histories.
         let mut record = b.record(id);
         record.data = DataMark::Foreign;
         b.db.save_record(&record).await.unwrap();
         let granted = a.follow_duty(2, &lineage.with(Epoch(3), Lsn(u64::MAX)));
-        let doubtful = b.db.rewind(&granted, &spec).await.unwrap();
+        let ambiguous = b.db.rewind(&granted, &spec).await.unwrap();
         assert!(
-            matches!(&doubtful, RewindOutcome::Impossible { reason } if reason.contains("same ID"))
+            matches!(&ambiguous, RewindOutcome::Impossible { reason } if reason.contains("same ID"))
         );
 
         a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
@@ -218,7 +218,7 @@ async fn manually_promoted_standby_is_rewound() {
         b.db.save_record(&b.record(id)).await.unwrap();
         b.start(StartMode::Following(duty.clone())).await;
         b.wait_for_streaming(2).await;
-        eventually("the rows of the primary", || async {
+        eventually("the primary's rows are replicated", || async {
             let rows = b.session().query("SELECT FROM public.t WHERE n = 2").await.ok()?;
             (rows.len() == 1 + usize::from(clean_stop)).then_some(())
         })
@@ -232,7 +232,7 @@ async fn manually_promoted_standby_is_rewound() {
     a.prove_stopped().await;
     let sealed = b.seal(3).await;
     assert_eq!((sealed.wal_epoch, sealed.lineage.clone()), (Epoch(2), lineage));
-    let guard = b.db.reattach().await.unwrap().expect("it runs").guard;
+    let guard = b.db.reattach().await.unwrap().expect("the server is running").guard;
     let lineage = b.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
     assert_eq!(lineage, sealed.lineage.with(Epoch(3), sealed.lsn));
     // The old primary follows the new one.

@@ -26,13 +26,13 @@ fn has_refusal_alarm(upkeep: &MaintenanceResult) -> bool {
 /// A setting that would break the next start or every new session is detected before it is written.
 /// A member that was down during the change detects it before starting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_start_survives_is_never_written() {
+async fn settings_that_prevent_startup_are_never_written() {
     let env = DriverEnv::new();
     let (a, _, _) = first_primary(&env).await;
     let file = a.settings.layout.pgdata.join("quorate.spec.conf");
     let before = std::fs::read_to_string(&file).unwrap();
     let first = duty_with_parameters(1, &[]);
-    let upkeep = retry_until_ready("upkeep", || a.db.maintain(&first)).await;
+    let upkeep = retry_until_ready("maintenance", || a.db.maintain(&first)).await;
     assert!(!has_refusal_alarm(&upkeep), "{upkeep:?}");
     let libraries = upkeep.settings.libraries.unwrap();
     assert!(libraries.contains("pg_stat_statements") && !libraries.contains("nope"));
@@ -44,7 +44,7 @@ async fn what_no_start_survives_is_never_written() {
     ];
     for (revision, (name, value, expected)) in (2..).zip(bad) {
         let upkeep_duty = duty_with_parameters(revision, &[(name, value)]);
-        let upkeep = retry_until_ready("upkeep", || a.db.maintain(&upkeep_duty)).await;
+        let upkeep = retry_until_ready("maintenance", || a.db.maintain(&upkeep_duty)).await;
         let refusal = upkeep.settings.refused.clone().unwrap();
         assert!(refusal.why.contains(expected), "{refusal:?}");
         assert_eq!((refusal.revision, refusal.last_good), (revision, 1));
@@ -57,8 +57,8 @@ async fn what_no_start_survives_is_never_written() {
         9,
         &[("work_mem", "5MB"), ("session_preload_libraries", "auto_explain")],
     );
-    retry_until_ready("upkeep", || a.db.maintain(&fine)).await;
-    eventually("it is in force", || async {
+    retry_until_ready("maintenance", || a.db.maintain(&fine)).await;
+    eventually("work_mem is applied", || async {
         let now = a.session().setting("work_mem").await.unwrap();
         (now.as_deref() == Some("5MB")).then_some(())
     })
@@ -68,7 +68,7 @@ async fn what_no_start_survives_is_never_written() {
     let came = duty_with_parameters(10, &[("ssl", "on"), ("session_preload_libraries", "nope")]);
     a.db.start(&StartMode::Sealed { promise: Epoch(3) }, &came.spec).await.unwrap();
     retry_until_ready("seal", || a.db.seal(Epoch(3), &came.spec)).await;
-    let upkeep = retry_until_ready("upkeep", || a.db.maintain(&came)).await;
+    let upkeep = retry_until_ready("maintenance", || a.db.maintain(&came)).await;
     assert!(has_refusal_alarm(&upkeep), "{upkeep:?}");
     assert_eq!(upkeep.settings.refused.unwrap().setting, "session_preload_libraries");
     a.kill_and_prove().await;
@@ -107,14 +107,14 @@ async fn unvalidated_settings_are_not_applied() {
     settings.bin_dir = Some(bin);
     let (a, _, _) = init_primary(DriverMember::new(settings).await).await;
     let first = duty_with_parameters(1, &[]);
-    assert!(!has_refusal_alarm(&retry_until_ready("upkeep", || a.db.maintain(&first)).await));
+    assert!(!has_refusal_alarm(&retry_until_ready("maintenance", || a.db.maintain(&first)).await));
 
     let file = a.settings.layout.pgdata.join("quorate.spec.conf");
     let used = || std::fs::read_to_string(&file).unwrap().contains("work_mem = '5MB'");
     std::fs::write(&marker, "").unwrap();
     let wanted = duty_with_parameters(2, &[("work_mem", "5MB")]);
     for _ in 0..2 {
-        let upkeep = retry_until_ready("upkeep", || a.db.maintain(&wanted)).await;
+        let upkeep = retry_until_ready("maintenance", || a.db.maintain(&wanted)).await;
         assert!(has_refusal_alarm(&upkeep), "{upkeep:?}");
         assert_eq!(upkeep.settings.revision, 1);
         assert!(!used());
@@ -124,8 +124,8 @@ async fn unvalidated_settings_are_not_applied() {
     retry_until_ready("seal", || a.db.seal(Epoch(3), &wanted.spec)).await;
     assert!(!used());
     std::fs::remove_file(&marker).unwrap();
-    eventually("they are used", || async {
-        retry_until_ready("upkeep", || a.db.maintain(&wanted)).await;
+    eventually("the new settings are applied", || async {
+        retry_until_ready("maintenance", || a.db.maintain(&wanted)).await;
         used().then_some(())
     })
     .await;

@@ -29,7 +29,7 @@ async fn start_expecting_failure(member: &DriverMember, promise: u64) -> Option<
 /// A missing certificate is not blamed on the data, and its error is found whatever the log
 /// destination or level.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_is_blamed_only_when_it_causes_the_failure() {
+async fn data_is_reported_corrupt_only_if_it_causes_the_start_failure() {
     let env = DriverEnv::new();
     let (a, _, _) = first_primary(&env).await;
     a.kill_and_prove().await;
@@ -49,7 +49,7 @@ async fn data_is_blamed_only_when_it_causes_the_failure() {
     let language = a.session().setting("lc_messages").await.unwrap();
     assert_eq!(language.as_deref(), Some("C"));
     let prefix = a.session().setting("log_line_prefix").await.unwrap().unwrap();
-    assert!(!prefix.contains("quorate"), "the operator's own form comes back: {prefix}");
+    assert!(!prefix.contains("quorate"), "the operator's log_line_prefix is restored: {prefix}");
     a.kill_and_prove().await;
 
     let slot = pgdata.join("pg_replslot/broken");
@@ -63,7 +63,7 @@ async fn data_is_blamed_only_when_it_causes_the_failure() {
     let error = start_expecting_failure(&a, 4).await.unwrap();
     assert!(error.contains("pg_replslot/broken/state"), "{error}");
     assert!(a.db.is_data_corrupt().await.unwrap(), "{error}");
-    assert!(a.db.is_data_corrupt().await.unwrap(), "nothing was copied yet");
+    assert!(a.db.is_data_corrupt().await.unwrap(), "the member was not re-cloned yet");
     // A fresh copy that fails the same way proves that the data was not the cause, even after an
     // agent restart.
     let copy = pgdata.with_extension("copy");
@@ -128,7 +128,7 @@ async fn stuck_start_is_reported() {
     assert!(std::process::Command::new("mkfifo").arg(&file).status().unwrap().success());
     std::os::unix::fs::chown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
     a.start_sealed(3).await;
-    let message = eventually("it is told", || async {
+    let message = eventually("the stuck start is reported", || async {
         assert!(matches!(a.db.observe().await, Ok(ServerStatus::Starting) | Err(_)));
         a.db.scan_disks().await.ok()?.stuck_start
     })
@@ -150,7 +150,7 @@ async fn alter_system_settings_are_reported_and_survived() {
     let (a, _, _) = first_primary(&env).await;
     let upkeep_duty = maintenance_duty(&[]);
     let alarm = async |subject: &str| {
-        let upkeep = retry_until_ready("upkeep", || a.db.maintain(&upkeep_duty)).await;
+        let upkeep = retry_until_ready("maintenance", || a.db.maintain(&upkeep_duty)).await;
         let mut alarms = upkeep.alarms.into_iter();
         alarms.find(|a| a.code == AlarmCode::SettingsChanged && a.subject == subject)
     };
@@ -164,9 +164,9 @@ async fn alter_system_settings_are_reported_and_survived() {
     );
 
     session.query("ALTER SYSTEM SET shared_preload_libraries = 'nope'").await.unwrap();
-    let upkeep = retry_until_ready("upkeep", || a.db.maintain(&upkeep_duty)).await;
+    let upkeep = retry_until_ready("maintenance", || a.db.maintain(&upkeep_duty)).await;
     let restart = upkeep.alarms.iter().find(|a| a.code == AlarmCode::PendingRestart);
-    assert_eq!(restart, None, "with it a restart would be the last");
+    assert_eq!(restart, None, "no restart is suggested, because it would fail");
     a.kill_and_prove().await;
     for _ in 0..2 {
         let error = start_expecting_failure(&a, 3).await.unwrap();
@@ -194,7 +194,10 @@ async fn alter_system_settings_are_reported_and_survived() {
     a.seal(3).await;
     let found = a.session().setting("work_mem").await.unwrap();
     assert_eq!(found.as_deref(), Some("5MB"));
-    assert!(alarm("started without").await.unwrap().text.contains("nope"), "those are still told");
+    assert!(
+        alarm("started without").await.unwrap().text.contains("nope"),
+        "the skipped settings are still reported"
+    );
     a.kill_and_prove().await;
 }
 
@@ -212,13 +215,13 @@ async fn managed_settings_are_restored_when_alter_system_is_off() {
     a.seal(3).await;
     append(&pgdata.join("postgresql.auto.conf"), "work_mem = '5MB'\nhot_standby_feedback = off\n");
     a.session().reload().await.unwrap();
-    eventually("it is in force", || async {
+    eventually("the manual setting is applied", || async {
         let now = a.session().setting("hot_standby_feedback").await.unwrap();
         (now.as_deref() == Some("off")).then_some(())
     })
     .await;
     a.seal(3).await;
-    eventually("it is taken back", || async {
+    eventually("the manual setting is reverted", || async {
         let now = a.session().setting("hot_standby_feedback").await.unwrap();
         (now.as_deref() == Some("on")).then_some(())
     })

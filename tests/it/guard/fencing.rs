@@ -37,7 +37,7 @@ async fn deadline_kills_every_process_even_if_guard_or_init_is_stopped() {
             stop(tree.init_pid).await;
         }
         tree.assert_empties().await;
-        assert!(boot_now() >= deadline, "it died before its deadline");
+        assert!(boot_now() >= deadline, "the tree was killed before its deadline");
         assert!(!is_alive(tree.guard_pid, tree.guard_start));
     }))
     .await;
@@ -50,12 +50,13 @@ async fn client_disconnect_keeps_the_deadline() {
     tree.client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
     let (init_pid, members) = (tree.init_pid, tree.members.clone());
     drop(tree);
-    until("the tree dies", || {
+    until("the process tree exits", || {
         let left = super::harness::remaining(&members);
         left.iter().all(|pid| *pid == init_pid).then_some(())
     })
     .await;
-    until("the init dies", || (!is_alive(init_pid, members[&init_pid])).then_some(())).await;
+    until("the init process exits", || (!is_alive(init_pid, members[&init_pid])).then_some(()))
+        .await;
 }
 
 #[tokio::test]
@@ -75,7 +76,7 @@ async fn renewals_keep_the_tree_alive() {
 }
 
 #[tokio::test]
-async fn a_deadline_moves_forward_only() {
+async fn deadline_can_only_be_extended() {
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
     let now = boot_now();
@@ -110,13 +111,13 @@ async fn exited_tree_disarms_and_keeps_its_exit_status() {
     let script = format!("until [ -e {} ]; do sleep 0.01; done; exit 3", armed.display());
     client.start(&env.sh(&script)).await.expect("start");
     let deadline = client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
-    std::fs::write(&armed, "").expect("a file");
-    client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+    std::fs::write(&armed, "").expect("create the marker file");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
     until("the deadline passes", || {
         (boot_now() > deadline.plus(Duration::from_millis(100))).then_some(())
     })
     .await;
-    let tree = client.status().await.expect("the guard lives").tree;
+    let tree = client.status().await.expect("the guard is running").tree;
     assert_eq!(tree, TreeState::Empty(Some(quorate_guard::ProcessExit::Code(3))));
 }
 
@@ -137,7 +138,7 @@ async fn measure_time_to_empty() {
         }
         let start = boot_now();
         send_signal(tree.guard_pid, libc::SIGKILL);
-        tree.client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+        tree.client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
         micros.push(boot_now().since(start).as_micros());
         tree.assert_empties().await;
     }

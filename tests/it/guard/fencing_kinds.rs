@@ -17,7 +17,7 @@ use super::harness::{
 };
 
 fn user_namespace(pid: i32) -> PathBuf {
-    fs::read_link(format!("/proc/{pid}/ns/user")).expect("a process")
+    fs::read_link(format!("/proc/{pid}/ns/user")).expect("read the user namespace")
 }
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn an_ordinary_user_is_fenced_by_a_user_namespace() {
         let facts = fs::read_to_string(format!("/proc/{}/status", tree.init_pid)).expect("status");
         let uid = format!("Uid:\t{0}\t{0}\t{0}\t{0}", postgres.uid);
         assert!(facts.contains(&uid), "same user inside: {facts}");
-        let own_ipc = fs::read_link("/proc/self/ns/ipc").expect("own namespace");
+        let own_ipc = fs::read_link("/proc/self/ns/ipc").expect("read the test's IPC namespace");
         let ipc = fs::read_link(format!("/proc/{}/ns/ipc", tree.init_pid)).expect("namespace");
         assert_eq!(ipc, own_ipc, "the interlock needs a shared IPC namespace");
         if both_stopped {
@@ -80,7 +80,7 @@ async fn spawn_without_namespaces(env: &GuardEnv) -> GuardClient {
 }
 
 #[tokio::test]
-async fn without_a_fence_a_start_is_refused_unless_accepted() {
+async fn start_without_fencing_requires_best_effort() {
     let env = GuardEnv::new();
     let client = spawn_without_namespaces(&env).await;
     let no_fencing = GuardRefusal::NoFencing {
@@ -97,7 +97,7 @@ async fn without_a_fence_a_start_is_refused_unless_accepted() {
     let spec = StartSpec { best_effort: true, ..spec };
     let status = client.start(&spec).await.expect("start");
     assert_eq!(status.fencing, Some(FencingKind::BestEffort));
-    client.wait_empty(WAIT_TIMEOUT).await.expect("the guard lives and knows");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("the guard reports the exit");
     wait_for_tree(&client, |tree| *tree == TreeState::Empty(Some(ProcessExit::Code(4)))).await;
 }
 
@@ -106,14 +106,14 @@ async fn without_a_fence_a_start_is_refused_unless_accepted() {
 async fn start_marked(client: &GuardClient, spec: &StartSpec, count: usize) -> BTreeMap<i32, u64> {
     let mut spec = spec.clone();
     let mark = format!("MARK={}", client.guard_id());
-    let (name, value) = mark.split_once('=').expect("a mark");
+    let (name, value) = mark.split_once('=').expect("the marker is NAME=VALUE");
     spec.env.push((name.into(), value.into()));
     client.start(&spec).await.expect("start");
     let is_marked = |pid: &i32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environment.split(|b| *b == 0).any(|entry| entry == mark.as_bytes())
     };
-    until("the whole tree is there", || {
+    until("all processes have started", || {
         let found = pids().filter(is_marked);
         let found: BTreeMap<i32, u64> =
             found.filter_map(|pid| Some((pid, process_state(pid)?.1))).collect();
@@ -136,7 +136,7 @@ async fn best_effort_kills_all_on_request_and_the_postmaster_when_the_guard_dies
     let client = env.spawn().await;
     let members = start_marked(&client, &spec, 5).await;
     client.kill().await.expect("kill");
-    client.wait_empty(WAIT_TIMEOUT).await.expect("the guard lives and knows");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("the guard reports the exit");
     assert_eq!(alive_of(&members), Vec::<i32>::new());
 
     let env = GuardEnv::new();
@@ -146,11 +146,11 @@ async fn best_effort_kills_all_on_request_and_the_postmaster_when_the_guard_dies
     let status = client.status().await.expect("status");
     let postmaster = status.postmaster_pid.expect("pid");
     send_signal(status.guard_pid, libc::SIGKILL);
-    until("the postmaster dies", || (!is_alive(postmaster, members[&postmaster])).then_some(()))
+    until("the postmaster exits", || (!is_alive(postmaster, members[&postmaster])).then_some(()))
         .await;
     assert!(matches!(client.wait_empty(WAIT_TIMEOUT).await, Err(Error::NoProof)));
     let proof =
-        prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("those on record ended");
+        prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("recorded processes exited");
     assert_eq!(proof, TreeExitProof::Assumed);
     // Best-effort fencing lets the other processes survive, so the test must kill them.
     for pid in alive_of(&members) {
@@ -206,9 +206,9 @@ async fn a_cgroup_is_killed_when_the_guard_dies() {
         } else {
             send_signal(guard_pid, libc::SIGKILL);
         }
-        client.wait_empty(WAIT_TIMEOUT).await.expect("proof of emptiness");
+        client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
         assert_eq!(alive_of(&members), Vec::<i32>::new());
-        let proof = prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("proof");
+        let proof = prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("prove the exit");
         assert_eq!(proof, TreeExitProof::Empty);
     }
 }
@@ -231,11 +231,11 @@ async fn a_cgroup_is_killed_with_its_postmaster_its_watcher_or_on_request() {
                     stat.contains("(quorate-watch)")
                         && stat.split(' ').nth(3) == Some(&status.guard_pid.to_string())
                 };
-                send_signal(pids().find(is_watcher).expect("a watcher"), libc::SIGKILL);
+                send_signal(pids().find(is_watcher).expect("find the watcher"), libc::SIGKILL);
             }
             _ => client.kill().await.expect("kill"),
         }
-        client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+        client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
         assert_eq!(alive_of(&members), Vec::<i32>::new(), "{end}");
         wait_for_tree(&client, |tree| matches!(tree, TreeState::Empty(_))).await;
         client.exit().await.expect("exit");
@@ -248,7 +248,8 @@ async fn cgroup_with_foreign_processes_is_refused() {
         quorate_testkit::skip!("no usable cgroup v2");
     };
     let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
-    fs::write(group.0.join("cgroup.procs"), sleep.id().to_string()).expect("enter");
+    fs::write(group.0.join("cgroup.procs"), sleep.id().to_string())
+        .expect("move the process into the cgroup");
     let env = GuardEnv::new();
     let client = env.spawn().await;
     let answer = client.start(&in_cgroup(&env, &group)).await;

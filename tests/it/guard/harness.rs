@@ -28,7 +28,7 @@ pub async fn until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     };
     match tokio::time::timeout(WAIT_TIMEOUT, search).await {
         Ok(found) => found,
-        Err(_) => panic!("waited {WAIT_TIMEOUT:?} in vain: {what}"),
+        Err(_) => panic!("timed out after {WAIT_TIMEOUT:?} waiting for: {what}"),
     }
 }
 
@@ -36,7 +36,7 @@ pub async fn until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
 pub async fn wait_for_tree(client: &GuardClient, wanted: impl Fn(&TreeState) -> bool) -> TreeState {
     let mut tree = client.watch();
     let waited = tokio::time::timeout(WAIT_TIMEOUT, tree.wait_for(wanted)).await;
-    *waited.expect("the tree never got there").expect("the client lives")
+    *waited.expect("the tree reaches the state in time").expect("the client is connected")
 }
 
 /// Returns the state letter and start time of a process, or `None` if it does not exist.
@@ -96,7 +96,7 @@ pub struct GuardEnv {
 
 impl GuardEnv {
     pub fn new() -> GuardEnv {
-        let dir = TempDir::new().expect("a temporary directory");
+        let dir = TempDir::new().expect("create a temporary directory");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("chmod");
         fs::create_dir(dir.path().join("run")).expect("mkdir");
         GuardEnv { dir }
@@ -225,26 +225,26 @@ impl RunningTree {
     pub async fn start(client: GuardClient, spec: &StartSpec, count: usize) -> RunningTree {
         let status = client.start(spec).await.expect("start");
         assert_eq!(status.tree, TreeState::Running);
-        let init_pid = status.init_pid.expect("an init");
-        let postmaster_pid = status.postmaster_pid.expect("a postmaster");
+        let init_pid = status.init_pid.expect("the init PID");
+        let postmaster_pid = status.postmaster_pid.expect("the postmaster PID");
         let what =
             format!("{count} processes in the tree that logs to {}", spec.log_file.display());
         let members =
             until(&what, || Some(members(init_pid)).filter(|members| members.len() >= count)).await;
         assert!(members.contains_key(&postmaster_pid), "{postmaster_pid} in {members:?}");
         assert!(!members.contains_key(&status.guard_pid));
-        let guard_start = process_state(status.guard_pid).expect("a guard").1;
+        let guard_start = process_state(status.guard_pid).expect("find the guard").1;
         RunningTree { client, guard_pid: status.guard_pid, guard_start, init_pid, members }
     }
 
     /// Waits for the exit proof and verifies at once that no process is left, except an init
     /// process that is still a zombie.
     pub async fn assert_empties(&self) {
-        self.client.wait_empty(WAIT_TIMEOUT).await.expect("proof of emptiness");
+        self.client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
         let mut left = remaining(&self.members);
         left.retain(|pid| {
             *pid != self.init_pid || process_state(*pid).is_some_and(|(s, _)| s != 'Z')
         });
-        assert_eq!(left, Vec::<i32>::new(), "alive after the proof");
+        assert_eq!(left, Vec::<i32>::new(), "processes are alive after the exit proof");
     }
 }

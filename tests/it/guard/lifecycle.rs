@@ -39,12 +39,12 @@ async fn postmaster_exit_is_reported_and_kills_orphans() {
         // The guard keeps running until it is asked to exit.
         assert_eq!(tree.client.status().await.expect("status").tree, ended);
         tree.client.exit().await.expect("exit");
-        until("the guard leaves", || (!is_alive(tree.guard_pid, tree.guard_start)).then_some(()))
+        until("the guard exits", || (!is_alive(tree.guard_pid, tree.guard_start)).then_some(()))
             .await;
         assert!(env.attach().await.is_none());
         // The exit proof remains valid.
         wait_for_tree(&tree.client, |tree| *tree == TreeState::Lost).await;
-        tree.client.wait_empty(WAIT_TIMEOUT).await.expect("empty for good");
+        tree.client.wait_empty(WAIT_TIMEOUT).await.expect("the tree stays empty");
     }
 }
 
@@ -64,7 +64,7 @@ async fn a_signal_reaches_the_postmaster_and_kill_reaches_all() {
     let ended = wait_for_tree(&client, |tree| matches!(tree, TreeState::Empty(_))).await;
     assert_eq!(ended, TreeState::Empty(Some(ProcessExit::Code(5))));
     assert_eq!(refusal(client.signal(libc::SIGTERM).await), GuardRefusal::NotRunning);
-    client.kill().await.expect("a dead tree is dead");
+    client.kill().await.expect("killing an exited tree succeeds");
 
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
@@ -106,7 +106,7 @@ async fn a_failed_start_names_its_step_and_leaves_nothing() {
         let client = env.spawn().await;
         let failed = GuardRefusal::Failed { stage, errno: libc::ENOENT };
         assert_eq!(refusal(client.start(&spec).await), failed);
-        client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+        client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
         wait_for_tree(&client, |tree| *tree == TreeState::Empty(None)).await;
         client.exit().await.expect("exit");
     }
@@ -128,13 +128,13 @@ async fn postmaster_inherits_only_what_the_spec_names() {
     spec.working_dir = env.run_dir();
     spec.umask = 0o027;
     client.start(&spec).await.expect("start");
-    client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
     let log = env.log();
     let lines: Vec<&str> = log.lines().collect();
     assert_eq!(lines[0], postgres.uid.to_string(), "{log}");
     assert_eq!(lines[1], postgres.gid.to_string());
     assert_eq!(lines[2], "0027");
-    assert_eq!(lines[3], env.run_dir().to_str().expect("text"));
+    assert_eq!(lines[3], env.run_dir().to_str().expect("UTF-8"));
     assert_eq!(lines[4], "2", "first child of the namespace");
     assert_eq!(lines[5].trim(), format!("MARK=a b PATH=/usr/bin:/bin PWD={}", lines[3]));
     for line in &lines[6..] {
@@ -143,7 +143,7 @@ async fn postmaster_inherits_only_what_the_spec_names() {
             Some("SigBlk:" | "SigIgn:" | "CapEff:") => {
                 assert_eq!(words.next(), Some("0000000000000000"), "{line}");
             }
-            Some("NSsid:") => assert_eq!(words.last(), Some("2"), "a session of its own: {line}"),
+            Some("NSsid:") => assert_eq!(words.last(), Some("2"), "not a session leader: {line}"),
             // The guard's own priority is not inherited.
             Some("nice") => assert_eq!(words.next(), Some("0"), "{line}"),
             // Standard streams and the directory that `ls` reads.
@@ -153,7 +153,7 @@ async fn postmaster_inherits_only_what_the_spec_names() {
             _ => {}
         }
     }
-    let own = std::fs::read_to_string("/proc/self/oom_score_adj").expect("own value");
+    let own = std::fs::read_to_string("/proc/self/oom_score_adj").expect("read oom_score_adj");
     assert!(log.trim_end().ends_with(&format!("{}\ndone", own.trim())), "{log}");
 }
 
@@ -163,7 +163,7 @@ async fn restarted_agent_reattaches_and_replaces_the_old_client() {
     let tree = RunningTree::new(&env).await;
     let deadline = quorate_host::clock::boot_now().plus(std::time::Duration::from_secs(100));
     tree.client.arm(deadline).await.expect("arm");
-    let second = env.attach().await.expect("a guard");
+    let second = env.attach().await.expect("find the guard");
     assert_eq!(second.guard_id(), tree.client.guard_id());
     wait_for_tree(&tree.client, |tree| *tree == TreeState::Lost).await;
     let status = second.status().await.expect("status");
@@ -171,16 +171,16 @@ async fn restarted_agent_reattaches_and_replaces_the_old_client() {
     assert_eq!(status.fencing, Some(FencingKind::PidNamespace));
     assert_eq!(status.init_pid, Some(tree.init_pid));
     drop(second);
-    let third = env.attach().await.expect("a guard");
+    let third = env.attach().await.expect("find the guard");
     assert_eq!(*third.watch().borrow(), TreeState::Running);
     // A disconnected client can still obtain its own exit proof.
     third.kill().await.expect("kill");
     tree.assert_empties().await;
     drop(third);
     // A client that attaches later still learns of the exit.
-    let fourth = env.attach().await.expect("a guard");
+    let fourth = env.attach().await.expect("find the guard");
     wait_for_tree(&fourth, |tree| *tree == TreeState::Empty(None)).await;
-    fourth.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+    fourth.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
 }
 
 #[tokio::test]
@@ -190,7 +190,7 @@ async fn signals_of_a_service_manager_are_ignored() {
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT, libc::SIGPIPE] {
         send_signal(tree.guard_pid, signal);
         send_signal(tree.init_pid, signal);
-        let status = tree.client.status().await.expect("the guard lives");
+        let status = tree.client.status().await.expect("the guard is running");
         assert_eq!(status.tree, TreeState::Running);
     }
     assert!(is_alive(tree.init_pid, tree.members[&tree.init_pid]));
@@ -209,14 +209,14 @@ async fn run_directory_allows_only_one_guard() {
     let hanode = std::path::Path::new(quorate_harness::hanode_bin());
     let second = GuardClient::spawn(hanode, &env.run_dir(), WAIT_TIMEOUT).await;
     assert!(matches!(second, Err(Error::AnotherGuard { .. })), "{:?}", second.err());
-    client.status().await.expect("the first is undisturbed");
+    client.status().await.expect("the first guard still responds");
     client.exit().await.expect("exit");
     wait_for_tree(&client, |tree| *tree == TreeState::Lost).await;
 
     // A guard refuses to start while the tree of an earlier guard is alive.
     let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
-    let pid = i32::try_from(sleep.id()).expect("a pid");
-    let mut record = until("the guard has left", || {
+    let pid = i32::try_from(sleep.id()).expect("the PID fits in i32");
+    let mut record = until("the guard has exited", || {
         let record = env.record()?;
         let pid = i32::try_from(record["guard_pid"].as_i64()?).ok()?;
         process_state(pid).is_none_or(|(state, _)| state == 'Z').then_some(record)
@@ -251,7 +251,7 @@ fn request(fd: &OwnedFd, packet: &[u8]) -> Option<(u8, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn malformed_frames_are_refused_and_harm_nothing() {
+async fn malformed_frames_are_refused_without_side_effects() {
     const REFUSED: u8 = 0x84;
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
@@ -270,12 +270,12 @@ async fn malformed_frames_are_refused_and_harm_nothing() {
         assert_eq!(request(&fd, &packet), Some((REFUSED, vec![code])), "kind {kind}");
     }
     let status = [b'Q', 1, 5, 0, 7, 0, 0, 0];
-    assert_eq!(request(&fd, &status).expect("an answer").0, 0x81);
+    assert_eq!(request(&fd, &status).expect("receive a reply").0, 0x81);
     // A header of another protocol closes the connection.
     for packet in [&b"GET / HTTP/1.0\r\n\r\n"[..], b"Q", &[0; 8], &[b'Q'; 66_000]] {
         let fd = connect_raw(&env);
         assert_eq!(request(&fd, packet), Some((REFUSED, vec![0])));
-        assert_eq!(request(&fd, &status), None, "hung up");
+        assert_eq!(request(&fd, &status), None, "the connection is closed");
     }
     // File descriptors passed with `SCM_RIGHTS` are not kept.
     let open_files =
@@ -294,11 +294,11 @@ async fn malformed_frames_are_refused_and_harm_nothing() {
     // SAFETY: `dup` returns a new descriptor, which only this value owns.
     let copy = unsafe { OwnedFd::from_raw_fd(libc::dup(non_reader.as_raw_fd())) };
     let flags = MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT;
-    until("the deaf client is dropped", || {
+    until("the client that never reads is disconnected", || {
         let sent = socket::send(copy.as_raw_fd(), &status, flags);
         matches!(sent, Err(nix::errno::Errno::EPIPE)).then_some(())
     })
     .await;
-    let client = env.attach().await.expect("the guard lives");
+    let client = env.attach().await.expect("the guard is running");
     assert_eq!(client.status().await.expect("status").tree, TreeState::Running);
 }

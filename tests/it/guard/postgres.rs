@@ -18,7 +18,7 @@ fn as_user(user: &Credentials, program: &Path, args: &[&str]) -> Output {
     use std::os::unix::process::CommandExt;
     let mut command = Command::new(program);
     command.args(args).uid(user.uid).gid(user.gid).current_dir("/");
-    command.output().expect("the program runs")
+    command.output().expect("run the program")
 }
 
 struct GuardedServer {
@@ -32,7 +32,7 @@ impl GuardedServer {
         let user = env.chown_to("postgres");
         let data = env.dir().join("data");
         Template::new(&postgres_program("postgres"), "guarded").copy_or_create(&data, || {
-            let args = ["-D", data.to_str().expect("text"), "-A", "trust", "-N"];
+            let args = ["-D", data.to_str().expect("UTF-8"), "-A", "trust", "-N"];
             let output = as_user(&user, &postgres_program("initdb"), &args);
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         });
@@ -40,10 +40,10 @@ impl GuardedServer {
     }
 
     fn spec(&self, log: &str) -> StartSpec {
-        let dir = self.env.dir().to_str().expect("text");
+        let dir = self.env.dir().to_str().expect("UTF-8");
         // PostgreSQL locates its installation from `argv[0]`.
         let program = postgres_program("postgres");
-        let program = program.to_str().expect("text");
+        let program = program.to_str().expect("UTF-8");
         let argv = [program, "-D", &format!("{dir}/data"), "-k", dir, "-c", "listen_addresses="]
             .map(str::to_owned);
         StartSpec {
@@ -56,7 +56,7 @@ impl GuardedServer {
     }
 
     fn sql_args<'a>(&'a self, sql: &'a str) -> [&'a str; 9] {
-        let dir = self.env.dir().to_str().expect("text");
+        let dir = self.env.dir().to_str().expect("UTF-8");
         ["-X", "-A", "-t", "-h", dir, "-d", "postgres", "-c", sql]
     }
 
@@ -75,7 +75,7 @@ impl GuardedServer {
 
     async fn start(&self) -> RunningTree {
         let tree = RunningTree::start(self.env.spawn().await, &self.spec("log"), 3).await;
-        until("PostgreSQL answers", || self.psql("select 1")).await;
+        until("PostgreSQL accepts queries", || self.psql("select 1")).await;
         tree
     }
 }
@@ -115,13 +115,13 @@ async fn busy_backends_die_with_the_guard() {
         }
         tree.assert_empties().await;
         for session in &mut sessions {
-            session.wait().expect("a session whose server is gone ends");
+            session.wait().expect("psql exits after its server");
         }
         // The data directory is in the state of an ordinary crash, and the stale `postmaster.pid`
         // is harmless.
         quorate_guard::prove_empty(&server.env.run_dir(), false, super::harness::WAIT_TIMEOUT)
             .await
-            .expect("proof");
+            .expect("prove the exit");
     }
     let tree = server.start().await;
     // SIGINT requests a fast shutdown (PostgreSQL manual, section 19.5).
@@ -138,7 +138,7 @@ async fn the_interlock_refuses_a_second_postmaster_of_another_namespace() {
     let other = GuardEnv::new();
     let pid_file = server.env.dir().join("data/postmaster.pid");
     let original = std::fs::read_to_string(&pid_file).expect("postmaster.pid");
-    let (pid, rest) = original.split_once('\n').expect("lines");
+    let (pid, rest) = original.split_once('\n').expect("more than one line");
     // The second postmaster is also PID 2 in its namespace and mistakes the lock file for its own.
     // Only the shared memory reveals the first one.
     assert_eq!(pid, "2");
@@ -153,15 +153,14 @@ async fn the_interlock_refuses_a_second_postmaster_of_another_namespace() {
         }
         let second = other.spawn().await;
         let guard_pid = second.status().await.expect("status").guard_pid;
-        let guard_start = process_state(guard_pid).expect("a guard").1;
-        second.start(&server.spec(case)).await.expect("the program itself runs");
+        let guard_start = process_state(guard_pid).expect("find the guard").1;
+        second.start(&server.spec(case)).await.expect("exec the second postmaster");
         let ended = wait_for_tree(&second, |tree| matches!(tree, TreeState::Empty(_))).await;
         assert_eq!(ended, TreeState::Empty(Some(ProcessExit::Code(1))), "{case}");
         let log = std::fs::read_to_string(server.env.dir().join(case)).expect("log");
         assert!(log.contains("pre-existing shared memory block"), "{case}: {log}");
         second.exit().await.expect("exit");
-        until("the second guard leaves", || (!is_alive(guard_pid, guard_start)).then_some(()))
-            .await;
+        until("the second guard exits", || (!is_alive(guard_pid, guard_start)).then_some(())).await;
     }
     // Restore the file, because the first postmaster checks it once a minute.
     std::fs::write(&pid_file, &original).expect("write");

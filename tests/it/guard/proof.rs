@@ -10,9 +10,9 @@ use super::harness::{GuardEnv, RunningTree, WAIT_TIMEOUT, is_alive, process_stat
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[tokio::test]
-async fn a_directory_without_a_record_never_ran_and_a_broken_record_is_no_proof() {
+async fn missing_record_proves_exit_and_corrupt_record_does_not() {
     let env = GuardEnv::new();
-    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::NeverRan);
     for broken in ["", "{", "{}", "[1]"] {
         std::fs::write(env.run_dir().join(RECORD_FILE), broken).expect("write");
@@ -22,22 +22,22 @@ async fn a_directory_without_a_record_never_ran_and_a_broken_record_is_no_proof(
 }
 
 #[tokio::test]
-async fn an_idle_guard_could_still_start() {
+async fn idle_guard_prevents_the_exit_proof() {
     let env = GuardEnv::new();
     let client = env.spawn().await;
     let pid = client.status().await.expect("status").guard_pid;
-    let start = process_state(pid).expect("a guard").1;
+    let start = process_state(pid).expect("find the guard").1;
     let proof = prove_empty(&env.run_dir(), false, SHORT_TIMEOUT).await;
     assert!(matches!(proof, Err(ProofError::GuardAlive { pid: p }) if p == pid), "{proof:?}");
     assert!(is_alive(pid, start));
-    let proof = prove_empty(&env.run_dir(), true, WAIT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), true, WAIT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::NeverRan);
     assert!(!is_alive(pid, start));
     assert!(env.attach().await.is_none());
 }
 
 #[tokio::test]
-async fn a_living_tree_is_not_empty_and_is_killed_only_on_demand() {
+async fn running_tree_is_not_empty_and_is_killed_only_on_request() {
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
     let proof = prove_empty(&env.run_dir(), false, SHORT_TIMEOUT).await;
@@ -46,7 +46,7 @@ async fn a_living_tree_is_not_empty_and_is_killed_only_on_demand() {
         "{proof:?}"
     );
     assert!(is_alive(tree.guard_pid, tree.guard_start));
-    let proof = prove_empty(&env.run_dir(), true, WAIT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), true, WAIT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::Empty);
     assert!(!is_alive(tree.guard_pid, tree.guard_start));
     tree.assert_empties().await;
@@ -57,7 +57,7 @@ async fn proof_waits_for_a_dying_tree() {
     let env = GuardEnv::new();
     let tree = RunningTree::new(&env).await;
     send_signal(tree.guard_pid, libc::SIGKILL);
-    let proof = prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::Empty);
     tree.assert_empties().await;
     // The run directory can then be reused.
@@ -70,10 +70,10 @@ async fn exited_tree_is_empty_while_its_guard_runs() {
     let env = GuardEnv::new();
     let client = env.spawn().await;
     client.start(&env.sh("exit 0")).await.expect("start");
-    client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
-    let proof = prove_empty(&env.run_dir(), false, SHORT_TIMEOUT).await.expect("proof");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
+    let proof = prove_empty(&env.run_dir(), false, SHORT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::Empty);
-    client.status().await.expect("the guard lives");
+    client.status().await.expect("the guard is running");
 }
 
 #[tokio::test]
@@ -81,12 +81,12 @@ async fn processes_with_reused_pids_are_left_alone() {
     let env = GuardEnv::new();
     let client = env.spawn().await;
     client.start(&env.sh("exit 0")).await.expect("start");
-    client.wait_empty(WAIT_TIMEOUT).await.expect("empty");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
     let guard_pid = client.status().await.expect("status").guard_pid;
-    let guard_start = process_state(guard_pid).expect("a guard").1;
-    let original = env.record().expect("a record");
+    let guard_start = process_state(guard_pid).expect("find the guard").1;
+    let original = env.record().expect("read the guard record");
     let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
-    let pid = i32::try_from(sleep.id()).expect("a pid");
+    let pid = i32::try_from(sleep.id()).expect("the PID fits in i32");
     let start = process_state(pid).expect("sleep").1;
 
     // The PIDs were reused by processes that started later.
@@ -96,7 +96,7 @@ async fn processes_with_reused_pids_are_left_alone() {
         record[format!("{role}_starttime")] = (start - 1).into();
     }
     env.write_record(&record);
-    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::Empty);
 
     // Impossible values prove nothing.
@@ -118,12 +118,12 @@ async fn processes_with_reused_pids_are_left_alone() {
     }
     record["boot_id"] = "00000000-0000-0000-0000-000000000000".into();
     env.write_record(&record);
-    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::Empty);
     record["init_pid"] = serde_json::Value::Null;
     record["init_starttime"] = serde_json::Value::Null;
     env.write_record(&record);
-    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("proof");
+    let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("prove the exit");
     assert_eq!(proof, TreeExitProof::NeverRan);
 
     // The record is from another PID namespace, so only the lock can be checked.
@@ -133,13 +133,13 @@ async fn processes_with_reused_pids_are_left_alone() {
     let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await;
     assert!(matches!(proof, Err(ProofError::Locked { .. })), "{proof:?}");
     env.write_record(&original);
-    prove_empty(&env.run_dir(), true, WAIT_TIMEOUT).await.expect("kills the guard");
+    prove_empty(&env.run_dir(), true, WAIT_TIMEOUT).await.expect("kill the guard");
     assert!(!is_alive(guard_pid, guard_start));
     env.write_record(&record);
     let proof = prove_empty(&env.run_dir(), true, SHORT_TIMEOUT).await.expect("the lock is free");
     assert_eq!(proof, TreeExitProof::Assumed);
 
-    assert!(is_alive(pid, start), "nothing of all that touched the other process");
+    assert!(is_alive(pid, start), "the unrelated process was not killed");
     sleep.kill().expect("kill");
     sleep.wait().expect("wait");
 }

@@ -30,7 +30,7 @@ async fn a_new_cluster_begins_as_a_sealed_standby() {
     assert!(matches!(again.await, Err(initdb::Error::Occupied { .. })));
     let sealed = a.seal(2).await;
     assert_eq!(sealed.timeline, Timeline(1));
-    assert_eq!(a.seal(2).await, sealed, "a seal can be confirmed");
+    assert_eq!(a.seal(2).await, sealed, "sealing is idempotent");
     let promoted = a.promote(2).await;
     assert_eq!((promoted.timeline, promoted.start), (Timeline(2), sealed.replay));
     let again = a.try_promote(2).await.unwrap();
@@ -41,7 +41,7 @@ async fn a_new_cluster_begins_as_a_sealed_standby() {
     assert_eq!((status.timeline, status.epoch), (Some(Timeline(2)), Some(2)));
     assert!(!status.in_recovery, "{status:?}");
     let pending = a.session.query("SELECT name FROM pg_settings WHERE pending_restart").await;
-    assert!(pending.unwrap().is_empty(), "a setting waits for a restart");
+    assert!(pending.unwrap().is_empty(), "a setting is pending a restart");
     let passwords = ["admin's pass", "pl\\ica", "re wind"];
     let logs = a.logs();
     assert!(passwords.iter().all(|p| !logs.contains(p)));
@@ -229,7 +229,7 @@ async fn timeline_without_wal_records_is_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_for_a_promotion_does_not_survive_a_start() {
+async fn promotion_request_does_not_survive_a_restart() {
     let env = PgEnv::new().await;
     let (mut a, _) = PgMember::bootstrap(&env, "a").await;
     a.stop(libc::SIGINT).await;

@@ -52,7 +52,7 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     };
     match tokio::time::timeout(TEST_TIMEOUT, wait).await {
         Ok(value) => value,
-        Err(_) => panic!("waited too long for: {what}"),
+        Err(_) => panic!("timed out waiting for: {what}"),
     }
 }
 
@@ -302,7 +302,7 @@ impl PgMember {
         let answered = tokio::time::timeout(TEST_TIMEOUT, async {
             while self.session.query("SELECT 1").await.is_err() {
                 let ended = self.server.as_mut().unwrap().try_wait().unwrap();
-                assert!(ended.is_none(), "the server ended:\n{}", read_logs(&self.layout.log_dir));
+                assert!(ended.is_none(), "the server exited:\n{}", read_logs(&self.layout.log_dir));
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
@@ -342,7 +342,7 @@ impl PgMember {
         self.session.close();
         self.signal(signal);
         let Some(mut server) = self.server.take() else { return };
-        eventually("the server's end", || {
+        eventually("the server to exit", || {
             let ended = server.try_wait().unwrap();
             async move { ended }
         })
@@ -405,7 +405,7 @@ impl PgMember {
     pub async fn try_promote(&mut self, epoch: u64) -> Result<PromotedAt, promote::Error> {
         let mut server = self.server();
         let promotion = promote::promote_to_timeline::<BootRuntime, _>(&mut server, Epoch(epoch));
-        tokio::time::timeout(TEST_TIMEOUT, promotion).await.expect("the promotion ends")?;
+        tokio::time::timeout(TEST_TIMEOUT, promotion).await.expect("promotion completes")?;
         let timeline = Epoch(epoch).timeline();
         let history = timeline_history::read(&self.layout.wal_dir(), timeline).unwrap().unwrap();
         Ok(PromotedAt { timeline, start: history.start(), history })

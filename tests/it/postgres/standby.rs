@@ -55,7 +55,7 @@ async fn seal_overcomes_blocking_sessions_and_paused_replay() {
     a.session.query("BEGIN; LOCK TABLE public.t; COMMIT; DROP TABLE public.t").await.unwrap();
     let dropped = a.session.emit_barrier_locally().await.unwrap();
     let target = b.session.target().clone();
-    eventually("replay to be held up", || {
+    eventually("replay to be blocked", || {
         let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
         async move {
             let status = session.standby_status().await.unwrap();
@@ -113,7 +113,7 @@ async fn replay_of_one_long_record_counts_as_progress() {
     let copy = format!("CREATE DATABASE copied TEMPLATE many {files}");
     a.session.query_with_timeout(&copy, TEST_TIMEOUT).await.unwrap();
     let created = a.session.emit_barrier_locally().await.unwrap();
-    eventually("the log to be there", || {
+    eventually("the standby to receive the WAL", || {
         let mut session = SqlSession::new(b.session.target().clone(), TEST_TIMEOUT);
         async move {
             let status = session.standby_status().await.unwrap();
@@ -147,7 +147,7 @@ async fn replay_of_one_long_record_counts_as_progress() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_barrier_counts_slots_and_not_names() {
+async fn barrier_identifies_standbys_by_slot_not_by_name() {
     let env = PgEnv::new().await;
     let (mut a, id) = PgMember::bootstrap(&env, "a").await;
     a.seal(2).await;
@@ -240,7 +240,7 @@ async fn the_barrier_counts_slots_and_not_names() {
         .arg(&to);
     let receiver = tokio::spawn(receiver.run());
     let target = a.session.target().clone();
-    eventually("the stranger's connection", || {
+    eventually("the impostor to connect", || {
         let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
         async move {
             let status = session.primary_status().await.unwrap();

@@ -17,7 +17,7 @@ use super::server::{PgEnv, PgMember, TEST_TIMEOUT};
 /// PostgreSQL accepts relative paths that leave the data directory, so validation must accept them
 /// too.
 #[tokio::test(flavor = "multi_thread")]
-async fn files_beside_the_data_are_found_by_a_relative_path() {
+async fn relative_paths_resolve_against_the_data_directory() {
     let env = PgEnv::new().await;
     let (a, _) = PgMember::bootstrap(&env, "a").await;
     let certified = rcgen::generate_simple_self_signed(["db".to_owned()]).unwrap();

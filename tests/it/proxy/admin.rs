@@ -21,7 +21,7 @@ async fn await_proxies(cluster: &Cluster, count: usize) {
         let answer = cluster.hactl(&["proxy", "pools", "-o", "json"]).await;
         (answer.code == 0 && answer.json()?["results"].as_array()?.len() == count).then_some(())
     };
-    until("all proxies answer", HEAL_TIMEOUT, answer).await;
+    until("all proxies respond", HEAL_TIMEOUT, answer).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,15 +48,15 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let file = cluster.dir().join("proxy.toml");
     write_file(&file, &text, 0o600);
     let mut command = node.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let _on_host = ChildGuard(command.spawn().expect("a proxy"));
+    let _on_host = ChildGuard(command.spawn().expect("start the proxy"));
     await_proxies(&cluster, 4).await;
-    fs::create_dir(cluster.dir().join("quorate")).expect("a directory");
+    fs::create_dir(cluster.dir().join("quorate")).expect("create a directory");
     write_file(&cluster.dir().join("quorate/hactl.toml"), &access, 0o600);
     let as_viewer = [("XDG_CONFIG_HOME", cluster.dir().to_str().expect("UTF-8"))];
     let denied = cluster.hactl_with(&["proxy", "clients"], &as_viewer).await;
     assert!(denied.code == 1 && denied.stderr.contains("access.role"), "{denied:?}");
 
-    eprintln!("-- a backend leads to its client, which can be terminated");
+    eprintln!("-- a client is found by its backend PID and terminated");
     let (dedicated, pooled) = (connect_client(host).await, connect_client(port(node, POOL)).await);
     pooled.must("BEGIN").await;
     let mut ids = Vec::new();
@@ -66,7 +66,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         let [found] = rows(&results, "clients")[..] else { panic!("{results:?}") };
         assert!(found["port"] == by && found["member"] == *node.member, "{found}");
         assert!(found["user"] == APP_USER && found["database"] == "postgres", "{found}");
-        ids.push(found["id"].as_str().expect("an ID").to_owned());
+        ids.push(found["id"].as_str().expect("the client ID").to_owned());
     }
     until("the summary has the pooled client", STEP_TIMEOUT, || async {
         let summary = cluster.hactl(&["clients", "-o", "json"]).await;
@@ -89,12 +89,12 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     run(&cluster, &["pause", "postgres", "--yes"]).await;
     assert_eq!(rows(&run(&cluster, &["servers"]).await, "servers").len(), 0);
 
-    eprintln!("-- the pause survives a change of the leader; a new proxy process starts unpaused");
+    eprintln!("-- the pause survives a Raft leader change; a new proxy process starts unpaused");
     let leader = cluster.stable_leader().await;
     let old = proxy(leader).await;
     leader.terminate_daemon().await;
     leader.start();
-    until("its proxy is replaced", HEAL_TIMEOUT, || async {
+    until("the node's proxy is replaced", HEAL_TIMEOUT, || async {
         (proxy(leader).await != old).then_some(())
     })
     .await;
@@ -118,7 +118,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let pools = rows(&results, "pools");
     assert!(pools.iter().any(|pool| pool["usage"]["clients"] == 1), "{pools:?}");
 
-    eprintln!("-- a session whose password has changed cannot move");
+    eprintln!("-- a session whose password has changed cannot migrate");
     let _held = connect_client(port(node, RW)).await;
     let superuser = cluster.superuser(cluster.primary().await.index).await;
     superuser.must(&format!("ALTER ROLE {APP_USER} PASSWORD 'another-password'")).await;

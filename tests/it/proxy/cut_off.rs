@@ -20,7 +20,7 @@ async fn primary_check(node: &Node) -> Option<String> {
 }
 
 #[test]
-fn a_cut_off_primary_answers_no_client_of_its_proxy() {
+fn partitioned_primary_sends_no_replies_through_its_proxy() {
     PrivateNetwork::run(3, |network| async {
         let cluster = vec!["early_takeover = true".to_owned()];
         // Long enough that the old primary outlives the failover and a slow daemon restart on any
@@ -32,12 +32,12 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         let early = connect_client(port(old, RW)).await;
         early.must("CREATE TABLE grants (n int)").await;
 
-        eprintln!("-- the daemon restarts, and the session stays with the proxy of the old one");
+        eprintln!("-- the daemon restarts, and the session stays on the old proxy");
         old.terminate_daemon().await;
         assert_eq!(early.must("SELECT count(*) FROM grants").await, "0");
         let logged = old.daemon_log().len();
         old.start();
-        until("the node says that it is primary", STEP_TIMEOUT, || async {
+        until("the health check reports a primary", STEP_TIMEOUT, || async {
             primary_check(old).await.filter(|code| code == "200")
         })
         .await;
@@ -57,11 +57,11 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
             assert!(!old.daemon_log().contains(text), "{text}");
         }
 
-        eprintln!("-- the primary is cut off, and its successor writes");
+        eprintln!("-- the primary is partitioned, and the new primary accepts writes");
         cluster.network().cut_from_peers(old.index);
         let others = cluster.nodes.iter().filter(|node| node.index != old.index);
         let others = application(&others.map(Node::sql).collect::<Vec<_>>(), true);
-        let new = until("another member takes writes", HEAL_TIMEOUT, || async {
+        let new = until("another member accepts writes", HEAL_TIMEOUT, || async {
             Conn::open(&others).await.ok()
         })
         .await;
@@ -77,11 +77,11 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
             async { connect_client(old.sql()).await.must("DELETE FROM grants RETURNING n").await };
         tokio::select! {
             biased;
-            early = &mut deletes => panic!("answered while cut off: {early:?}"),
+            early = &mut deletes => panic!("the partitioned primary replied: {early:?}"),
             deleted = direct => assert_eq!(deleted, ""),
         }
         cluster.network().heal(old.index);
-        for deleted in timeout(HEAL_TIMEOUT, deletes).await.expect("an outcome") {
+        for deleted in timeout(HEAL_TIMEOUT, deletes).await.expect("the statements complete") {
             // Each session either moves to the new primary or is closed.
             assert!(deleted.as_ref().map_or(true, |rows| rows.len() == 1), "{deleted:?}");
         }

@@ -17,9 +17,9 @@ fn root() -> &'static Path {
 
 /// Returns the code block of the manual that contains the given text.
 fn manual_block(text: &str) -> String {
-    let page = fs::read_to_string(root().join("docs/routing.md")).expect("the manual");
+    let page = fs::read_to_string(root().join("docs/routing.md")).expect("read routing.md");
     let block = page.split("\n```").find(|block| block.contains(text)).expect(text);
-    block.split_once('\n').expect("lines").1.to_owned()
+    block.split_once('\n').expect("more than one line").1.to_owned()
 }
 
 /// Runs a program with the application's database credentials.
@@ -28,9 +28,9 @@ async fn run(mut command: Command) -> Output {
     let runs = tokio::task::spawn_blocking(move || command.output());
     tokio::time::timeout(2 * HEAL_TIMEOUT, runs)
         .await
-        .expect("an end")
-        .expect("no panic")
-        .expect("a program")
+        .expect("the program exits within the timeout")
+        .expect("the task does not panic")
+        .expect("run the program")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,10 +52,10 @@ async fn jdbc_finds_the_primary_among_several_hosts() {
         let wanted = format!("{}\nt\n", cluster.primary().await.host);
         (output.stdout == wanted.as_bytes()).then_some(())
     };
-    until("it finds the primary and a standby", HEAL_TIMEOUT, finds).await;
+    until("JDBC finds the primary and a standby", HEAL_TIMEOUT, finds).await;
     let answer = cluster.switchover(&cluster.standbys().await[0].member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    until("it finds the next primary", HEAL_TIMEOUT, finds).await;
+    until("JDBC finds the new primary", HEAL_TIMEOUT, finds).await;
 }
 
 /// Starts PgBouncer with the manual's configuration, adapted for addresses and users.
@@ -88,12 +88,13 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
              listen_addresses = \"*\"\n"
         );
         for node in &cluster.nodes {
-            let text = fs::read_to_string(node.config()).expect("its file");
+            let text = fs::read_to_string(node.config()).expect("read the node's configuration");
             write_file(&node.config(), &text.replace("[[member]]\n", &more), 0o644);
         }
         cluster.bring_up(&options).await;
         let first =
-            until("the address is there", HEAL_TIMEOUT, || cluster.writes_at(VIRTUAL_IP)).await;
+            until("the virtual IP accepts writes", HEAL_TIMEOUT, || cluster.writes_at(VIRTUAL_IP))
+                .await;
         let to = Endpoint { host: VIRTUAL_IP.to_owned(), ..cluster.nodes[0].sql() };
         let bouncer = Endpoint { host: "127.0.0.1".to_owned(), port: free_port() };
         let _pgbouncer = pgbouncer(cluster.dir(), bouncer.port, &to);
@@ -107,8 +108,8 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
                 let writes = client.rows("BEGIN; SELECT txid_current(), pg_sleep(0.01); COMMIT");
                 tokio::time::timeout(2 * HEAL_TIMEOUT, writes)
                     .await
-                    .expect("an answer")
-                    .expect("no error");
+                    .expect("the transaction completes within the timeout")
+                    .expect("the transaction commits");
                 done.fetch_add(1, Ordering::Relaxed);
             }
         };
@@ -116,7 +117,7 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
             let possible = || async {
                 (cluster.hactl(&["switchover", "--dry-run"]).await.code == 0).then_some(())
             };
-            until("a switchover would be begun", HEAL_TIMEOUT, possible).await;
+            until("a switchover dry run passes", HEAL_TIMEOUT, possible).await;
             let script = manual_block("PAUSE")
                 .replace("-p 6431", &format!("-p {}", bouncer.port))
                 .replace("-U postgres", &format!("-U {APP_USER}"))
@@ -134,7 +135,7 @@ fn pgbouncer_is_paused_around_a_switchover_and_no_client_notices() {
             assert!(ran.status.success(), "{ran:?}");
             let before = done.load(Ordering::Relaxed);
             let progressed = || (done.load(Ordering::Relaxed) > before + 5).then_some(());
-            poll_until("clients go on", HEAL_TIMEOUT, progressed).await;
+            poll_until("clients resume committing", HEAL_TIMEOUT, progressed).await;
             stop.store(true, Ordering::Relaxed);
         };
         tokio::join!(workload, switches);

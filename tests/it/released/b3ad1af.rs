@@ -31,7 +31,7 @@ fn every_metric_keeps_its_type_and_labels() {
         .collect();
     let then = read("b3ad1af/metrics.txt");
     let gone: Vec<&str> = then.lines().filter(|line| !now.iter().any(|m| m == line)).collect();
-    assert_eq!(gone, [""; 0], "these metrics are gone or changed");
+    assert_eq!(gone, [""; 0], "these metrics were removed or changed");
     assert_eq!(then.lines().count(), 67);
 }
 

@@ -17,9 +17,9 @@ fn shell(root: &Path, script: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
+async fn export_restores_across_timelines_and_backups_expire_manually() {
     if !has_fixture_major() {
-        quorate_testkit::skip_version!("the released repository is of another major version");
+        quorate_testkit::skip_version!("the released repository has another major version");
     }
     let temp_dir = restored::repository_dir();
     let root = temp_dir.path();

@@ -73,7 +73,7 @@ fn shape_difference(then: &Value, now: &Value, at: &str) -> Option<String> {
 #[tokio::test]
 async fn every_exit_code_is_kept() {
     let leader = FakeServer::new(FakeNode::leader()).await;
-    let alone = FakeServer::new(FakeNode::follower_of(None)).await;
+    let leaderless = FakeServer::new(FakeNode::follower_of(None)).await;
     let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let mut codes = BTreeSet::new();
     for line in read("exit-codes.txt").lines().filter(|line| !line.starts_with('#')) {
@@ -82,7 +82,7 @@ async fn every_exit_code_is_kept() {
         let (code, target, command) = (word().parse::<i32>().unwrap(), word(), word());
         let run = match target {
             "leader" => hactl(&leader.address.to_string(), command).await,
-            "alone" => hactl(&alone.address.to_string(), command).await,
+            "alone" => hactl(&leaderless.address.to_string(), command).await,
             "nobody" => hactl(&nobody.to_string(), command).await,
             "hanode" => program("hanode").args(command.split(' ')).output().expect("hanode"),
             other => panic!("{other}: {line}"),
@@ -111,15 +111,16 @@ async fn both_hactl_toml_options_are_accepted() {
 
 /// Returns the options of every command, parsed from the program's bash completions.
 fn options(name: &str) -> BTreeMap<String, BTreeSet<String>> {
-    let place = tempfile::tempdir().unwrap();
-    let written = program(name).arg("manual").arg(place.path()).status().expect("a program");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let written =
+        program(name).arg("manual").arg(temp_dir.path()).status().expect("run the program");
     assert!(written.success());
-    let text = std::fs::read_to_string(place.path().join(format!("bash/{name}.bash"))).unwrap();
+    let text = std::fs::read_to_string(temp_dir.path().join(format!("bash/{name}.bash"))).unwrap();
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut command = String::new();
     for line in text.lines().map(str::trim) {
-        if let Some(place) = line.strip_suffix(')').filter(|l| l.starts_with(name)) {
-            command = place.replace("__subcmd__", " ").replace("__", "-");
+        if let Some(label) = line.strip_suffix(')').filter(|l| l.starts_with(name)) {
+            command = label.replace("__subcmd__", " ").replace("__", "-");
         } else if let Some(all) = line.strip_prefix("opts=\"").and_then(|l| l.strip_suffix('"')) {
             let all = all.split_whitespace().filter(|option| !option.contains(['<', '[', '.']));
             found.entry(command.clone()).or_default().extend(all.map(str::to_owned));
@@ -140,8 +141,8 @@ fn commands_and_options_are_only_added() {
     for line in then.lines() {
         let (command, all) = line.split_once(':').unwrap_or_else(|| panic!("{line}"));
         let program = command.split(' ').next().unwrap();
-        let known = now[program].get(command).unwrap_or_else(|| panic!("{command} is gone"));
+        let known = now[program].get(command).unwrap_or_else(|| panic!("{command} was removed"));
         let gone: Vec<&str> = all.split_whitespace().filter(|o| !known.contains(*o)).collect();
-        assert_eq!(gone, [""; 0], "{command} does not take them any more");
+        assert_eq!(gone, [""; 0], "{command} no longer accepts these options");
     }
 }

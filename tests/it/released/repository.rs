@@ -96,12 +96,12 @@ async fn change_and_archive(member: &BackupMember, repository: &OpenRepository, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
+async fn released_repository_supports_restore_archiving_and_key_rotation() {
     if !has_fixture_major() {
-        quorate_testkit::skip_version!("the released repository is of PostgreSQL {FIXTURE_MAJOR}");
+        quorate_testkit::skip_version!("the released repository needs PostgreSQL {FIXTURE_MAJOR}");
     }
-    let place = restored::repository_dir();
-    let root = place.path();
+    let repository_dir = restored::repository_dir();
+    let root = repository_dir.path();
     let archive = dir().join("repository/repository.tar.gz");
     assert!(
         Command::new("tar")
@@ -120,17 +120,17 @@ async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
     let data = restore(root, "latest", &key, &[]).await.unwrap();
     assert_eq!(restored::query(&data, CHECKSUM), latest);
 
-    let (member, sites) =
+    let (member, repositories) =
         (member(root, &data), Repositories::directory(&root.join("repository")).unwrap());
-    let watch = RepositoryWatch::open(&member, SYSTEM_ID, &sites).await.unwrap();
-    let place = watch.repository();
-    change_and_archive(&member, place, 3001).await;
-    let printed = place.keys.export(&place.repositories).await.unwrap();
+    let watch = RepositoryWatch::open(&member, SYSTEM_ID, &repositories).await.unwrap();
+    let repository = watch.repository();
+    change_and_archive(&member, repository, 3001).await;
+    let printed = repository.keys.export(&repository.repositories).await.unwrap();
     assert_eq!(printed, key.trim_end(), "nodes that are not upgraded yet need the same key");
 
     watch.rotate_key().await.unwrap();
-    let checksum = change_and_archive(&member, place, 3002).await;
-    let printed = place.keys.export(&place.repositories).await.unwrap();
+    let checksum = change_and_archive(&member, repository, 3002).await;
+    let printed = repository.keys.export(&repository.repositories).await.unwrap();
     let data = restore(root, "rotated", &printed, &[]).await.unwrap();
     assert_eq!(restored::query(&data, CHECKSUM), checksum);
 

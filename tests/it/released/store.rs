@@ -58,7 +58,7 @@ fn start_controller_from(archive: &str) {
     let engine = KvRocks::open(&temp_dir.path().join("raft")).unwrap_or_else(|e| panic!("{e}"));
     let engine: Arc<dyn KvEngine> = Arc::new(engine);
     let found = offline::read(&engine).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(found.state, saved.state, "log and snapshot give another state");
+    assert_eq!(found.state, saved.state, "the Raft log and snapshot produce a different state");
     // Comparing parsed states would miss a field that is dropped, or added without a feature level.
     let text = std::fs::read_to_string(temp_dir.path().join("main.snapshot")).unwrap();
     let then = &json(text.split_once('\n').unwrap().1)["state"];
@@ -73,8 +73,8 @@ fn start_controller_from(archive: &str) {
         let clock = Arc::new(BootClock);
         let opened = quorate_raft::open::<Rt, _>(options, engine, NoPeers, clock).await;
         let node = opened.unwrap_or_else(|e| panic!("{e}")).start().await.unwrap();
-        until("it leads", || node.role().get().established).await;
-        assert!(node.metrics().term > found.vote_term, "it votes once a term");
+        until("the node is the Raft leader", || node.role().get().established).await;
+        assert!(node.metrics().term > found.vote_term, "the node must not reuse a term");
         assert_eq!(*node.applied().get().state, saved.state);
         let reply = node.propose(add(), SHORT_TIMEOUT).await.unwrap();
         assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
@@ -88,5 +88,5 @@ fn released_retirement_receipt_round_trips() {
     let receipt = Receipt::decode(&text).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!((receipt.id, receipt.node.as_str()), (2, "n2"));
     assert_eq!(receipt.beneficiary.as_ref().map(|b| b.id), Some(1));
-    assert_eq!(receipt.encode().unwrap(), text, "it is written as before, for controllers of both");
+    assert_eq!(receipt.encode().unwrap(), text, "the receipt's encoding is unchanged");
 }
