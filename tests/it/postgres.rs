@@ -5,6 +5,6 @@
 
 mod server;
 
-mod leadership;
+mod checks;
+mod promotion;
 mod standby;
-mod surroundings;

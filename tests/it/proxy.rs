@@ -4,8 +4,8 @@
 #![allow(clippy::disallowed_methods)]
 
 mod admin;
-mod cut_off;
 mod direct_clients;
+mod partition;
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
