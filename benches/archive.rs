@@ -78,7 +78,7 @@ impl ArchiveBench {
     async fn back_up(&self) {
         let file = self.cluster.primary().await.config();
         let now = ["backup", "now", "--fast", "--config", file.to_str().expect("UTF-8")];
-        until("a backup", HEAL_TIMEOUT, || async {
+        until("a base backup completes", HEAL_TIMEOUT, || async {
             (self.cluster.hactl(&now).await.code == 0).then_some(())
         })
         .await;
@@ -86,7 +86,11 @@ impl ArchiveBench {
 
     /// Returns the backup scheduler process of each node.
     fn backup_schedulers(&self) -> Vec<Proc> {
-        self.cluster.nodes.iter().map(|node| node.backup_scheduler().expect("it runs")).collect()
+        self.cluster
+            .nodes
+            .iter()
+            .map(|node| node.backup_scheduler().expect("the backup scheduler is running"))
+            .collect()
     }
 
     /// Runs `work` with the backup schedulers frozen, so that no WAL is uploaded.
@@ -123,8 +127,12 @@ impl ArchiveBench {
             let status = fs::read_to_string(format!("/proc/{}/status", scheduler.pid())).ok()?;
             status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()
         };
-        let peak_kb =
-            self.backup_schedulers().into_iter().filter_map(peak).max().expect("a figure");
+        let peak_kb = self
+            .backup_schedulers()
+            .into_iter()
+            .filter_map(peak)
+            .max()
+            .expect("read the peak memory");
         table.row(vec!["peak memory of a backup process, MB".into(), (peak_kb >> 10).to_string()]);
     }
 
@@ -157,7 +165,10 @@ impl ArchiveBench {
                 &restored::backup_section(copy.path(), 0),
             )
             .await;
-            let newest = entries.iter().rfind(|entry| rows.contains(&entry.id)).expect("a row");
+            let newest = entries
+                .iter()
+                .rfind(|entry| rows.contains(&entry.id))
+                .expect("an acknowledged row was restored");
             ages.0.push(ms(at.saturating_duration_since(newest.started)) / 1000.0);
         }
         table.row(vec!["age of the newest recoverable commit, s".into(), format_spread(&ages)]);
@@ -169,14 +180,14 @@ impl ArchiveBench {
         self.back_up().await;
         for run in 0..runs {
             let (epoch, primary) = (cluster.wait_healthy().await.epoch(), cluster.primary().await);
-            fs::rename(self.repository_dir(), &moved_dir).expect("the backup repository");
+            fs::rename(self.repository_dir(), &moved_dir).expect("rename the backup repository");
             let session = cluster.superuser(primary.index).await;
             session.must("SELECT pg_switch_wal(); CHECKPOINT").await;
             pause_for(downtime).await;
             primary.tree().postmaster().signal(libc::SIGKILL);
             cluster.wait_for_new_epoch(epoch).await;
             cluster.wait_for_rows(10).await;
-            fs::rename(&moved_dir, self.repository_dir()).expect("the backup repository");
+            fs::rename(&moved_dir, self.repository_dir()).expect("rename the backup repository");
             // In every other run, the new primary is killed before it has uploaded anything.
             if run % 2 == 1 {
                 restored::wait_for_archive(cluster).await;

@@ -179,7 +179,10 @@ async fn run_turn(
                 Some(result) => break result,
                 None => discarded += 1,
             }
-            assert!(discarded < MAX_DISCARDED_RUNS, "the primary changes all the time");
+            assert!(
+                discarded < MAX_DISCARDED_RUNS,
+                "too many runs were discarded because of failovers"
+            );
         };
         log_progress(&format!(
             "  {run}: {other:?} {side:?} -c {}: {:.0} tps, mean {:.2} ms, p99 {:.2} ms, \
@@ -237,7 +240,7 @@ async fn run_once(
     let measured = pgbench::measure(&endpoint, &arguments.script, clients, arguments.seconds).await;
     let (used, seconds) = (cpu_since(&managers, &cpu), started.elapsed().as_secs_f64());
     if epoch(pair, side).await != before_epoch {
-        println!("the primary changed during a run, which is repeated");
+        println!("the primary changed during the run; repeating it");
         return None;
     }
     let wal_after = WalStats::query(&conn).await;
@@ -272,8 +275,8 @@ impl WalStats {
                    WHERE name > c.name AND left(name, 8) = left(c.name, 8)) \
                    FROM pg_stat_wal w, pg_walfile_name(pg_current_wal_lsn()) c(name)";
         let rows = conn.rows(sql).await;
-        let row = rows.expect("the statistics of the log").swap_remove(0);
-        let number = |i: usize| row[i].parse().expect("a number");
+        let row = rows.expect("query the WAL statistics").swap_remove(0);
+        let number = |i: usize| row[i].parse().expect("parse the number");
         WalStats { bytes: number(0), syncs: number(1), ready: number(2) }
     }
 }
@@ -338,7 +341,7 @@ fn print_results(cases: &[Case], discarded: usize, arguments: &Arguments) {
     }
     print_details(cases);
     if discarded > 0 {
-        println!("\nRuns repeated, since the primary changed in them: {discarded}");
+        println!("\nRuns repeated because the primary changed: {discarded}");
     }
     let settings = [
         ("sides", "a primary and two standbys each, all on this machine".to_owned()),

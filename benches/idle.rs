@@ -86,7 +86,7 @@ fn main() {
     let options = Options { prepared: false, ..Options::default() };
     runtime().block_on(async {
         let cluster = Cluster::start("idle", &options).await;
-        log_progress(&format!("three nodes run; {} s of warm-up", arguments.settle));
+        log_progress(&format!("three nodes are running; warming up for {} s", arguments.settle));
         pause_for(Duration::from_secs(arguments.settle)).await;
         measure(&cluster, &arguments).await;
     });
@@ -177,7 +177,7 @@ async fn measure(cluster: &Cluster, arguments: &Arguments) {
     let after = cluster.wait_healthy().await;
     if after.raft_leader() != leader || after.epoch() != status.epoch() {
         println!(
-            "\nThe leader or the primary changed meanwhile: the roles above are of the start."
+            "\nThe Raft leader or the primary changed during the run; the initial roles are shown."
         );
     }
     let settings = [

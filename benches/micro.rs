@@ -75,21 +75,21 @@ async fn api(calls: usize) -> Value {
     let cluster = Cluster::start("api", &options).await;
     let endpoints: Vec<String> = cluster.nodes.iter().map(|n| n.api()).collect();
     let timeout = Duration::from_secs(10);
-    let mut client = Client::new(&endpoints, timeout).expect("addresses");
+    let mut client = Client::new(&endpoints, timeout).expect("create the client");
     let mut table = Table::new("API of a running node, one caller", &LATENCY_COLUMNS);
     let (mut confirmed, mut plain) = (Series::default(), Series::default());
     // The first calls connect and find the leader.
     for _ in 0..20 {
-        client.status("").await.expect("a status");
+        client.status("").await.expect("get the status");
     }
     for _ in 0..calls {
         let started = Instant::now();
-        client.status("").await.expect("a status");
+        client.status("").await.expect("get the status");
         confirmed.0.push(since_ms(started));
     }
     for _ in 0..calls {
         let started = Instant::now();
-        client.status_of_any("").await.expect("a status");
+        client.status_of_any("").await.expect("get the status");
         plain.0.push(since_ms(started));
     }
     table.row(latency_row("status with read barrier", &confirmed, None));

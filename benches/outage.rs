@@ -220,7 +220,7 @@ async fn measure_product(
         if outcome.latency_ms == 0.0 {
             outcome.latency_ms = probe.latencies().median();
         }
-        let primary = cluster.node_of(&status.primary().expect("a primary")).index;
+        let primary = cluster.node_of(&status.primary().expect("the cluster has a primary")).index;
         probe.wait_for_writes(Instant::now(), STEP_TIMEOUT).await;
         let started = Instant::now();
         inject_fault(&cluster, case.fault, primary).await;
@@ -229,7 +229,7 @@ async fn measure_product(
         repair_fault(&cluster, case.fault, primary);
         let healed = cluster.wait_healthy().await;
         pause_for(SETTLE_DELAY).await;
-        let gap = probe.longest_gap(started).expect("rows");
+        let gap = probe.longest_gap(started).expect("the probe has acknowledged rows");
         let length = ms(gap.length());
         log_progress(&format!(
             "  {run}: {} ({} to {}, epoch {}, {:.0} ms after it began); recovered after {}",
@@ -267,7 +267,10 @@ async fn arrange_leader(cluster: &Cluster, leader_colocated: bool, fault: Fault)
         if is_colocated == leader_colocated || fault == Switchover {
             return status;
         }
-        assert!(started.elapsed() < 2 * HEAL_TIMEOUT, "the Raft leader is not where it is wanted");
+        assert!(
+            started.elapsed() < 2 * HEAL_TIMEOUT,
+            "could not move the Raft leader to the required node"
+        );
         match member {
             Some(member) if leader_colocated => {
                 let output = cluster.hactl(&["switchover", "--yes", "--to", &member]).await;
@@ -337,7 +340,7 @@ async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Send
             _ => baseline.switch_over().await,
         };
         probe.wait_for_writes(timing.started + Duration::from_millis(200), HEAL_TIMEOUT).await;
-        let gap = probe.longest_gap(timing.started).expect("rows");
+        let gap = probe.longest_gap(timing.started).expect("the probe has acknowledged rows");
         baseline.start_stopped().await;
         let (length, promote) = (ms(gap.length()), timing.promote_ms);
         log_progress(&format!(

@@ -100,7 +100,7 @@ fn main() {
     let methods: Vec<RejoinMethod> =
         METHODS.iter().filter(|(_, name, _)| named(name)).map(|w| w.0).collect();
     if methods.is_empty() {
-        eprintln!("there are: follow, rewind, clone");
+        eprintln!("valid methods: follow, rewind, clone");
         std::process::exit(2);
     }
     let (sender, results) = mpsc::channel();
@@ -122,7 +122,8 @@ async fn measure(methods: &[RejoinMethod], arguments: &Arguments, sender: &mpsc:
     let mut pair = ClusterPair::start("returns", arguments.scale).await;
     pair.print_differences();
     let size = "SELECT pg_database_size('postgres')";
-    let bytes: f64 = pair.primary(Side::Product).await.must(size).await.parse().expect("a size");
+    let bytes: f64 =
+        pair.primary(Side::Product).await.must(size).await.parse().expect("parse the size");
     let times = methods.iter().map(|w| (*w, RejoinTimes::default())).collect();
     let mut results = Results { times, database_mb: bytes / 1e6 };
     pair.halt(Side::Hand).await;
@@ -132,7 +133,7 @@ async fn measure(methods: &[RejoinMethod], arguments: &Arguments, sender: &mpsc:
             pair.reset_for_run(Side::Product).await;
             let (streams, counts) = measure_product(&pair.cluster, *method, arguments).await;
             log_progress(&format!(
-                "  {run}: {method:?}: streams after {}, counts after {}",
+                "  {run}: {method:?}: streaming after {}, in the quorum after {}",
                 seconds(streams),
                 seconds(counts)
             ));
@@ -147,7 +148,7 @@ async fn measure(methods: &[RejoinMethod], arguments: &Arguments, sender: &mpsc:
             pair.reset_for_run(Side::Hand).await;
             let streams = measure_baseline(&mut pair, *method, arguments).await;
             log_progress(&format!(
-                "  {run}: {method:?} baseline: streams after {}",
+                "  {run}: {method:?} baseline: streaming after {}",
                 seconds(streams)
             ));
             times.baseline_ms.0.push(streams);
@@ -181,19 +182,19 @@ async fn measure_product(
         }
     };
     if method == RejoinMethod::Clone {
-        std::fs::remove_dir_all(node.data_dir()).expect("a data directory");
+        std::fs::remove_dir_all(node.data_dir()).expect("remove the data directory");
     }
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     run_downtime_load(&primary.sql(), &conn, arguments).await;
     let epoch = cluster.leader_status().await.epoch();
     let streams = streaming_sql(&node.member, &format!("quorate_{}", node.member));
-    assert_eq!(conn.must(&streams).await, "0", "it streams already");
+    assert_eq!(conn.must(&streams).await, "0", "the member is already streaming");
     let logged = std::fs::read(node.log_path()).map_or(0, |l| l.len());
 
     let started = Instant::now();
     node.start();
-    until("it streams", 4 * HEAL_TIMEOUT, || async {
+    until("the member is streaming", 4 * HEAL_TIMEOUT, || async {
         (conn.must(&streams).await == "1").then_some(())
     })
     .await;
@@ -212,8 +213,8 @@ async fn measure_product(
         (_, true) => RejoinMethod::Rewind,
         _ => RejoinMethod::Follow,
     };
-    assert_eq!(taken, method, "it came back in another way:\n{log}");
-    assert_eq!(healed.epoch(), epoch, "the primary changed meanwhile");
+    assert_eq!(taken, method, "the member rejoined by another method:\n{log}");
+    assert_eq!(healed.epoch(), epoch, "the primary changed during the run");
     (streams_ms, healthy_ms)
 }
 
@@ -225,8 +226,8 @@ async fn diverge(cluster: &Cluster) -> &Node {
     for standby in cluster.standbys().await {
         let standby_conn = cluster.superuser(standby.index).await;
         let pid = standby_conn.must("SELECT pid FROM pg_stat_wal_receiver").await;
-        let receiver = standby.tree().find_by_inner_pid(pid.parse().expect("a number"));
-        receivers.push(receiver.expect("a receiver"));
+        let receiver = standby.tree().find_by_inner_pid(pid.parse().expect("parse the number"));
+        receivers.push(receiver.expect("find the WAL receiver"));
     }
     for receiver in &receivers {
         receiver.freeze().await;
@@ -234,7 +235,7 @@ async fn diverge(cluster: &Cluster) -> &Node {
     let written = conn.rows(DIVERGING_SQL).await;
     primary.kill_everything().await;
     receivers.iter().for_each(|r| r.thaw());
-    written.expect("the primary wrote");
+    written.expect("the primary wrote the diverging WAL");
     primary
 }
 

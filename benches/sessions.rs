@@ -44,7 +44,7 @@ async fn start_cluster() -> Cluster {
     let cluster = Cluster::prepare("sessions", &options);
     let ports: String = PORTS.iter().map(|(key, port)| format!("{key} = {port}\n")).collect();
     for node in &cluster.nodes {
-        let text = fs::read_to_string(node.config()).expect("a configuration");
+        let text = fs::read_to_string(node.config()).expect("read the configuration");
         let text = text.replacen("roles = [", "roles = [\"proxy\", ", 1)
             + &format!("\n[proxy]\n[[proxy.cluster]]\nname = \"main\"\n{ports}");
         write_file(&node.config(), &text, 0o644);
@@ -69,7 +69,7 @@ fn find_program(name: &str) -> Option<PathBuf> {
 
 fn spawn(command: &mut Command) -> OtherProxy {
     let quiet = command.current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
-    OtherProxy(quiet.spawn().expect("a process"))
+    OtherProxy(quiet.spawn().expect("start the process"))
 }
 
 /// Ports of HAProxy and PgBouncer.

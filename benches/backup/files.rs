@@ -146,22 +146,25 @@ impl Bench {
             no_dedup: false,
         };
         self.runtime.block_on(async {
-            let repositories = Repositories::open(&[config], 1).expect("a site");
+            let repositories =
+                Repositories::open(&[config], 1).expect("open the backup repository");
             let client = self.server.client().await;
             let taken =
                 base::take_backup(&job, client, &repositories, &self.cipher, &Arc::default()).await;
-            taken.expect("a backup");
+            taken.expect("take a backup");
         });
     }
 
     fn restore(&self, into: &Path) {
         self.runtime.block_on(async {
-            let repositories = Repositories::directory(&self.at("ours")).expect("a site");
-            let backups =
-                base::BackupList::read(&repositories, &self.cipher).await.expect("backups");
+            let repositories =
+                Repositories::directory(&self.at("ours")).expect("open the backup repository");
+            let backups = base::BackupList::read(&repositories, &self.cipher)
+                .await
+                .expect("list the backups");
             let job = restore::RestoreJob {
                 data: into.to_owned(),
-                backup: backups.readable.last().expect("a backup").id.clone(),
+                backup: backups.readable.last().expect("a backup exists").id.clone(),
                 tablespaces: BTreeMap::new(),
                 wal: None,
                 owner: quorate_servers::archived_postgres::server_user(),
@@ -171,7 +174,7 @@ impl Bench {
             };
             let restored =
                 restore::restore(&job, &repositories, &self.cipher, &Arc::default()).await;
-            restored.expect("a restore");
+            restored.expect("restore the backup");
         });
     }
 
@@ -311,18 +314,21 @@ fn as_postgres(mut command: Command) {
         use std::os::unix::process::CommandExt as _;
         command.uid(user).gid(group);
     }
-    let output = command.current_dir("/").output().expect("a program");
+    let output = command.current_dir("/").output().expect("run the program");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }
 
 /// Changes one page in a hundred of all large files.
 fn modify_pages(data: &Path) {
-    let databases = std::fs::read_dir(data.join("base")).expect("databases").flatten();
-    for file in databases.flat_map(|dir| std::fs::read_dir(dir.path()).expect("files").flatten()) {
+    let databases = std::fs::read_dir(data.join("base")).expect("list the databases").flatten();
+    for file in databases
+        .flat_map(|dir| std::fs::read_dir(dir.path()).expect("list the database's files").flatten())
+    {
         let length = file.metadata().map_or(0, |metadata| metadata.len());
-        let open = std::fs::OpenOptions::new().write(true).open(file.path()).expect("a file");
+        let open =
+            std::fs::OpenOptions::new().write(true).open(file.path()).expect("open the file");
         for at in (0..length).step_by(100 * 8192).skip(1) {
-            open.write_all_at(b"changed", at).expect("a write");
+            open.write_all_at(b"changed", at).expect("modify a page");
         }
     }
 }
@@ -371,7 +377,7 @@ fn main() {
         server.psql(sql);
     }
     let has_pgbackrest = Command::new("pgbackrest").arg("version").output().is_ok();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().expect("create the runtime");
     let (cipher, costs) = (Cipher::new(&[7; 32]), BTreeMap::new());
     let mut bench = Bench { server, cipher, has_pgbackrest, ours_first: false, runtime, costs };
     quorate_backup::tune_allocator();
@@ -390,7 +396,7 @@ fn main() {
         "{} MB of data, medians of {rounds} rounds",
         size(&bench.server.data.join("base")) >> 20
     );
-    println!("{:22} {:14} {:>8} {:>10} {:>8}", "", "", "seconds", "processor", "MB");
+    println!("{:22} {:14} {:>8} {:>10} {:>8}", "", "", "seconds", "CPU", "MB");
     for ((_, step, tool), costs) in &mut bench.costs {
         let mut median = |of: fn(&Cost) -> f64| {
             costs.sort_by(|a, b| of(a).total_cmp(&of(b)));

@@ -74,8 +74,8 @@ impl BaselineCluster {
         let (dir, user) = (create_server_dir(), server_user());
         let reaper = Some(Reaper::watch(&dir));
         // Bind all sockets at once, so that the ports differ.
-        let sockets = NAMES.map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-        let port = |s: &TcpListener| s.local_addr().expect("an address").port();
+        let sockets = NAMES.map(|_| TcpListener::bind("127.0.0.1:0").expect("bind a free port"));
+        let port = |s: &TcpListener| s.local_addr().expect("get the local address").port();
         let ports = sockets.iter().map(port).collect();
         drop(sockets);
         let children = NAMES.iter().map(|_| None).collect();
@@ -83,7 +83,7 @@ impl BaselineCluster {
             BaselineCluster { dir, ports, user, children, primary: 0, model, reaper };
         for name in NAMES {
             let server_dir = baseline.dir.join(name);
-            fs::create_dir(&server_dir).expect("a directory");
+            fs::create_dir(&server_dir).expect("mkdir");
             if let Some(user) = &baseline.user {
                 chown(&server_dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))
                     .expect("chown");
@@ -159,7 +159,7 @@ impl BaselineCluster {
     pub async fn crash(&mut self) -> FailoverTiming {
         let old = self.primary;
         let timing = self.fail_over(|_| ()).await;
-        fs::remove_dir_all(self.data_dir(old)).expect("the data directory of the dead server");
+        fs::remove_dir_all(self.data_dir(old)).expect("remove the old primary's data directory");
         timing
     }
 
@@ -286,10 +286,13 @@ impl BaselineCluster {
     /// Starts server `i`.
     fn launch(&mut self, i: usize) {
         let log = self.dir.join(format!("{}.log", NAMES[i]));
-        let log = File::options().create(true).append(true).open(log).expect("a log file");
+        let log = File::options().create(true).append(true).open(log).expect("open the log file");
         let mut command = self.command(i, "postgres");
         command.arg("-D").arg(self.data_dir(i));
-        command.stdout(log.try_clone().expect("a descriptor")).stderr(log).process_group(0);
+        command
+            .stdout(log.try_clone().expect("duplicate the file descriptor"))
+            .stderr(log)
+            .process_group(0);
         self.children[i] = Some(command.spawn().expect("postgres"));
     }
 
@@ -319,32 +322,32 @@ impl BaselineCluster {
         config.host_path(self.dir.join(NAMES[i])).port(self.ports[i]).user("postgres");
         config.dbname("postgres").connect_timeout(Duration::from_secs(5));
         let open = || async { Conn::open(&config).await.ok() };
-        until(&format!("a connection to {}", NAMES[i]), STEP_TIMEOUT, open).await
+        until(&format!("{} accepts connections", NAMES[i]), STEP_TIMEOUT, open).await
     }
 
     async fn wait_for_standbys(&self) {
         let conn = self.superuser().await;
         let sql = "SELECT count(*) FROM pg_stat_replication \
                    WHERE state = 'streaming' AND sync_state = 'quorum'";
-        until("both stream", HEAL_TIMEOUT, || async {
+        until("both standbys are streaming", HEAL_TIMEOUT, || async {
             (conn.must(sql).await == "2").then_some(())
         })
         .await;
     }
 
     fn pid(&self, i: usize) -> Pid {
-        let child = self.children[i].as_ref().expect("it runs");
+        let child = self.children[i].as_ref().expect("the server is running");
         Pid::from_raw(child.id() as i32)
     }
 
     fn signal(&self, i: usize, signal: Signal) {
-        kill(self.pid(i), signal).expect("a signal to an own child");
+        kill(self.pid(i), signal).expect("signal the postmaster");
     }
 
     async fn wait_for_exit(&mut self, i: usize) {
-        let child = self.children[i].as_mut().expect("it runs");
+        let child = self.children[i].as_mut().expect("the server is running");
         loop {
-            if child.try_wait().expect("a child").is_some() {
+            if child.try_wait().expect("poll the postmaster").is_some() {
                 self.children[i] = None;
                 return;
             }
@@ -400,7 +403,7 @@ async fn wait_for_replay_end(conn: &Conn) -> u64 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let lsn = conn.must("SELECT pg_last_wal_replay_lsn() - '0/0'::pg_lsn").await;
-    lsn.parse().expect("a position")
+    lsn.parse().expect("parse the LSN")
 }
 
 impl Drop for BaselineCluster {

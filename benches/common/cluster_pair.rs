@@ -117,7 +117,9 @@ impl ClusterPair {
     pub async fn halt(&mut self, side: Side) {
         match side {
             Side::Product => {
-                let [a, b, c] = self.cluster.nodes.as_slice() else { panic!("three nodes") };
+                let [a, b, c] = self.cluster.nodes.as_slice() else {
+                    panic!("expected three nodes")
+                };
                 tokio::join!(a.stop(), b.stop(), c.stop());
             }
             Side::Hand => self.baseline.stop().await,
@@ -140,7 +142,7 @@ impl ClusterPair {
         let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
         for standby in self.standbys(side).await {
             let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
-            until("a standby has replayed all", HEAL_TIMEOUT, || async {
+            until("the standby has replayed all WAL", HEAL_TIMEOUT, || async {
                 (standby.must(&replayed).await == "t").then_some(())
             })
             .await;

@@ -29,11 +29,11 @@ const MEMBERS: [&str; 3] = ["a", "b", "c"];
 const MEASURE_DURATION: Duration = Duration::from_millis(800);
 
 fn member(name: &str) -> MemberName {
-    MemberName::new(name).expect("a name")
+    MemberName::new(name).expect("a valid name")
 }
 
 fn cluster_name(i: usize) -> ClusterName {
-    ClusterName::new(format!("cluster-{i}")).expect("a name")
+    ClusterName::new(format!("cluster-{i}")).expect("a valid name")
 }
 
 fn guard(name: &str) -> GuardId {
@@ -58,7 +58,7 @@ fn spec() -> ClusterSpec {
 fn register(name: &str, priority: i32) -> Change {
     Change::RegisterMember {
         member: member(name),
-        node: NodeName::new(format!("node-{name}")).expect("a name"),
+        node: NodeName::new(format!("node-{name}")).expect("a valid name"),
         address: format!("{name}.example:5432"),
         agent_address: None,
         priority,
@@ -103,7 +103,7 @@ impl Fixture {
         let finish_bootstrap =
             Change::FinishBootstrap { member: member("a"), system_id: SYSTEM, epoch: Epoch(1) };
         self.must_apply(cluster, finish_bootstrap);
-        let state = self.state.cluster(cluster).expect("it was made");
+        let state = self.state.cluster(cluster).expect("the cluster exists");
         let seq = state.next_sync;
         let evidence = SealedState {
             no_room: false,
@@ -130,14 +130,14 @@ impl Fixture {
             uncounted: Default::default(),
         };
         self.must_apply(cluster, Change::Grant(grant));
-        let lineage = self.state.cluster(cluster).expect("it was made").lineage.clone();
+        let lineage = self.state.cluster(cluster).expect("the cluster exists").lineage.clone();
         let promotion = Change::RecordPromotion {
             expect_epoch: Epoch(2),
             guard: guard("a"),
             lineage: lineage.with(Epoch(2), Lsn(200)),
         };
         self.must_apply(cluster, promotion);
-        let expect_syncs = self.state.cluster(cluster).expect("it was made").syncs.clone();
+        let expect_syncs = self.state.cluster(cluster).expect("the cluster exists").syncs.clone();
         let activation = Change::Activate {
             expect_epoch: Epoch(2),
             guard: guard("a"),

@@ -29,7 +29,8 @@ pub const PAYLOAD_BYTES: usize = 256;
 /// synced.
 pub fn measure(calls: usize, encrypted: bool) -> Vec<CallStats> {
     Rt::new(2).block_on(async move {
-        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
+        let dirs: Vec<_> =
+            (0..3).map(|_| tempfile::tempdir().expect("create a directory")).collect();
         let nodes = start(&dirs, encrypted).await;
         let leader = wait_for_leader(&nodes).await;
         let value = run(&leader, calls).await;
@@ -41,15 +42,17 @@ pub fn measure(calls: usize, encrypted: bool) -> Vec<CallStats> {
 }
 
 async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<RaftHandle<Rt>> {
-    let mut identity = NodeIdentity::new("bench", "a-token-of-benchmarks").expect("an identity");
+    let mut identity =
+        NodeIdentity::new("bench", "a-token-of-benchmarks").expect("create the node identity");
     if encrypted {
         let seed = CaSeed { id: 7, key: [7; 32] };
-        let keys = NodeCertificates::new("bench", "node", &[seed], None).expect("certificates");
+        let keys =
+            NodeCertificates::new("bench", "node", &[seed], None).expect("create the certificates");
         identity = identity.with_certificates(keys);
     }
     let (mut listeners, mut members) = (Vec::new(), BTreeMap::new());
     for id in 1..=dirs.len() as u64 {
-        let listener = quorate_net::bind("127.0.0.1:0").await.expect("a port");
+        let listener = quorate_net::bind("127.0.0.1:0").await.expect("bind a port");
         let address = listener.address.to_string();
         members.insert(id, Peer { name: format!("node-{id}"), address });
         listeners.push((id, listener));
@@ -58,17 +61,17 @@ async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<RaftHandle<Rt
     for ((id, listener), dir) in listeners.into_iter().zip(dirs) {
         let options = Options::new(id, members.clone(), "bench");
         let transport = GrpcTransport::new(identity.clone(), DialOptions::default());
-        let engine = Arc::new(KvRocks::open(dir.path()).expect("a store"));
+        let engine = Arc::new(KvRocks::open(dir.path()).expect("open the Raft store"));
         let clock = Arc::new(BootClock);
         let node = quorate_raft::open::<Rt, _>(options, engine, transport, clock).await;
-        let node = node.expect("a node");
+        let node = node.expect("open the Raft node");
         let services = Routes::new(raft::server(node.service()));
         drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
         starting.push(Rt::spawn(node.start()));
     }
     let mut nodes = Vec::new();
     for node in starting {
-        nodes.push(node.await.expect("no panic").expect("it starts"));
+        nodes.push(node.await.expect("the task did not panic").expect("start the Raft node"));
     }
     nodes
 }
@@ -90,10 +93,10 @@ async fn wait_for_leader(nodes: &[RaftHandle<Rt>]) -> RaftHandle<Rt> {
 /// its cluster is unknown. The state therefore does not grow during the measurement.
 fn command() -> Command {
     Command {
-        cluster: ClusterName::new("none").expect("a name"),
+        cluster: ClusterName::new("none").expect("a valid name"),
         at: WallMillis(0),
         change: Change::AbandonBootstrap {
-            member: MemberName::new("a").expect("a name"),
+            member: MemberName::new("a").expect("a valid name"),
             why: "x".repeat(PAYLOAD_BYTES),
         },
     }
@@ -101,14 +104,14 @@ fn command() -> Command {
 
 async fn propose_ms(node: RaftHandle<Rt>) -> f64 {
     let started = Instant::now();
-    let reply = node.propose(command(), CALL_TIMEOUT).await.expect("an answer");
+    let reply = node.propose(command(), CALL_TIMEOUT).await.expect("commit the proposal");
     assert!(matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
     since_ms(started)
 }
 
 async fn barrier_ms(node: RaftHandle<Rt>) -> f64 {
     let started = Instant::now();
-    node.read_barrier(CALL_TIMEOUT).await.expect("a barrier");
+    node.read_barrier(CALL_TIMEOUT).await.expect("complete the read barrier");
     since_ms(started)
 }
 

@@ -50,7 +50,7 @@ where
         let tasks: Vec<_> = (0..callers).map(caller).collect();
         let mut latencies = Series::default();
         for caller in tasks {
-            latencies.0.extend(caller.await.expect("no panic").0);
+            latencies.0.extend(caller.await.expect("the task did not panic").0);
         }
         let rate = latencies.count() as f64 / started.elapsed().as_secs_f64();
         let s = if callers == 1 { "" } else { "s" };

@@ -48,7 +48,8 @@ pub async fn prepare(cluster: &Cluster) {
 /// Creates an empty directory for unmanaged servers. The path is short enough for Unix sockets, and
 /// the user `postgres` can traverse it.
 pub fn create_server_dir() -> PathBuf {
-    let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+    let dir =
+        tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("create a directory");
     let dir = dir.keep();
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");
     dir
@@ -58,7 +59,10 @@ pub fn create_server_dir() -> PathBuf {
 /// run as root.
 pub fn server_user() -> Option<User> {
     nix::unistd::geteuid().is_root().then(|| {
-        User::from_name("postgres").ok().flatten().expect("a user postgres: root starts none")
+        User::from_name("postgres")
+            .ok()
+            .flatten()
+            .expect("user postgres exists (PostgreSQL cannot run as root)")
     })
 }
 
@@ -78,7 +82,7 @@ pub fn runtime() -> tokio::runtime::Runtime {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("a runtime")
+        .expect("create the runtime")
 }
 
 /// Converts a duration to milliseconds.

@@ -27,7 +27,7 @@ impl BackgroundLoad {
         let mut init = pgbench(endpoints);
         init.args(["-i", "-q", "-s", &SCALE.to_string()]).stderr(Stdio::piped());
         let output = tokio::task::spawn_blocking(move || init.output()).await;
-        let output = output.expect("no panic").expect("pgbench can be started");
+        let output = output.expect("the task did not panic").expect("run pgbench");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let stop = Arc::new(AtomicBool::new(false));
         let (stopped, endpoints) = (stop.clone(), endpoints.to_vec());

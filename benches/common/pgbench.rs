@@ -35,7 +35,7 @@ pub async fn measure(
     clients: u32,
     seconds: u64,
 ) -> PgbenchResult {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a directory");
     let log = dir.path().join("log");
     let mut command = load::pgbench(std::slice::from_ref(endpoint));
     command.args(["-n", "-b", script, "-c", &clients.to_string()]);
@@ -47,7 +47,7 @@ pub async fn measure(
     let tps = tps.and_then(|l| l.split(' ').next()?.parse().ok());
     let times = latencies_ms(dir.path());
     PgbenchResult {
-        tps: tps.unwrap_or_else(|| panic!("no figure in what pgbench printed: {text}")),
+        tps: tps.unwrap_or_else(|| panic!("no tps in the pgbench output: {text}")),
         mean_ms: times.0.iter().sum::<f64>() / times.count() as f64,
         p99_ms: times.quantile(0.99),
         count: times.count(),
@@ -76,7 +76,7 @@ fn latencies_ms(dir: &Path) -> Series {
 async fn output(mut command: Command) -> String {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let run = tokio::task::spawn_blocking(move || command.output());
-    let output = run.await.expect("no panic").expect("pgbench can be started");
+    let output = run.await.expect("the task did not panic").expect("run pgbench");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "pgbench: {errors}");
     String::from_utf8_lossy(&output.stdout).into_owned()

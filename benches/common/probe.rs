@@ -121,7 +121,7 @@ impl WriteProbe {
     pub async fn stop(self) -> BTreeSet<i64> {
         self.shared.stop.store(true, Ordering::SeqCst);
         let ended = || (self.shared.in_flight.load(Ordering::SeqCst) == 0).then_some(());
-        poll_until("the rows under way", STEP_TIMEOUT, ended).await;
+        poll_until("all in-flight inserts have completed", STEP_TIMEOUT, ended).await;
         self.rows().iter().map(|r| r.id).collect()
     }
 }
@@ -135,7 +135,7 @@ impl Drop for WriteProbe {
 
 /// Counts the acknowledged rows that are missing on the primary.
 pub async fn count_lost_rows(acknowledged: &BTreeSet<i64>, primary: &Conn) -> usize {
-    let rows = primary.rows("SELECT id FROM probe").await.expect("the rows");
+    let rows = primary.rows("SELECT id FROM probe").await.expect("query the probe table");
     let present: BTreeSet<i64> = rows.iter().flatten().filter_map(|id| id.parse().ok()).collect();
     acknowledged.difference(&present).count()
 }

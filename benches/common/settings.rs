@@ -36,7 +36,7 @@ impl ServerSettings {
     /// Reads the settings of a server.
     pub async fn query(conn: &Conn) -> ServerSettings {
         let sql = "SELECT name, coalesce(setting, ''), source FROM pg_settings";
-        let rows = conn.rows(sql).await.expect("the settings");
+        let rows = conn.rows(sql).await.expect("query the settings");
         let values = rows.into_iter().filter_map(|row| match <[String; 3]>::try_from(row) {
             Ok([name, value, source]) => Some((name, (value, source))),
             Err(_) => None,

@@ -115,6 +115,6 @@ pub fn write_json(name: &str, value: &Value) {
     let text = serde_json::to_string_pretty(value).unwrap_or_default();
     match std::fs::create_dir_all(&dir).and_then(|()| std::fs::write(&file, text)) {
         Ok(()) => println!("\nResults as JSON: {}", file.display()),
-        Err(e) => println!("\n{} cannot be written: {e}", file.display()),
+        Err(e) => println!("\ncould not write {}: {e}", file.display()),
     }
 }

@@ -96,7 +96,7 @@ impl AutoFailover {
 
     /// Waits until a query on the monitor returns `answer`.
     async fn wait_for_monitor(&self, sql: &str, answer: &str) {
-        let what = format!("the monitor answers {answer} to {sql}");
+        let what = format!("the monitor returns {answer} for {sql}");
         until(&what, RECOVERY_TIMEOUT, || async {
             self.monitor_returns(sql, answer).await.then_some(())
         })

@@ -41,7 +41,7 @@ pub fn measure(etcd: &std::path::Path) -> Value {
 }
 
 async fn measure_etcd(program: &std::path::Path) -> Vec<CallStats> {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a directory");
     let member = |i: u16| EtcdMember::new("127.0.0.1".to_owned(), 2379 + 10 * i, 2380 + 10 * i);
     let members: Vec<EtcdMember> = (0..3).map(member).collect();
     let start = |i: usize| {
@@ -74,18 +74,18 @@ async fn measure_etcd(program: &std::path::Path) -> Vec<CallStats> {
 
 async fn put(mut client: EtcdClient) -> f64 {
     let started = Instant::now();
-    client.put(PAYLOAD_BYTES).await.expect("an answer");
+    client.put(PAYLOAD_BYTES).await.expect("etcd responds");
     since_ms(started)
 }
 
 async fn linearizable_read(mut client: EtcdClient) -> f64 {
     let started = Instant::now();
-    client.get(true).await.expect("an answer");
+    client.get(true).await.expect("etcd responds");
     since_ms(started)
 }
 
 async fn serializable_read(mut client: EtcdClient) -> f64 {
     let started = Instant::now();
-    client.get(false).await.expect("an answer");
+    client.get(false).await.expect("etcd responds");
     since_ms(started)
 }

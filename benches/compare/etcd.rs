@@ -98,7 +98,7 @@ pub struct EtcdClient(Grpc<Channel>);
 impl EtcdClient {
     pub async fn connect(member: &EtcdMember) -> Option<EtcdClient> {
         let timeout = Duration::from_secs(5);
-        let endpoint = Endpoint::from_shared(member.client_url()).expect("an address");
+        let endpoint = Endpoint::from_shared(member.client_url()).expect("parse the client URL");
         let channel = endpoint.connect_timeout(timeout).timeout(timeout).connect().await.ok()?;
         Some(EtcdClient(Grpc::new(channel)))
     }

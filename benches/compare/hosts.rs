@@ -62,13 +62,13 @@ impl VirtualHosts {
     pub fn start(network: PrivateNetwork, programs: PathBuf) -> VirtualHosts {
         let dir = create_server_dir();
         let reaper = Some(Reaper::watch(&dir));
-        let owner = server_user().expect("hosts are made by root");
+        let owner = server_user().expect("creating virtual hosts requires root");
         let running = (0..network.count()).map(|_| Mutex::default()).collect();
         let services = Mutex::default();
         let hosts = VirtualHosts { dir, network, programs, owner, running, services, reaper };
         for i in 0..hosts.network.count() {
             for host_dir in [hosts.host_dir(i), hosts.host_dir(i).join("run")] {
-                fs::create_dir(&host_dir).expect("a directory");
+                fs::create_dir(&host_dir).expect("create a directory");
                 hosts.set_owner(&host_dir);
             }
             hosts.boot(i);
@@ -127,13 +127,13 @@ impl VirtualHosts {
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut launcher = command.spawn().expect("nsenter");
         let mut line = String::new();
-        let out = launcher.stdout.take().expect("a pipe");
-        BufReader::new(out).read_line(&mut line).expect("an answer");
-        assert_eq!(line, "up\n", "{} does not start", VirtualHosts::name(i));
+        let out = launcher.stdout.take().expect("stdout is piped");
+        BufReader::new(out).read_line(&mut line).expect("read the launcher's output");
+        assert_eq!(line, "up\n", "{} did not start", VirtualHosts::name(i));
         let children = format!("/proc/{0}/task/{0}/children", launcher.id());
-        let children = fs::read_to_string(children).expect("the first process");
+        let children = fs::read_to_string(children).expect("find the host's init process");
         let init = children.split_ascii_whitespace().next().and_then(|pid| pid.parse().ok());
-        let init = Pid::from_raw(init.expect("the first process"));
+        let init = Pid::from_raw(init.expect("find the host's init process"));
         *self.running(i) = Some(RunningHost { launcher, init });
     }
 
@@ -149,7 +149,8 @@ impl VirtualHosts {
     pub fn kill_postmaster(&self, data_dir: &Path) {
         let file = fs::read_to_string(data_dir.join("postmaster.pid")).expect("postmaster.pid");
         // The file holds the PID inside the host's namespace.
-        let inner: i32 = file.lines().next().and_then(|l| l.parse().ok()).expect("a process");
+        let inner: i32 =
+            file.lines().next().and_then(|l| l.parse().ok()).expect("parse the postmaster's PID");
         let runs_there =
             |pid: &i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == *data_dir);
         let entries = fs::read_dir("/proc").expect("/proc");
@@ -158,7 +159,7 @@ impl VirtualHosts {
             .filter(runs_there)
             .filter_map(Proc::find);
         let postmaster = found.find(|p| p.inner_pid() == Some(inner));
-        postmaster.expect("a postmaster").signal(libc::SIGKILL);
+        postmaster.expect("find the postmaster").signal(libc::SIGKILL);
     }
 
     /// Sets the network link of host `i` up or down.
@@ -184,7 +185,7 @@ impl VirtualHosts {
     }
 
     fn enter(&self, i: usize, user_args: &[String], program: &str) -> Command {
-        let init = self.running(i).as_ref().map(|r| r.init).expect("the host runs");
+        let init = self.running(i).as_ref().map(|r| r.init).expect("the host is running");
         let path = [&self.programs.join("patroni/bin"), &machine::postgres_bin()]
             .map(|dir| format!("{}:", dir.display()))
             .concat();
@@ -201,8 +202,8 @@ impl VirtualHosts {
     /// Starts a service. Its output goes to `NAME.log` in the host's directory.
     pub fn start_service(&self, i: usize, name: &str, mut command: Command) {
         let log = self.host_dir(i).join(format!("{name}.log"));
-        let log = File::options().create(true).append(true).open(log).expect("a log file");
-        command.stdout(log.try_clone().expect("a descriptor")).stderr(log);
+        let log = File::options().create(true).append(true).open(log).expect("open the log file");
+        command.stdout(log.try_clone().expect("duplicate the file descriptor")).stderr(log);
         let service = command.spawn().unwrap_or_else(|e| panic!("{name}: {e}"));
         let mut services = self.services.lock_unpoisoned();
         // Reap the services of killed hosts.
@@ -221,7 +222,7 @@ pub async fn try_run(command: Command) -> Result<String, String> {
     let what = format!("{:?}", command.get_args().collect::<Vec<_>>());
     let mut command = tokio::process::Command::from(command);
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command.kill_on_drop(true).output()).await;
-    let output = output.map_err(|_| format!("{what} takes longer than {COMMAND_TIMEOUT:?}"))?;
+    let output = output.map_err(|_| format!("{what} timed out after {COMMAND_TIMEOUT:?}"))?;
     let output = output.map_err(|e| format!("{what}: {e}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (out, err) = (text(&output.stdout), text(&output.stderr));

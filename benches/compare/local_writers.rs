@@ -43,7 +43,7 @@ impl LocalWriters {
         self.stop.store(true, Ordering::SeqCst);
         let mut all = Vec::new();
         for client in std::mem::take(&mut self.clients) {
-            all.push(client.await.expect("no panic"));
+            all.push(client.await.expect("the task did not panic"));
         }
         all
     }

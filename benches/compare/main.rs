@@ -135,7 +135,7 @@ impl SystemKind {
 fn main() {
     let arguments = Arguments::parse();
     if arguments.subjects.is_empty() {
-        println!("`make compare` measures all of these; name some here to measure them alone:");
+        println!("`make compare` measures all of these; pass names to measure only those:");
         let all = SUBJECTS.iter().map(|s| (s.name, s.title)).chain([CONTROL]);
         all.for_each(|(name, title)| println!("  {name:<24}{title}"));
         return;
@@ -146,11 +146,11 @@ fn main() {
     let faults: Vec<Fault> =
         Fault::value_variants().iter().filter(is_fault_selected).copied().collect();
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("hosts with networks of their own are made by root: run it as root");
+        eprintln!("this benchmark must run as root, because it creates network namespaces");
         std::process::exit(2);
     }
-    let dir = output_dir().expect("a directory for results");
-    fs::create_dir_all(&dir).expect("a directory for results");
+    let dir = output_dir().expect("create the results directory");
+    fs::create_dir_all(&dir).expect("create the results directory");
     let file = dir.join("compare.jsonl");
     if !arguments.add {
         let _ = fs::remove_file(&file);
@@ -173,7 +173,7 @@ fn compare_with_etcd(etcd: PathBuf) {
     PrivateNetwork::run(1, |_| async move {
         // Both measurements create their own runtimes.
         let measured = tokio::task::spawn_blocking(move || control_plane::measure(&etcd));
-        write_json("control", &measured.await.expect("no panic"));
+        write_json("control", &measured.await.expect("the task did not panic"));
     });
 }
 
@@ -199,8 +199,12 @@ fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file:
                 ..outcome
             };
             let line = serde_json::to_string(&outcome).expect("JSON") + "\n";
-            let mut file = File::options().create(true).append(true).open(&file).expect("a file");
-            file.write_all(line.as_bytes()).expect("written");
+            let mut file = File::options()
+                .create(true)
+                .append(true)
+                .open(&file)
+                .expect("open the results file");
+            file.write_all(line.as_bytes()).expect("write the results");
         }
     };
     let mut remaining = faults.to_vec();
@@ -242,7 +246,7 @@ fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file:
         let Err(reason) = result else { return };
         let reason = reason.lines().next().unwrap_or_default().to_owned();
         let Some(fault) = current_fault.lock_unpoisoned().take() else {
-            log_progress(&format!("  nothing more of it in this round: {reason}"));
+            log_progress(&format!("  skipping the rest of this round: {reason}"));
             return;
         };
         log_progress(&format!("  {}: {reason}", fault.title()));
@@ -272,7 +276,7 @@ fn print_results(dir: &Path, file: &Path) {
     machine::describe(&[("versions", versions.join("; "))]);
     let chart = quorate_bench::plot::svg(&outcomes, &subjects, &faults);
     for (name, content) in [("compare.md", table), ("compare.svg", chart)] {
-        fs::write(dir.join(name), content).expect("written");
+        fs::write(dir.join(name), content).expect("write the results");
         println!("{}", dir.join(name).display());
     }
 }

@@ -135,7 +135,7 @@ impl Repmgr {
         self.start_services(i);
         let socket = self.hosts.socket(i);
         let connect = || superuser(&socket, "postgres");
-        until("PostgreSQL answers", RECOVERY_TIMEOUT, connect).await;
+        until("PostgreSQL accepts connections", RECOVERY_TIMEOUT, connect).await;
     }
 
     /// Starts `repmgrd` and the `sshd` substitute.
@@ -173,9 +173,9 @@ impl HaSystem for Repmgr {
 
     /// repmgr does not rejoin a failed primary. Cloning it again works whatever state it is in.
     async fn rejoin(&self, i: usize) {
-        let (new, _) = primary(self).await.expect("a primary");
+        let (new, _) = primary(self).await.expect("find the primary");
         self.hosts.kill(i);
-        fs::remove_dir_all(self.data_dir(i)).expect("the data of the old primary");
+        fs::remove_dir_all(self.data_dir(i)).expect("remove the old primary's data directory");
         self.hosts.boot(i);
         self.clone_standby(i, new).await;
     }

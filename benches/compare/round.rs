@@ -105,12 +105,12 @@ async fn measure(
     };
     probe.wait_for_writes(since, RECOVERY_TIMEOUT).await;
     pause_for(POST_FAULT_DELAY).await;
-    let gap = probe.longest_gap(started).expect("rows");
+    let gap = probe.longest_gap(started).expect("the probe has acknowledged rows");
 
     let mut rows = probe.stop().await;
     let local_writers = local_writers.stop().await;
     rows.extend(local_writers.iter().flatten().map(|row| row.id));
-    let (new, conn) = primary(system).await.expect("a primary, since rows are acknowledged");
+    let (new, conn) = primary(system).await.expect("find the primary that acknowledged the rows");
     let outcome = FaultOutcome {
         fault: fault.name().to_owned(),
         outage_ms: ms(gap.length()),

@@ -90,7 +90,7 @@ pub async fn primary(system: &impl HaSystem) -> Option<(usize, Conn)> {
 pub async fn wait_until_stable(system: &impl HaSystem) -> (usize, Conn) {
     let streaming = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' \
                      AND application_name !~ 'basebackup'";
-    until("two standbys stream, and the system is prepared", RECOVERY_TIMEOUT, || async {
+    until("two standbys are streaming and failover is possible", RECOVERY_TIMEOUT, || async {
         let (i, conn) = primary(system).await?;
         let standbys = query_value(&conn, streaming).await?.parse::<usize>().ok()?;
         (standbys == SERVERS - 1 && system.is_ready_for_failover(i).await).then_some((i, conn))

@@ -86,7 +86,7 @@ impl Drop for ChildGuard {
 fn wait_for_port(port: u16) {
     let started = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        assert!(started.elapsed() < Duration::from_secs(10), "nobody serves port {port}");
+        assert!(started.elapsed() < Duration::from_secs(10), "nothing is listening on port {port}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -103,7 +103,7 @@ fn spawn(program: &Path, arguments: &[&str]) -> ChildGuard {
         command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
     }
     let child = command.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    ChildGuard(child.expect("a process"))
+    ChildGuard(child.expect("start the process"))
 }
 
 fn haproxy(dir: &Path, to: u16) -> Option<(ChildGuard, BenchTarget)> {
@@ -113,7 +113,7 @@ fn haproxy(dir: &Path, to: u16) -> Option<(ChildGuard, BenchTarget)> {
         "defaults\n mode tcp\n timeout connect 5s\n timeout client 1h\n timeout server 1h\n\
          listen rw\n bind 127.0.0.1:{port}\n server a 127.0.0.1:{to}\n"
     );
-    std::fs::write(&file, text).expect("a file");
+    std::fs::write(&file, text).expect("write the file");
     let peer = spawn(&program, &["-db", "-f", file.to_str()?]);
     wait_for_port(port);
     let pid = peer.0.id();
@@ -129,7 +129,7 @@ fn pgbouncer(
     let (program, port) = (find_program("pgbouncer")?, free_address().port());
     let size = if mode == "session" { 64 } else { 20 };
     let (file, users) = (dir.join(format!("{mode}.ini")), dir.join("users"));
-    std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("a file");
+    std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("write the file");
     let text = format!(
         "[databases]\n* = host=127.0.0.1 port={to}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
          listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n\
@@ -137,7 +137,7 @@ fn pgbouncer(
          ignore_startup_parameters = extra_float_digits\n",
         users.display()
     );
-    std::fs::write(&file, text).expect("a file");
+    std::fs::write(&file, text).expect("write the file");
     let peer = spawn(&program, &[file.to_str()?]);
     wait_for_port(port);
     let pid = peer.0.id();
@@ -151,14 +151,15 @@ fn pgpool(dir: &Path, to: u16) -> Option<(ChildGuard, BenchTarget)> {
     let (program, port, pcp) =
         (find_program("pgpool")?, free_address().port(), free_address().port());
     let (file, at) = (dir.join("pgpool.conf"), dir.display());
-    std::fs::write(dir.join("pool_passwd"), format!("{USER}:TEXT{PASSWORD}\n")).expect("a file");
+    std::fs::write(dir.join("pool_passwd"), format!("{USER}:TEXT{PASSWORD}\n"))
+        .expect("write the file");
     let text = format!(
         "backend_clustering_mode = 'raw'\nlisten_addresses = '127.0.0.1'\nport = {port}\n\
          pcp_listen_addresses = '127.0.0.1'\npcp_port = {pcp}\nsocket_dir = '{at}'\npcp_socket_dir = '{at}'\n\
          pid_file_name = '{at}/pgpool.pid'\nlogdir = '{at}'\nbackend_hostname0 = '127.0.0.1'\n\
          backend_port0 = {to}\nnum_init_children = 66\nmax_pool = 1\nchild_life_time = 0\nsr_check_period = 0\n"
     );
-    std::fs::write(&file, text).expect("a file");
+    std::fs::write(&file, text).expect("write the file");
     let peer = spawn(&program, &["-n", "-f", file.to_str()?]);
     wait_for_port(port);
     let pid = peer.0.id();
@@ -195,8 +196,8 @@ fn time_copy(port: u16) -> f64 {
 /// The number after `label` in pgbench's report.
 fn report_value(text: &str, label: &str) -> f64 {
     let line = text.lines().find_map(|line| line.strip_prefix(label));
-    let line = line.expect("the time was over before all clients were connected: raise --seconds");
-    line.split_whitespace().next().and_then(|n| n.parse().ok()).expect("a number")
+    let line = line.expect("the run ended before all clients had connected: raise --seconds");
+    line.split_whitespace().next().and_then(|n| n.parse().ok()).expect("parse the number")
 }
 
 fn quantile(all: impl Iterator<Item = f64>, share: f64) -> f64 {
@@ -208,15 +209,16 @@ fn quantile(all: impl Iterator<Item = f64>, share: f64) -> f64 {
 /// Transactions per second, their number, and their median and 99th percentile latency in
 /// milliseconds.
 fn run_transactions(port: u16, arguments: &[&str]) -> [f64; 4] {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a directory");
     let log = format!("--log-prefix={}/log", dir.path().display());
     let report = pgbench(port, &[arguments, &["-l", "--sampling-rate=0.2", &log]].concat());
     let (tps, count) = (
         report_value(&report, "tps = "),
         report_value(&report, "number of transactions actually processed: "),
     );
-    let file = std::fs::read_dir(&dir).expect("a directory").flatten().next().expect("a log");
-    let text = std::fs::read_to_string(file.path()).expect("a log");
+    let file =
+        std::fs::read_dir(&dir).expect("readdir").flatten().next().expect("find the pgbench log");
+    let text = std::fs::read_to_string(file.path()).expect("read the pgbench log");
     let times = || text.lines().filter_map(|line| line.split(' ').nth(2)?.parse::<f64>().ok());
     [tps, count, quantile(times(), 0.5) / 1000.0, quantile(times(), 0.99) / 1000.0]
 }
@@ -261,23 +263,23 @@ fn numeric_option(name: &str, default: u32) -> u32 {
 /// Returns this process's anonymous resident memory in bytes.
 fn anonymous_rss() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("/proc");
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("a figure");
-    let kilobytes = line.trim().trim_end_matches(" kB").parse::<f64>().expect("a number");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("find RssAnon");
+    let kilobytes = line.trim().trim_end_matches(" kB").parse::<f64>().expect("parse the number");
     kilobytes * 1024.0
 }
 
 /// Connects `clients` clients, reports that on stdout, and keeps them connected until stdin closes.
 fn hold_clients(clients: u32, port: u16) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime").block_on(async {
+    runtime.expect("create the runtime").block_on(async {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(port).user(USER).password(PASSWORD).dbname("postgres");
         let mut held = Vec::new();
         for _ in 0..clients {
             let (client, connection) =
-                config.connect(tokio_postgres::NoTls).await.expect("a client");
+                config.connect(tokio_postgres::NoTls).await.expect("connect a client");
             tokio::spawn(connection);
-            client.simple_query("SELECT 1").await.expect("an answer");
+            client.simple_query("SELECT 1").await.expect("run the query");
             held.push(client);
         }
         println!("there");
@@ -289,13 +291,18 @@ fn hold_clients(clients: u32, port: u16) {
 fn measure_idle_memory(clients: u32, port: u16) {
     // The first clients cause one-time allocations, which are excluded.
     let hold = |clients: u32| {
-        let program = std::env::current_exe().expect("this program");
+        let program = std::env::current_exe().expect("find the current executable");
         let mut command = Command::new(program);
         command.args(["--hold", &clients.to_string(), "--port", &port.to_string()]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it");
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("start the client process");
         let mut line = String::new();
-        let out = child.stdout.take().expect("its output");
-        std::io::BufRead::read_line(&mut std::io::BufReader::new(out), &mut line).expect("a word");
+        let out = child.stdout.take().expect("stdout is piped");
+        std::io::BufRead::read_line(&mut std::io::BufReader::new(out), &mut line)
+            .expect("read the client process's output");
         assert_eq!(line.trim(), "there");
         ChildGuard(child)
     };
@@ -316,7 +323,8 @@ fn main() {
     // first reader would count against the standby.
     pgbench(server.port, &["-i", "-s", "10", "-q"]);
     let standby = server.standby();
-    let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+    let dir =
+        tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("create a directory");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(dir.path(), open).expect("chmod");
     let (rw, ro, pool, auto) = (free_address(), free_address(), free_address(), free_address());
@@ -369,7 +377,7 @@ fn main() {
     let ((_certificate_tx, certificate), (_authority_tx, authority)) =
         (watch::channel(None), watch::channel(None));
     let trust = TlsSources { certificate, authority };
-    let _proxy = Proxy::start(&settings, routes_rx, trust, false).expect("a proxy");
+    let _proxy = Proxy::start(&settings, routes_rx, trust, false).expect("start the proxy");
 
     if let Some(clients) = option("--idle").and_then(|n| n.parse().ok()) {
         return measure_idle_memory(clients, pool.port());

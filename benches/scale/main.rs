@@ -91,7 +91,7 @@ async fn run(clusters: usize, arguments: &Arguments) -> Value {
     })
     .await;
     let start_s = started.elapsed().as_secs_f64();
-    log_progress(&format!("all have a primary after {start_s:.1} s"));
+    log_progress(&format!("all clusters have a primary after {start_s:.1} s"));
     pause_for(Duration::from_secs(5)).await;
 
     let disruptions = || world.epochs() + world.expired.load(Ordering::Relaxed) as u64;
@@ -115,7 +115,7 @@ async fn run(clusters: usize, arguments: &Arguments) -> Value {
     controllers.kill_leader_for(Duration::from_secs(10)).await;
     let with_leader = disruptions() - epochs;
     let restart_ms = controllers.restart_follower().await;
-    log_progress(&format!("{clusters} clusters are measured"));
+    log_progress(&format!("finished measuring {clusters} clusters"));
     json!({
         "clusters": clusters, "start_s": start_s,
         "leader_percent": idle.leader_percent, "follower_percent": idle.follower_percent,

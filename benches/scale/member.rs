@@ -17,11 +17,11 @@ pub const NAMES: [&str; 3] = ["a", "b", "c"];
 const WAL_BYTES_PER_EPOCH: u64 = 100;
 
 pub fn cluster_name(n: usize) -> ClusterName {
-    ClusterName::new(format!("c{n:05}")).expect("a name")
+    ClusterName::new(format!("c{n:05}")).expect("a valid name")
 }
 
 pub fn member_name(m: usize) -> MemberName {
-    MemberName::new(NAMES[m]).expect("a name")
+    MemberName::new(NAMES[m]).expect("a valid name")
 }
 
 #[derive(Debug)]

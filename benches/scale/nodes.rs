@@ -62,7 +62,8 @@ impl SimulatedCluster {
 
     /// Simulates killing or restarting all processes of a member.
     pub fn set_alive(&self, member: &MemberName, alive: bool) {
-        let m = NAMES.iter().position(|name| *name == member.as_str()).expect("a member");
+        let m =
+            NAMES.iter().position(|name| *name == member.as_str()).expect("a known member name");
         self.alive[m].store(alive, Ordering::Relaxed);
     }
 
@@ -152,7 +153,7 @@ impl Fleet {
                     DialOptions { connect_timeout: CONNECT_TIMEOUT, ..DialOptions::default() },
                 );
                 let node = Arc::new(SimulatedNode {
-                    name: NodeName::new(format!("h{i:05}-{name}")).expect("a name"),
+                    name: NodeName::new(format!("h{i:05}-{name}")).expect("a valid name"),
                     world: fleet.clone(),
                     members: cluster_indexes.iter().map(hosted).collect(),
                     client: RpcClient::new(Arc::new(transport), controllers.to_vec()),

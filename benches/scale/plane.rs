@@ -36,7 +36,7 @@ impl UsageSample {
             .map(|(now, then)| 100.0 * now.saturating_sub(*then).as_secs_f64() / seconds)
             .collect();
         if self.leader != before.leader {
-            log_progress("the leader changed while it was measured");
+            log_progress("the Raft leader changed during the measurement");
         }
         let follower_mean = |values: &[f64]| {
             (values.iter().sum::<f64>() - values[self.leader]) / (values.len() - 1) as f64
@@ -106,7 +106,7 @@ impl Controllers {
         let mut command = self.command(endpoints, arguments);
         let started = Instant::now();
         let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
-        let output = output.await.expect("no panic");
+        let output = output.await.expect("the task did not panic");
         // The exit code also reflects problems in the cluster, so judge success by the output.
         let has_output = !output.stdout.is_empty();
         if !has_output {
@@ -141,7 +141,7 @@ impl Controllers {
     /// Returns the zero-based index of the leader.
     async fn leader(&self) -> usize {
         let endpoints = self.addresses().join(",");
-        until("a controller leads", STEP_TIMEOUT, || async {
+        until("a Raft leader is elected", STEP_TIMEOUT, || async {
             let listing = self.list_nodes(&endpoints).await?;
             let nodes = listing["nodes"].as_array()?;
             let leader_node = nodes.iter().find(|node| node["leader"] == true)?;

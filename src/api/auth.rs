@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn every_call_has_its_role() {
+    fn every_rpc_has_a_required_role() {
         let files = prost_types::FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
         let services =
             files.iter().filter(|f| f.package() == "quorate.v1").flat_map(|f| &f.service);

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_and_rules() {
+    fn errors_map_to_status_codes_and_rules() {
         let (name, known) = ("n9".to_owned(), vec![]);
         let (gone, early) = (NodesRejection::Unknown { id: 9 }, MembershipRefusal::NotActive);
         let there = MembershipRefusal::ClusterExists { cluster: cluster("a") };

@@ -291,7 +291,7 @@ mod tests {
             backfill_wal((&repositories, &cipher), &source, Some(archive_end), None, archive_end)
                 .await
         };
-        assert!(!fills().await.unwrap(), "what it could not send is kept");
+        assert!(!fills().await.unwrap(), "the backfill remains incomplete");
         let from = async || {
             WalRange::latest(&repositories, &cipher, Timeline(1)).await.unwrap().unwrap().from
         };
@@ -317,13 +317,17 @@ mod tests {
         assert_eq!(first.gaps(), []);
         first.upload_next(Lsn(15 * MIB + 2000)).await.unwrap();
         first.upload_next(Lsn(18 * MIB + 500)).await.unwrap();
-        assert_eq!(first.archived_lsn(), Lsn(16 * MIB), "a slice is whole");
+        assert_eq!(
+            first.archived_lsn(),
+            Lsn(16 * MIB),
+            "the archived LSN stops at the slice boundary"
+        );
         let parts = repositories.list("wal", "").await.unwrap();
-        assert_eq!(parts.len(), 3, "whoever has listed them just now finds them: {parts:?}");
+        assert_eq!(parts.len(), 3, "replaced chunks are kept for the grace period: {parts:?}");
         tokio::time::advance(upload::REPLACED_CHUNK_GRACE).await;
         first.upload_next(Lsn(16 * MIB + 64)).await.unwrap();
         let parts = repositories.list("wal", "").await.unwrap();
-        assert_eq!(parts.len(), 2, "one piece takes the place of all: {parts:?}");
+        assert_eq!(parts.len(), 2, "one chunk replaces the partial chunks: {parts:?}");
         // Its successor has the same WAL up to 17.5 MiB, and continues as epoch 4.
         let switch = 17 * MIB + MIB / 2;
         write(&new, 1, 1, 14 * MIB, switch);
@@ -413,7 +417,7 @@ mod tests {
         };
         assert_eq!(has(2).await, Some(MIB));
         assert_eq!(has(3).await, Some(1000));
-        assert_eq!(has(3).await, None, "there is nothing new");
+        assert_eq!(has(3).await, None, "no new WAL is available");
         uploader.upload_next(Lsn(3 * MIB + 2000)).await.unwrap();
         assert_eq!(has(3).await, Some(2000));
         uploader.upload_next(Lsn(4 * MIB + 20)).await.unwrap();
@@ -465,7 +469,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn quiet_cluster_has_few_chunks() {
+    async fn idle_cluster_has_few_chunks() {
         let (dir, mut uploader, mut fetcher) = partly_archived().await;
         let repositories = Repositories::directory(&dir.path().join("site")).unwrap();
         let (mut end, mut seen) = (3 * MIB + 1000, BTreeSet::new());

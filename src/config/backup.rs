@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_enough() {
+    fn a_repository_needs_only_a_directory() {
         let backup = parse("[[repository]]\naddress = \"/backup\"\n").unwrap();
         assert_eq!((backup.every_hours, backup.keep_days, backup.write_sites), (Some(24), 14, 1));
         assert_eq!(backup.archive_interval, Duration::from_secs(1));

@@ -56,7 +56,7 @@ fn only_cluster(config: &Config) -> &ClusterSpec {
 
 /// Returns the valid test configuration with the first occurrence of `from` replaced by `to`.
 fn edited(from: &str, to: &str) -> String {
-    assert!(VALID_CONFIG.contains(from), "the test edits what is not there: {from}");
+    assert!(VALID_CONFIG.contains(from), "the text to replace is not in the configuration: {from}");
     VALID_CONFIG.replacen(from, to, 1)
 }
 
@@ -265,15 +265,17 @@ lag_ms_max = 2000
 #[test]
 fn parses_proxy_only_host() {
     let parse = |text: &str| ProxyHostConfig::parse(text, Path::new("/etc/quorate/proxy.toml"));
-    let host = parse(PROXY).unwrap().expect("no file of a node");
+    let host = parse(PROXY).unwrap().expect("the file is a proxy-only configuration");
     assert_eq!(host.proxy.address(6432).to_string(), "127.0.0.1:6432");
     assert_eq!((host.proxy.wait_ms, host.proxy.clusters[0].lag_ms_max), (5000, Some(2000)));
     assert!(host.key.is_some() && !format!("{host:?}").contains("quorate.app"));
     assert_eq!(parse(VALID_CONFIG).unwrap(), None);
     let more = "[proxy]\ncertificate_file = \"a.crt\"\nkey_file = \"/b.key\"\nencryption_required = true\n\
                 proxy_protocol_from = [\"10.0.0.5\", \"fd00::/8\"]";
-    let proxy =
-        parse(&PROXY.replacen("[proxy]", more, 1)).unwrap().expect("no file of a node").proxy;
+    let proxy = parse(&PROXY.replacen("[proxy]", more, 1))
+        .unwrap()
+        .expect("the file is a proxy-only configuration")
+        .proxy;
     let tls = TlsFiles { cert: "/etc/quorate/a.crt".into(), key: "/b.key".into() };
     assert!(proxy.certificate == Some(tls) && proxy.encryption_required);
     let warnings = proxy.machine_warnings();
@@ -347,7 +349,7 @@ fn node_may_have_the_proxy_role() {
     let section = "[proxy]\n[[proxy.cluster]]\nname = \"main\"\nrw_port = 6432\n[timing]";
     let text = edited("\"agent\"]", proxy).replacen("[timing]", section, 1);
     let config = parse(&text).unwrap_or_else(|e| panic!("{e}"));
-    let found = config.proxy.expect("a proxy");
+    let found = config.proxy.expect("the node has a proxy configuration");
     assert_eq!(found.address(6432).to_string(), "10.0.0.1:6432");
     assert_eq!(found.clusters[0].primary_reads, PrimaryReads::Fallback);
 }

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn close_renewals_share_a_barrier() {
+    fn nearly_simultaneous_renewals_share_a_read_barrier() {
         let batcher = BarrierBatcher::default();
         let ms = |ms: u64| BootTime::from_nanos(ms * 1_000_000);
         let waits: Vec<u128> = [100, 101, 105, 110, 111, 119, 200, 500]

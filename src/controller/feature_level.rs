@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lagging_leader_does_not_know_the_level() {
+    fn lagging_leader_does_not_know_the_feature_level() {
         let state = ControlState { level: FeatureLevel::SECOND, ..Default::default() };
         // `term` is that of the last applied entry; the raise may be among the entries not yet
         // applied.

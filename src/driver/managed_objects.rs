@@ -310,7 +310,11 @@ mod tests {
         assert!(messages[0].1.contains("is preloaded on b;"), "{messages:?}");
         duty.peers[0].preloaded = loaded;
         assert_eq!(waiting(&duty, &own), vec![]);
-        assert_eq!(waiting(&duty, &SettingsReport::default()).len(), 1, "itself lacks it");
+        assert_eq!(
+            waiting(&duty, &SettingsReport::default()).len(),
+            1,
+            "the local member has not preloaded the library"
+        );
     }
 
     #[test]

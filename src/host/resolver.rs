@@ -246,7 +246,10 @@ mod tests {
         assert_eq!(lookup(&cache, Ok("10.0.0.1")).await, Ok(one.clone()));
         assert_eq!(lookup(&cache, Err(unavailable)).await, Ok(one.clone()));
         assert_eq!(lookup(&cache, Ok("10.0.0.2")).await, Ok(other.clone()));
-        assert!(lookup(&cache, Err(NO_SUCH_NAME[0])).await.is_err(), "that is an answer");
+        assert!(
+            lookup(&cache, Err(NO_SUCH_NAME[0])).await.is_err(),
+            "an unknown name is not looked up in the cache"
+        );
         assert_eq!(lookup(&cache, Err(unavailable)).await, Ok(other.clone()));
 
         // Only one lookup runs at a time, and callers with a cached address do not wait for it to

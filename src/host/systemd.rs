@@ -193,7 +193,7 @@ mod tests {
         manager.ready("node n1");
         assert_eq!(receive(&socket), "READY=1\nSTATUS=node n1");
         let alive = tokio::time::timeout(Duration::from_millis(200), manager.run_watchdog());
-        assert!(alive.await.is_err(), "it never ends");
+        assert!(alive.await.is_err(), "the watchdog task never returns");
         assert_eq!(
             (receive(&socket), receive(&socket)),
             ("WATCHDOG=1".into(), "WATCHDOG=1".into())
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_manager_nothing_happens() {
+    fn notifications_are_skipped_without_a_service_manager() {
         for name in [None, Some(OsString::new()), Some("/nonexistent/notify".into())] {
             ServiceManager::new(name, None).ready("nobody listens");
         }

@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(passing("/replica", "replication_state=whatever"), "");
         assert_eq!(passing("/health", "tag_noloadbalance=true"), "E");
         assert_eq!(passing("/replica", "tag_region=eu"), "");
-        assert_eq!(passing("/primary", "tag_region=eu"), "A", "a primary is one whatever its tags");
+        assert_eq!(passing("/primary", "tag_region=eu"), "A", "the primary check ignores tags");
     }
 
     #[test]

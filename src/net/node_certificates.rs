@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_postgresql_does_not_pass_for_a_node() {
+    fn postgresql_certificate_is_not_accepted_as_a_node_certificate() {
         let keys = NodeCertificates::new("plane", "n1", &[OLD], None).unwrap();
         let (chain, key) = keys.issue_server_certificate(&["db.example.org".to_owned()]).unwrap();
         let chain = vec![CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()];

@@ -56,7 +56,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let mut held = Vec::new();
         let error = loop {
-            assert!(held.len() < 10, "the queue has no end");
+            assert!(held.len() < 10, "the listen backlog never filled up");
             let short = Duration::from_millis(200);
             match tokio::time::timeout(short, TcpStream::connect(&address)).await {
                 Ok(connected) => held.push(connected.unwrap()),

@@ -352,18 +352,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_of_several_has_a_port_of_its_own() {
+    fn multiple_members_get_separate_ports() {
         let file = std::path::Path::new("/etc/quorate/hanode.toml");
         let text = include_str!("../../cluster-configs/three-node.toml");
         let one = listener_configs(&Config::parse(text, file).unwrap());
-        let [only] = one.as_slice() else { panic!("one port") };
+        let [only] = one.as_slice() else { panic!("expected one port") };
         assert_eq!(only.listen.port(), 8008);
         assert!(only.port.is_node_port && only.port.member.is_some() && !only.is_explicit);
 
         let second = "[[member]]\ncluster = \"main\"\nname = \"z\"\naddress = \"10.0.0.1:5433\"\n\
                       data_dir = \"/srv/z\"\nhttp_listen = \"10.0.0.1:8009\"\n";
         let two = listener_configs(&Config::parse(&format!("{text}\n{second}"), file).unwrap());
-        let [node, own] = two.as_slice() else { panic!("two ports") };
+        let [node, own] = two.as_slice() else { panic!("expected two ports") };
         assert!(node.port.member.is_none() && node.port.member_ports.len() == 2);
         assert!(node.port.member_ports[1].contains("10.0.0.1:8009"));
         assert!(own.port.member.as_ref().unwrap().1.as_str() == "z" && !own.port.is_node_port);

@@ -308,8 +308,8 @@ mod tests {
                 }
             };
             tokio::select! {
-                () = waits => panic!("it is there, and has said nothing"),
-                received = receive => assert!(received.expect("all of it").is_ok()),
+                () = waits => panic!("the wait returned although the peer is connected and idle"),
+                received = receive => assert!(received.expect("receive all buffered data").is_ok()),
             }
         }
     }

@@ -175,6 +175,10 @@ mod tests {
         assert_eq!(store(1_000, true).level(), SpaceLevel::Low);
         assert_eq!(store(40, true).level(), SpaceLevel::Low);
         assert_eq!(store(31, true).level(), SpaceLevel::Critical);
-        assert_eq!(store(80, false).level(), SpaceLevel::Critical, "it lives on its reserve");
+        assert_eq!(
+            store(80, false).level(),
+            SpaceLevel::Critical,
+            "a missing reserve file is critical"
+        );
     }
 }

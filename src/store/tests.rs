@@ -106,7 +106,7 @@ fn rocksdb_engine_conforms_and_persists() {
     assert_eq!(engine.get(Keyspace::Meta, b"n").unwrap(), Some(vec![99]));
     assert_eq!(keys(&engine, Keyspace::Log, &[], None), [b"a", b"b"]);
     let second = KvRocks::open(dir.path());
-    assert!(matches!(second.err(), Some(Error::Open { .. })), "two processes on one store");
+    assert!(matches!(second.err(), Some(Error::Open { .. })), "a store cannot be opened twice");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn memory_engine_crash_keeps_a_prefix() {
         assert_eq!(
             engine.get(Keyspace::Meta, &[0]).unwrap(),
             None,
-            "nothing happens before a step"
+            "a queued write is invisible until it is executed"
         );
         for _ in 0..3 {
             assert!(engine.step());

@@ -283,7 +283,10 @@ mod tests {
                     assert_eq!(at, before.len(), "{length} {range:?}");
                 }
                 let damaged = lose(&followed).unwrap();
-                assert!(check(&damaged).is_err(), "{length} {range:?}: it was acknowledged");
+                assert!(
+                    check(&damaged).is_err(),
+                    "{length} {range:?}: the damaged record was acknowledged"
+                );
             }
         }
     }

@@ -196,8 +196,11 @@ mod tests {
         );
         assert!(can_rewind(space(900, 1000), space(0, 400)));
         assert!(!can_rewind(space(500, 1000), space(0, 400)));
-        assert!(can_rewind(space(500, 1000), space(300, 400)), "it stays where it is");
-        assert!(!can_rewind(space(500, 1000), space(80, 400)), "it moves before the disk is full");
+        assert!(can_rewind(space(500, 1000), space(300, 400)), "the WAL stays on the WAL disk");
+        assert!(
+            !can_rewind(space(500, 1000), space(80, 400)),
+            "the WAL must move before its disk is full"
+        );
     }
 
     #[test]
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_does_not_flap() {
+    fn space_level_does_not_flap() {
         let at = |free: u64| DiskSpace {
             free_bytes: free * MIB,
             total_bytes: 1000 * 1024 * MIB,
@@ -228,7 +231,7 @@ mod tests {
         assert_eq!(
             at(63).level_with_hysteresis(SpaceLevel::Enough),
             SpaceLevel::Critical,
-            "worse at once"
+            "the level worsens immediately"
         );
         assert_eq!(at(65).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Critical);
         assert_eq!(at(79).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Critical);
@@ -237,7 +240,7 @@ mod tests {
         assert_eq!(
             at(2050).level_with_hysteresis(SpaceLevel::Critical),
             SpaceLevel::Low,
-            "a step at least"
+            "the level improves by at least one step"
         );
         assert_eq!(at(2561).level_with_hysteresis(SpaceLevel::Low), SpaceLevel::Enough);
         assert_eq!(at(2561).level_with_hysteresis(SpaceLevel::Critical), SpaceLevel::Enough);

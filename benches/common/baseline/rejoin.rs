@@ -41,7 +41,7 @@ impl BaselineCluster {
 
     /// Removes the data of server `i`, which must not run.
     pub fn wipe(&self, i: usize) {
-        fs::remove_dir_all(self.data_dir(i)).expect("a data directory");
+        fs::remove_dir_all(self.data_dir(i)).expect("remove the data directory");
     }
 
     /// Makes the primary write WAL that no standby receives, kills it and fails over. Returns the
@@ -51,7 +51,7 @@ impl BaselineCluster {
         let conn = self.superuser().await;
         let receivers: Vec<Proc> =
             [first, second].iter().flat_map(|i| self.receivers(*i)).collect();
-        assert_eq!(receivers.len(), 2, "each standby has a receiver");
+        assert_eq!(receivers.len(), 2, "each standby has a WAL receiver");
         for receiver in &receivers {
             receiver.freeze().await;
         }
@@ -103,13 +103,17 @@ impl BaselineCluster {
     /// connection. Returns the current time.
     async fn assert_not_streaming(&self, i: usize) -> Instant {
         let conn = self.superuser().await;
-        assert_eq!(conn.must(&streaming_sql(NAMES[i], &slot(i))).await, "0", "it streams already");
+        assert_eq!(
+            conn.must(&streaming_sql(NAMES[i], &slot(i))).await,
+            "0",
+            "the standby is already streaming"
+        );
         Instant::now()
     }
 
     async fn wait_until_streaming(&self, i: usize) {
         let (conn, sql) = (self.superuser().await, streaming_sql(NAMES[i], &slot(i)));
-        until("it streams", HEAL_TIMEOUT, || async {
+        until("the standby is streaming", HEAL_TIMEOUT, || async {
             (conn.must(&sql).await == "1").then_some(())
         })
         .await;

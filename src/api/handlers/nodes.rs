@@ -439,13 +439,16 @@ mod tests {
             check_majority_without(&ids(voters), &ids(reachable), id, "x").is_err()
         };
         assert!(!refused(&[1, 2, 3], &[1, 2, 3], 3));
-        assert!(!refused(&[1, 2, 3], &[1, 2], 3), "the dead one goes");
-        assert!(refused(&[1, 2, 3], &[1, 2], 2), "a live one beside a dead one does not");
+        assert!(!refused(&[1, 2, 3], &[1, 2], 3), "an unreachable voter can be removed");
+        assert!(
+            refused(&[1, 2, 3], &[1, 2], 2),
+            "a live voter cannot be removed while another is down"
+        );
         assert!(refused(&[1, 2, 3, 4, 5], &[1, 2, 3], 3));
         assert!(!refused(&[1, 2, 3, 4, 5], &[1, 2, 3], 4));
         assert!(!refused(&[1, 2], &[1], 2));
         assert!(refused(&[1, 2], &[1], 1));
-        assert!(!refused(&[1, 2], &[1], 7), "a learner has no vote to lose");
+        assert!(!refused(&[1, 2], &[1], 7), "removing a learner does not affect the majority");
     }
 
     #[test]

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_by_an_older_client_keeps_every_key() {
+    fn an_update_by_an_older_client_keeps_every_option() {
         for key in SPEC_OPTIONS {
             let mut current = ClusterSpec::new(Vec::new());
             match &key.kind {

@@ -260,7 +260,7 @@ mod tests {
             let (mut dedup, stored) = (DedupIndex::default(), [("p".to_owned(), 4)].into());
             dedup.add_manifest(Manifest { summary, list }, &stored, &mut PackTable::default());
             assert_eq!(dedup.unchanged(&path, 4, stamp).is_some(), is_good);
-            assert!(dedup.part(&path, 0).is_some(), "what is the same is not sent again");
+            assert!(dedup.part(&path, 0).is_some(), "an unchanged part is not uploaded again");
         }
     }
 }

@@ -291,7 +291,10 @@ mod tests {
         }
         let encrypted = read(&repositories, "b", 0..frame.bytes.into(), Ok).await.unwrap();
         assert_eq!(decrypt_frame(&cipher, "b", frame, &encrypted).unwrap(), b"text");
-        assert!(decrypt_frame(&cipher, "a", frame, &encrypted).is_err(), "of another pack");
+        assert!(
+            decrypt_frame(&cipher, "a", frame, &encrypted).is_err(),
+            "a frame of another pack is rejected"
+        );
         assert!(contents(&repositories, &cipher, "b", length - 1, None).await.is_err());
         assert!(contents(&repositories, &cipher, "c", length, None).await.is_err());
     }

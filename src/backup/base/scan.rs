@@ -352,7 +352,7 @@ mod tests {
             .entries
             .iter()
             .all(|e| !matches!(e.kind, EntryKind::File { seen: Some(_), .. }));
-        assert!(new, "nobody knows whether they are still written to");
+        assert!(new, "recently modified files are not recorded as unchanged");
     }
 
     #[test]

@@ -255,7 +255,10 @@ mod tests {
         assert_eq!(cipher.decrypt("a", &ciphertext, plaintext.len()).unwrap(), plaintext);
         assert!(cipher.decrypt("b", &ciphertext, plaintext.len()).is_err());
         assert!(Cipher::new(&[8; 32]).decrypt("a", &ciphertext, plaintext.len()).is_err());
-        assert!(cipher.decrypt("a", &ciphertext, 10).is_err(), "longer than it may be");
+        assert!(
+            cipher.decrypt("a", &ciphertext, 10).is_err(),
+            "plaintext above the size limit is rejected"
+        );
         assert!(cipher.decrypt("a", &ciphertext[..5], 10).is_err());
         assert!(cipher.decrypt("a", &ciphertext[..50], 10).is_err());
         assert_eq!(cipher.decrypt("a", &cipher.encrypt("a", b""), 0).unwrap(), b"");

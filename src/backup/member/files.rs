@@ -88,7 +88,7 @@ mod tests {
             let error = open(&user, &path("to-private")).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
             open(&user, Path::new(&descriptor)).unwrap_err();
-            fs::read(path("private")).expect("the thread has its own permissions again");
+            fs::read(path("private")).expect("the thread's permissions are restored");
         }
     }
 }

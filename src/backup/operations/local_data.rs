@@ -88,8 +88,11 @@ mod tests {
         );
         assert!(
             !is_prefix(Some(&history_at(0x306_D050)), 0x309_0000),
-            "it ends behind the next epoch"
+            "the local WAL extends past the start of the next epoch"
         );
-        assert!(!is_prefix(Some(&history_at(0x307_71B8)), 0x308_0000), "it began elsewhere");
+        assert!(
+            !is_prefix(Some(&history_at(0x307_71B8)), 0x308_0000),
+            "the local timeline forked at another LSN"
+        );
     }
 }

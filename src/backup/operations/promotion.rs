@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_promotion_and_the_follower_exclude_each_other() {
+    async fn promotion_and_wal_fetching_are_mutually_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let following = lock_for_follower(dir.path()).unwrap().unwrap();
         let follower = async {

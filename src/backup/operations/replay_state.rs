@@ -92,7 +92,10 @@ mod tests {
         let mut progress = ReplayProgress::new(start);
         assert!(progress.record(&sample(5, true), start));
         assert!(!progress.is_exhausted_for(second, start));
-        assert!(!progress.record(&sample(5, false), start + second), "it polls the repository");
+        assert!(
+            !progress.record(&sample(5, false), start + second),
+            "the server is still polling the repository"
+        );
         assert!(progress.is_exhausted_for(second, start + second));
         assert!(progress.record(&sample(9, false), start + second));
         assert!(!progress.is_exhausted_for(second, start + 99 * second));

@@ -130,12 +130,12 @@ mod tests {
         drop(acquire(&user, &spool).await.unwrap());
         assert!(!spool.join("file").exists());
         serves_at(Path::new("/run/postgresql"));
-        assert!(is_in_use(&data), "the agent has started it since");
+        assert!(is_in_use(&data), "the agent has started the server since");
         assert!(clear_stale_lock_file(&user, &data).unwrap().starts_with("7\n"));
         serves_at(&spool);
         for _ in ["whole", "empty"] {
             assert_eq!(clear_stale_lock_file(&user, &data).unwrap(), "");
-            File::create_new(data.join(LOCK_FILE)).expect("it is gone");
+            File::create_new(data.join(LOCK_FILE)).expect("the stale lock file was removed");
         }
     }
 }

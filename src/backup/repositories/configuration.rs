@@ -111,7 +111,10 @@ mod tests {
             store(&repositories, &cipher, Epoch(epoch), &stored).await.unwrap()
         };
         assert!(put(2, version(1, 50, "4MB")).await);
-        assert!(!put(3, version(1, 60, "4MB")).await, "a new primary finds it unchanged");
+        assert!(
+            !put(3, version(1, 60, "4MB")).await,
+            "a new primary does not store an unchanged configuration"
+        );
         // The new primary's clock is behind, and the deposed one writes last.
         assert!(put(3, version(2, 10, "9MB")).await && put(2, version(7, 99, "1MB")).await);
         assert_eq!(

@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amazons_endpoint_follows_region_and_style() {
+    fn aws_endpoint_follows_region_and_style() {
         let endpoint = |region: &str, virtual_hosted| {
             let config = RepositoryConfig {
                 region: Some(region.to_owned()),

@@ -164,7 +164,10 @@ fn every_mutant_is_detected() {
         ACTIVE_MUTANT.set(Some(mutant));
         let seed = (0..2000).find(|seed| fails(*seed));
         ACTIVE_MUTANT.set(None);
-        assert!(seed.is_some_and(|seed| !fails(seed)), "nobody misses {mutant:?}: {seed:?}");
+        assert!(
+            seed.is_some_and(|seed| !fails(seed)),
+            "mutant {mutant:?} was not detected: {seed:?}"
+        );
     }
 }
 
@@ -238,7 +241,11 @@ fn abandoned_timeline_expires_with_the_window() {
     };
     assert_eq!(has_it(3, 150), (true, true));
     assert_eq!(has_it(3, 50), (false, false));
-    assert_eq!(has_it(2, 50), (true, true), "what is being written stays, whatever its number");
+    assert_eq!(
+        has_it(2, 50),
+        (true, true),
+        "the timeline being written is retained, whatever its ID"
+    );
 }
 
 #[test]
@@ -253,7 +260,7 @@ fn lost_timeline_history_expires_no_wal() {
 }
 
 #[test]
-fn a_day_passes_before_something_is_removed() {
+fn removal_waits_for_a_one_day_grace_period() {
     let names =
         |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     let at = |days: u64| WallMillis(days * GRACE_MS);

@@ -124,7 +124,7 @@ mod tests {
         assert!(!is_due(&input(Some(9 * day + 1), None), DAY, WorkerRole::Standby, "d"));
         assert!(
             !is_due(&input(Some(9 * day), None), DAY, WorkerRole::Standby, "a"),
-            "a comes later"
+            "it is not yet the turn of standby a"
         );
         assert!(!is_due(&input(Some(9 * day - 800_000), None), DAY, WorkerRole::Primary, "d"));
         assert!(is_due(&input(Some(9 * day - 900_000), None), DAY, WorkerRole::Primary, "d"));

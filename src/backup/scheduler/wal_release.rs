@@ -101,7 +101,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_standby_checks_only_when_it_could_release_a_segment() {
-        assert_eq!(checks(|second| Some((1, second * 50)), true).await, 1, "idle");
+        assert_eq!(
+            checks(|second| Some((1, second * 50)), true).await,
+            1,
+            "an idle standby checks only once"
+        );
         assert_eq!(checks(|second| Some((1, second << 20)), true).await, 60, "1 MB/s");
         assert_eq!(checks(|second| Some((1, second << 26)), true).await, 360, "64 MB/s");
         let failover = |second| Some((if second < 100 { 1 } else { 2 }, 0));

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn repositories_take_turns_and_the_oldest_counts() {
+    fn repositories_are_verified_in_turn_and_the_oldest_result_counts() {
         let (mut verification, both) = (verification_with(Vec::new()), BTreeSet::from([0, 1]));
         let mut turns = Vec::new();
         for at in 1..=4 {

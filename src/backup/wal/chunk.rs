@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(
             WalChunk::parse(&name[4..]),
             Some(wal_chunk),
-            "the name within the folder of the log"
+            "the name relative to the WAL directory is parsed"
         );
         for bad in ["", "wal/5/5/1-2-w", "wal/00000005/000000005/x", &name.replace("148", "000")] {
             assert_eq!(WalChunk::parse(bad), None, "{bad}");

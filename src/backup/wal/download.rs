@@ -520,7 +520,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_link_in_the_spool_is_not_followed() {
+    async fn a_symlink_in_the_spool_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let [other, symbolic, hard] =
             ["other", "symbolic", "hard"].map(|name| dir.path().join(name));

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_set_and_removed() {
+    fn options_are_set_and_removed() {
         let mut t = table();
         for assignment in [
             "write_quorum=2",
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn misspelled_key_gets_suggestion() {
+    fn misspelled_option_gets_suggestion() {
         let Err(Failure::Usage(message)) = qualify_key("writequorum") else { panic!() };
         assert!(
             message.contains("unknown option writequorum; did you mean write_quorum?"),

@@ -307,7 +307,11 @@ mod tests {
         assert_eq!(found(Some("a"), Some("shop")), one("shop/a on n3"));
         assert_eq!(found(Some("main/a"), Some("shop")), one("main/a on n1"));
         assert_eq!(found(Some("n3"), None), one("n3"));
-        assert_eq!(found(Some("n1"), None), one("shop/n1 on n2"), "the member goes first");
+        assert_eq!(
+            found(Some("n1"), None),
+            one("shop/n1 on n2"),
+            "a member takes precedence over a node of the same name"
+        );
         assert_eq!(found(Some("n1"), Some("main")), one("n1"));
         assert_eq!(found(Some("z"), None), Err(1));
         assert_eq!(found(Some("main/n1"), None), Err(1));

@@ -82,7 +82,12 @@ fn inline_commands(text: &str) -> Vec<String> {
 
 /// Fails the test with all documentation problems at once, so that one run shows them.
 fn assert_no_problems(problems: &[String]) {
-    assert!(problems.is_empty(), "{} are wrong:\n{}", problems.len(), problems.join("\n"));
+    assert!(
+        problems.is_empty(),
+        "{} documentation problems:\n{}",
+        problems.len(),
+        problems.join("\n")
+    );
 }
 
 #[test]
@@ -111,7 +116,7 @@ fn every_documented_command_parses() {
             match Cli::try_parse_from(args) {
                 Err(e) if e.kind() == clap::error::ErrorKind::DisplayHelp => {}
                 Err(error) => refuse(&line, error),
-                Ok(_) => panic!("{line}: --help was not heeded"),
+                Ok(_) => panic!("{line}: --help was ignored"),
             }
         }
     }

@@ -24,7 +24,7 @@ fn spec_document_round_trips() {
 }
 
 #[test]
-fn every_key_is_listed() {
+fn every_option_is_listed() {
     let all = "synchronous = \"async\"\nmax_lag_bytes = 5\nhba = [\"host all all ::/0 md5\"]\n\
                ident = ['m /^(.*)@x$ \\1']\n[parameters]\nwork_mem = \"4MB\"\n\
                [[role]]\nname = \"app\"\n[[database]]\nname = \"app\"";
@@ -41,7 +41,7 @@ fn every_key_is_listed() {
 }
 
 #[test]
-fn problems_name_the_key_and_cause() {
+fn problems_name_the_option_and_cause() {
     for (text, key, part) in [
         ("name = \"x\"", "name", "cannot be renamed"),
         ("bootstrap_members = []", "bootstrap_members", "cannot be changed"),

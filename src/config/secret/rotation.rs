@@ -189,7 +189,7 @@ mod tests {
         let mut one = NodeSecrets::initial("cp", secret("a"));
         let first_names = one.names.clone();
         one.set_configured(secret("b"));
-        assert!(!one.is_rotating(), "a node of an older version could not follow");
+        assert!(!one.is_rotating(), "no rotation starts while a node may run an older version");
         let first = agreed(&one, &secret("a"));
         assert!(one.apply_committed(&first));
         one.set_configured(secret("b"));

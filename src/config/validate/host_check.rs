@@ -355,7 +355,7 @@ mod tests {
             let problem = check_data_dir(&c.members[0]).unwrap();
             assert!(problem.problem.contains("does not exist"), "{problem}");
             assert_eq!(check_data_dirs(&c), [problem]);
-            assert_eq!(check_machine(&c), [], "the node starts");
+            assert_eq!(check_machine(&c), [], "no problem prevents the node from starting");
         }
         std::fs::create_dir(dir.path().join("disk")).unwrap();
         assert_eq!(check_data_dir(&c.members[0]), None);

@@ -483,7 +483,11 @@ mod tests {
         record.known = record_until(12, true).known;
         assert_eq!(queued_files(&backfill, &mut record), ["300000C"]);
         assert_eq!(record.segments_of, Epoch(6));
-        assert_eq!(queued_files(&backfill, &mut record), Vec::<String>::new(), "once");
+        assert_eq!(
+            queued_files(&backfill, &mut record),
+            Vec::<String>::new(),
+            "files are queued only once"
+        );
 
         // First none of it is archived, then all of it.
         let progress = |record: &ArchiveRecord| {
@@ -543,7 +547,7 @@ mod tests {
         }
         let mut record = ArchiveRecord::default();
         assert_eq!(queued_files(&backfill, &mut record), ["4.history", "5.history"]);
-        assert_eq!(record.segments_of, Epoch(6), "of segments nothing is known");
+        assert_eq!(record.segments_of, Epoch(6), "the epoch of the segments is still unknown");
     }
 
     /// Removes the given WAL segments of epoch 3 from the test's `pg_wal`.
@@ -623,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_is_closed_by_a_base_backup() {
+    fn an_archive_gap_is_closed_by_a_base_backup() {
         let (_dir, backfill) = promoted(ArchiveMode::On);
         remove_segments(&backfill, 8..10);
         let mut record = record_until(8, true);
@@ -635,7 +639,10 @@ mod tests {
         backup("00000003000000000000000A.00000028.backup", basebackup::APPLICATION_NAME);
         backup("000000030000000000000009.00000028.backup", "nightly");
         backfill.close_hole(&mut record, Epoch(6)).unwrap();
-        assert!(record.hole.is_some(), "a new member, and one that begins in the hole");
+        assert!(
+            record.hole.is_some(),
+            "neither a clone nor a backup that starts inside the gap closes it"
+        );
         backup("00000006000000000000000E.00000028.backup", "nightly");
         backfill.close_hole(&mut record, Epoch(6)).unwrap();
         assert_eq!(record.hole, None);
@@ -645,12 +652,12 @@ mod tests {
         };
         assert!(
             backfill.compute_progress(&record, Epoch(6), false).unwrap().unwrap() > before,
-            "it is newer"
+            "progress without the gap is newer"
         );
     }
 
     #[test]
-    fn unlabeled_clone_does_not_close_hole() {
+    fn unlabeled_clone_does_not_close_archive_gap() {
         let (_dir, backfill) = promoted(ArchiveMode::On);
         remove_segments(&backfill, 8..10);
         let mut record = record_until(8, true);
@@ -704,12 +711,16 @@ mod tests {
         let dir = record.refused.clone().unwrap();
         let kept: Vec<_> =
             std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name()).collect();
-        assert_eq!(kept, [name], "a placeholder is nothing to keep");
+        assert_eq!(kept, [name], "placeholders are not saved");
         assert_eq!(std::fs::read(dir.join(name)).unwrap(), b"whole");
         assert!(backfill.layout.prune_aside(1, 0, &backfill.user).unwrap().is_empty());
         let mut more = StatusChanges::from([done("00000003000000000000000B")]);
         backfill.save_rejected_files(&mut record, &mut more).unwrap();
-        assert_eq!(backfill.layout.list_aside().unwrap().len(), 1, "all are in one place");
+        assert_eq!(
+            backfill.layout.list_aside().unwrap().len(),
+            1,
+            "all rejected files are saved in one directory"
+        );
         let alarms = backfill.standby_alarms(&mut record, None).unwrap();
         assert!(alarms[0].text.contains(dir.to_str().unwrap()), "{alarms:?}");
         std::fs::remove_dir_all(&dir).unwrap();

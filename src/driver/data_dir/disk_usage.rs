@@ -353,7 +353,7 @@ mod tests {
         };
         assert_eq!(state(), (0, false, true));
         scanner.autostart.lock_unpoisoned().store(0, Ok(vec!["a step".to_owned()]));
-        assert_eq!(state(), (1, false, false), "also a find is not looked for each time");
+        assert_eq!(state(), (1, false, false), "a scan with findings is not repeated immediately");
         scanner.autostart.lock_unpoisoned().store(0, Err("denied".to_owned()));
         assert_eq!(state(), (1, true, false));
         // Autostart was disabled while a scan was running.

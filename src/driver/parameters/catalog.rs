@@ -81,6 +81,6 @@ mod tests {
         let mut old = BTreeMap::from([("ssl_ecdh_curve".to_owned(), curve)]);
         let before = old.clone();
         add_former_names(&mut old);
-        assert_eq!(old, before, "before 18 it is the name");
+        assert_eq!(old, before, "before PostgreSQL 18 the former name is the current one");
     }
 }

@@ -165,7 +165,7 @@ mod tests {
         assert!(check.is_due(&one, after(330)));
         check.error = Some("no certificate".to_owned());
         assert!(check.is_due(&one, after(50)));
-        assert!(!check.is_due(&other, after(50)), "other files");
+        assert!(!check.is_due(&other, after(50)), "no check is due yet for different files");
         assert!(check.is_due(&other, after(80)));
         assert!(alarm("x").text.contains("would fail to restart: x"));
     }

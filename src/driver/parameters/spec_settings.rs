@@ -297,7 +297,7 @@ mod tests {
         };
         assert!(may_be_too_low(&floor, &set("50"), 15));
         assert!(!may_be_too_low(&floor, &set("200"), 15));
-        assert!(may_be_too_low(&floor, &set("0x64"), 15), "what is not understood is looked at");
+        assert!(may_be_too_low(&floor, &set("0x64"), 15), "an unparsable value may be too low");
     }
 
     #[test]

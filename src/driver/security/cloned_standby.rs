@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn only_impostors_are_suspected() {
+    fn only_impostor_standbys_are_suspected() {
         let secret = quorate_config::Secret::new(&"0".repeat(32)).unwrap();
         let cluster = quorate_types::ClusterName::new("main").unwrap();
         let names = StandbyNames::new(secret, cluster);

@@ -253,6 +253,6 @@ mod tests {
         assert!(logins.pending().is_none());
         logins.finish_rotation();
         logins.update(credentials("b"), Some(credentials("a")));
-        assert!(logins.previous_if_rotating().is_none(), "it is done once");
+        assert!(logins.previous_if_rotating().is_none(), "the password rotation runs only once");
     }
 }

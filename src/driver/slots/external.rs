@@ -512,7 +512,7 @@ mod tests {
         assert_eq!(
             plan_managed(&old, &[]),
             [MirrorAction::ReportOrphan],
-            "the new primary never had it"
+            "the new primary never had the slot"
         );
         assert_eq!(plan(full(&old, &new), &[COPY], IDLE_THRESHOLD), [MirrorAction::DropCopy]);
         assert_eq!(plan(full(&[], &new), &[], IDLE_THRESHOLD), []);
@@ -571,7 +571,11 @@ mod tests {
             [MirrorAction::DropStale]
         );
         assert_eq!(at(logical("app", true, true), &theirs, IDLE_THRESHOLD), []);
-        assert_eq!(plan(view(&[], &theirs), &[], IDLE_THRESHOLD), [], "PostgreSQL copies it");
+        assert_eq!(
+            plan(view(&[], &theirs), &[], IDLE_THRESHOLD),
+            [],
+            "PostgreSQL synchronizes the slot"
+        );
         // It would be the only remaining copy.
         for primary in [&[][..], &[logical("app", false, false)]] {
             assert_eq!(
@@ -607,7 +611,7 @@ mod tests {
             format!("tool true, app (logical) {app}, copy (logical) {copy}, own (logical) false")
         };
         assert_eq!(reported(false, true), with(true, true));
-        assert_eq!(reported(false, false), with(false, false), "before 17");
+        assert_eq!(reported(false, false), with(false, false), "before PostgreSQL 17");
         assert_eq!(reported(true, true), with(false, true));
     }
 
@@ -616,7 +620,11 @@ mod tests {
         let theirs = [logical("app", true, false), logical("own", false, false), physical("p", 1)];
         let names = |own: &[SlotEntry]| uncopied(own, &theirs).into_iter().collect::<Vec<_>>();
         assert_eq!(names(&[]), ["app"]);
-        assert_eq!(names(&[logical("app", true, false)]), ["app"], "it is in the way");
+        assert_eq!(
+            names(&[logical("app", true, false)]),
+            ["app"],
+            "a local slot of the same name blocks synchronization"
+        );
         // PostgreSQL has started to synchronize it but cannot finish.
         let partial = SlotEntry { temporary: true, ..logical("app", true, true) };
         assert_eq!(names(&[partial]), ["app"]);

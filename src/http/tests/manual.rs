@@ -94,7 +94,7 @@ fn alerts_and_dashboard_use_only_current_metrics() {
         let used = words.filter(|w| w.starts_with("quorate_") || w.starts_with("patroni_"));
         let current = || METRICS.iter().filter(|m| m.replacement.is_none());
         let wrong: Vec<_> = used.filter(|w| current().all(|m| m.name != *w)).collect();
-        assert!(wrong.is_empty(), "{file} asks for {wrong:?}");
+        assert!(wrong.is_empty(), "{file} uses metrics that are not current: {wrong:?}");
     }
 }
 

@@ -65,7 +65,7 @@ mod tests {
         let ran = Arc::new(std::sync::Mutex::new(false));
         let mark = ran.clone();
         assert!(pool.run(short, move || *mark.lock().unwrap() = true).await.is_err());
-        assert!(!*ran.lock().unwrap(), "no further thread was taken");
+        assert!(!*ran.lock().unwrap(), "no additional thread was used");
         drop(end);
     }
 }

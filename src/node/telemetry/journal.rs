@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(buffer.lines.iter().map(|line| line.at_ms).collect::<Vec<_>>(), [7, 8, 9]);
         assert!(buffer.from_first && buffer.next == 10);
         journal.append(&"x".repeat(2 * BYTES_MAX), 10);
-        assert!(journal.read(0, 0, 99).lines.is_empty(), "one that is too long is not kept");
+        assert!(journal.read(0, 0, 99).lines.is_empty(), "an oversized line is dropped");
         assert_eq!(journal.0.lock_unpoisoned().bytes, 0);
     }
 }

@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(spans[0]["traceId"].as_str().unwrap().len(), 32);
         assert!(spans.iter().all(|span| span["traceId"] == spans[0]["traceId"]));
         assert!(spans[1..].iter().all(|span| span["parentSpanId"] == spans[0]["spanId"]));
-        assert_eq!(trace(&failover()), Some(made), "whoever makes it");
+        assert_eq!(trace(&failover()), Some(made), "the trace is deterministic");
         assert_eq!(trace(&FailoverRecord { active_ms: None, ..failover() }), None);
     }
 

@@ -388,7 +388,7 @@ mod tests {
         };
         let all = setup_statements(&credentials);
         assert!(all.iter().all(|s| s.ends_with(';') && !s.contains('\n')), "{all:?}");
-        assert!(!all.iter().any(|s| s.contains("admin")), "that one is the operator's");
+        assert!(!all.iter().any(|s| s.contains("admin")), "the operator's role is left alone");
         let shared = Credentials { rewind: login("replicator"), ..credentials };
         let made = |all: &[String]| all.iter().filter(|s| s.contains("CREATE ROLE")).count();
         assert_eq!((made(&all), made(&setup_statements(&shared))), (3, 2));

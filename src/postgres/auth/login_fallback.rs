@@ -192,7 +192,7 @@ mod tests {
             target(access.prefer_password()).login_methods()[0],
             method(LoginRole::Login, DEFAULT_DATABASE)
         );
-        assert!(access.record_login(LoginRole::Login), "that is news");
+        assert!(access.record_login(LoginRole::Login), "a change of the login role is reported");
         assert!(!access.record_login(LoginRole::Login));
         let one = LocalTarget { dbname: "b".into(), ..target(access.single_database()) };
         assert_eq!(

@@ -223,8 +223,8 @@ mod tests {
         save(&old, &saved, &user).unwrap();
         let read = |name: &str| fs::read_to_string(new.join(name)).unwrap();
         restore(&saved, &new, false, &user).unwrap();
-        assert_eq!(read("postgresql.auto.conf"), "a", "it may be why it did not start");
-        assert_eq!(read("private"), "b", "its name is known by the settings alone");
+        assert_eq!(read("postgresql.auto.conf"), "a", "postgresql.auto.conf is preserved");
+        assert_eq!(read("private"), "b", "a file named only in the settings is preserved");
         restore(&saved, &new, true, &user).unwrap();
         assert_eq!(own.map(read), ["b"; 5]);
         fs::write(new.join("server.crt"), "a").unwrap();

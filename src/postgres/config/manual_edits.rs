@@ -138,8 +138,8 @@ mod tests {
     fn detects_every_edit() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        let layout =
-            Layout::new(path("data"), path("run"), path("run"), path("log")).expect("a layout");
+        let layout = Layout::new(path("data"), path("run"), path("run"), path("log"))
+            .expect("create the layout");
         fs::create_dir(&layout.pgdata).unwrap();
         let user = OsUser::current().unwrap();
         let settings = conf::ManagedSettings {
@@ -175,7 +175,7 @@ mod tests {
             ident: vec![],
         };
         let check = || detect(&layout, &settings, &rules).unwrap();
-        assert_eq!(check().files.len(), 6, "nothing is there yet");
+        assert_eq!(check().files.len(), 6, "all managed files are missing at first");
         let install = || {
             let running = start::ServerRunState::Running;
             start::install(&layout, &user, &settings, &rules, running).unwrap()
@@ -205,7 +205,7 @@ mod tests {
             install();
         }
         fs::remove_file(file("quorate.conf")).unwrap();
-        assert!(check().synchronous, "a file that is gone sets nothing");
+        assert!(check().synchronous, "deleting the file changes the synchronous settings");
         install();
         // A replaced `postgresql.conf` must not become the new base configuration.
         edit("postgresql.base.conf", "");
@@ -243,7 +243,7 @@ mod tests {
         install();
 
         edit("postgresql.auto.conf", "work_mem = '4MB'\n");
-        assert!(check().is_empty(), "that one is the operator's");
+        assert!(check().is_empty(), "the operator may set work_mem");
         edit("postgresql.auto.conf", "port = '1'\n");
         assert_eq!(check().overridden.into_iter().collect::<Vec<_>>(), ["port"]);
         edit("postgresql.auto.conf", "synchronous_standby_names = ''\n");

@@ -196,7 +196,7 @@ mod tests {
 
         layout.remove_new_dir(&user).unwrap();
         assert!(!new.exists() && !layout.copy_dirs_file().exists());
-        assert!(live.join("PG_15_202209061").exists(), "it is in use");
+        assert!(live.join("PG_15_202209061").exists(), "a tablespace directory in use is kept");
         assert!(!space.join("PG_15_202209061").exists() && space.join("notes.txt").exists());
         fs::remove_file(space.join("notes.txt")).unwrap();
         let again = CopyDirsGuard::new(None, Some(&wal), &source_tablespaces, WallMillis(0), &user)

@@ -414,12 +414,16 @@ mod tests {
         remove(&old, &shared, &user).unwrap();
         assert_eq!(names(&space), ["PG_17_202406281"]);
         assert_eq!(names(&wal), ["quorate-19700101T000000Z"]);
-        assert_eq!((external_bytes(&new, &shared), names(&new_wal).len()), (0, 2), "it is shared");
+        assert_eq!(
+            (external_bytes(&new, &shared), names(&new_wal).len()),
+            (0, 2),
+            "a shared directory is neither counted nor removed"
+        );
         fs::remove_dir(wal.join("quorate-19700101T000000Z")).unwrap();
         assert_eq!(
             allocate(&new_wal, true, AT, &user).unwrap(),
             wal,
-            "the first place is free again"
+            "the original WAL directory is reused"
         );
         remove(&new, &BTreeSet::new(), &user).unwrap();
         assert!(!new_wal.exists() && wal.exists());

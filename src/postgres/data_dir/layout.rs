@@ -298,7 +298,11 @@ mod tests {
         assert_eq!(resolved.pgdata, at("disk/main"));
         assert_eq!(resolved.new_dir(), at("disk/main.new"));
         assert_eq!(resolved.resolve_symlink().unwrap(), resolved);
-        assert_eq!(resolved.for_existing_data().unwrap(), resolved, "it is no mount point");
+        assert_eq!(
+            resolved.for_existing_data().unwrap(),
+            resolved,
+            "the directory is not a mount point"
+        );
     }
 
     #[test]
@@ -324,6 +328,10 @@ mod tests {
         moved.clear_incomplete().unwrap();
         assert_eq!(moved.incomplete_reason().unwrap(), None);
         std::fs::create_dir(&layout.pgdata).unwrap();
-        assert_eq!(layout.incomplete_reason().unwrap().as_deref(), Some("rewind"), "of before");
+        assert_eq!(
+            layout.incomplete_reason().unwrap().as_deref(),
+            Some("rewind"),
+            "the marker at the original location remains"
+        );
     }
 }

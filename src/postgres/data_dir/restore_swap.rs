@@ -161,8 +161,11 @@ mod tests {
         put(&layout.restored_dir(), "restored");
         let install = || layout.install_restored(7, WallMillis(0), &user).unwrap();
         let undo = || layout.undo_restore(7, WallMillis(1000)).unwrap();
-        assert!(!layout.has_restored().unwrap() && !install(), "it is not whole yet");
-        assert!(undo() && content() == "own", "nothing was exchanged");
+        assert!(
+            !layout.has_restored().unwrap() && !install(),
+            "an incomplete restore is not installed"
+        );
+        assert!(undo() && content() == "own", "the directories were not swapped");
 
         layout.mark_restore_complete(&user).unwrap();
         assert!(layout.has_restored().unwrap());
@@ -170,14 +173,14 @@ mod tests {
         layout.set_aside(WallMillis(0), &aside_reason(7)).unwrap();
         assert!(undo() && content() == "own" && layout.has_restored().unwrap());
         assert!(install() && content() == "restored" && !layout.has_restored().unwrap());
-        assert!(install() && content() == "restored", "it was done");
+        assert!(install() && content() == "restored", "repeating the step changes nothing");
         assert!(
             !layout.install_restored(8, WallMillis(0), &user).unwrap(),
-            "for another operation"
+            "data restored for another operation is not installed"
         );
 
         assert!(undo() && content() == "own");
-        assert!(undo() && content() == "own", "it was done");
+        assert!(undo() && content() == "own", "repeating the step changes nothing");
         let aside = layout.list_aside_names().unwrap();
         assert_eq!(aside.iter().map(|a| a.reason.as_str()).collect::<Vec<_>>(), ["restored"]);
 

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_aside_is_kept() {
+    fn the_newest_set_aside_directory_is_kept() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
         for n in 0..4_u64 {
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn new_replaces_old() {
+    fn new_data_directory_replaces_the_old_one() {
         let root = tempfile::tempdir().unwrap();
         let layout = layout(root.path());
         std::fs::create_dir(layout.new_dir()).unwrap();

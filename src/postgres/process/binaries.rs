@@ -304,7 +304,7 @@ mod tests {
             let found = Binaries::find_in(root.path(), data_major_version(&pgdata), &user).await;
             found.map(|b| b.major()).map_err(|e| e.to_string())
         };
-        assert_eq!(found().await, Ok(17), "no data yet");
+        assert_eq!(found().await, Ok(17), "the newest version is used without a data directory");
         // Selected before any data exists; a copy or a mounted volume provides it later.
         let early = Binaries::find_in(root.path(), None, &user).await.unwrap();
         std::fs::create_dir(&pgdata).unwrap();
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(early.major(), 14);
         std::fs::write(pgdata.join("PG_VERSION"), "16\n").unwrap();
         early.match_data_version(&pgdata, &user).await;
-        assert_eq!(early.major(), 14, "there are none to follow with");
+        assert_eq!(early.major(), 14, "the version stays if no matching binaries are installed");
         let error = found().await.unwrap_err();
         assert!(error.contains("postgresql-16"), "{error}");
     }

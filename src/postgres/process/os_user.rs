@@ -712,7 +712,7 @@ mod tests {
         assert!(user.run_as(|| std::fs::read(&secret)).unwrap().is_err());
         user.run_as(|| std::fs::write(&made, "y")).unwrap().unwrap();
         assert_eq!(std::fs::metadata(&made).unwrap().uid(), user.uid());
-        assert!(std::fs::read(&secret).is_ok(), "we have our rights");
+        assert!(std::fs::read(&secret).is_ok(), "the original permissions are restored");
         assert!(nix::sys::prctl::get_dumpable().unwrap());
     }
 

@@ -140,7 +140,11 @@ mod tests {
     #[test]
     fn reads_real_proc_files() {
         let me = i32::try_from(std::process::id()).unwrap();
-        assert_eq!(sample_process(me).unwrap(), None, "it is not PostgreSQL");
+        assert_eq!(
+            sample_process(me).unwrap(),
+            None,
+            "the test process is not a PostgreSQL process"
+        );
         assert!(children(me).is_ok());
         assert_eq!(sample_process(i32::MAX).unwrap(), None);
         assert!(BlockDevice::for_path(Path::new("/nonexistent")).is_err());

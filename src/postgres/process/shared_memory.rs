@@ -130,7 +130,7 @@ mod tests {
             list.extend(references.to_ne_bytes());
             list.extend([0; CONTROL_ENTRY_BYTES - 8]);
         }
-        assert_eq!(parse_handles(&list), [11, 14], "the fourth is beyond the end");
+        assert_eq!(parse_handles(&list), [11, 14], "the fourth handle is past the end of the list");
         for cut in 0..list.len() {
             assert!(parse_handles(&list[..cut]).len() <= 2);
         }

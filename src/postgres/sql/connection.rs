@@ -438,7 +438,7 @@ mod tests {
             fallback: LoginFallback::new(15),
         };
         let opened = Connection::open(&target, Duration::from_secs(5)).await;
-        let Err(error) = opened else { panic!("connected to nothing") };
+        let Err(error) = opened else { panic!("connected to a missing socket") };
         assert!(
             matches!(&error, Error::ConnectionLost(reason) if reason.contains("No such file")),
             "{error}"

@@ -231,7 +231,9 @@ mod tests {
     #[test]
     fn parses_error_response() {
         let body = b"SERROR\0C55006\0Mreplication slot \"x\" is active\0\0";
-        let Error::Server { code, message } = server_error(body) else { panic!("an error") };
+        let Error::Server { code, message } = server_error(body) else {
+            panic!("expected a server error")
+        };
         assert_eq!(
             (code.as_str(), message.as_str()),
             ("55006", "replication slot \"x\" is active")

@@ -507,7 +507,7 @@ mod tests {
         let saved = save_wal(&layout, &user, &job, MIB, &stop).unwrap().unwrap();
         assert_eq!(names(&saved), [2, 5, 6].map(segment));
         assert_eq!(std::fs::read_to_string(saved.join(segment(2))).unwrap(), "segment 2");
-        assert_eq!(names(&wal).len(), 5, "it is copied");
+        assert_eq!(names(&wal).len(), 5, "WAL is copied, not moved");
         job.diverged_at = None;
         let saved = save_wal(&layout, &user, &job, MIB, &stop).unwrap().unwrap();
         assert_eq!(names(&saved), [segment(2)]);

@@ -319,7 +319,7 @@ mod tests {
     fn archived_lsn_follows_status_files() {
         let dir = TestWalDir::new();
         let until = || dir.scan().archived_until(&history(), Lsn(6 * MIB)).0 / MIB;
-        assert_eq!(until(), 6, "what is not known is not archived");
+        assert_eq!(until(), 6, "an unknown status does not count as archived");
         dir.segment(5, 5, None);
         dir.segment(5, 6, Some(ArchiveStatus::Done));
         dir.segment(5, 7, Some(ArchiveStatus::Done));

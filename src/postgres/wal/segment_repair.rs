@@ -176,7 +176,10 @@ mod tests {
             std::fs::write(dir.path().join("00000002.history"), "1\t0/380100\tx\n").unwrap();
         }
         repair_first_segments(dir.path(), Timeline(own), MIB as u64).unwrap();
-        assert!(std::fs::read(path(1)).ok().as_deref() == parent, "the parent stays as it is");
+        assert!(
+            std::fs::read(path(1)).ok().as_deref() == parent,
+            "the parent timeline's segment is unchanged"
+        );
         std::fs::read(path(2)).ok()
     }
 

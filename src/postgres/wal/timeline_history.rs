@@ -508,7 +508,7 @@ mod tests {
         assert!(astray(&[1, 2, 4]).is_empty());
         write(dir, 3, "1\t0/2000000\ta\n2\t0/3000000\tb\n");
         assert_eq!(astray(&[1, 2, 4]), [3]);
-        assert!(astray(&[1, 2, 3, 4]).is_empty(), "it is agreed");
+        assert!(astray(&[1, 2, 3, 4]).is_empty(), "timeline 3 is part of the lineage");
         // The search stops at a gap.
         write(dir, 6, "1\t0/2000000\ta\n2\t0/3000000\tb\n");
         assert_eq!(astray(&[1, 2, 7]), [3]);
@@ -516,7 +516,7 @@ mod tests {
         assert_eq!(numbers(remove_unwritten(dir, Timeline(2), MIB).unwrap()), [3]);
         assert!(astray(&[1, 2, 7]).is_empty());
         fill_history_gaps(dir, Timeline(2), Timeline(5), &user).unwrap();
-        assert!(astray(&[1, 2, 7]).iter().all(|t| *t == 6), "placeholders turn nobody");
+        assert!(astray(&[1, 2, 7]).iter().all(|t| *t == 6), "placeholders are not stray timelines");
     }
 
     proptest! {

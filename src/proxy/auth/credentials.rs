@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_lent_within_one_role_once_the_local_member_knows_them() {
+    fn scram_keys_are_shared_within_a_role_once_the_local_member_has_the_verifier() {
         let registry = CredentialRegistry::default();
         let role = |oid| RoleId { oid, name: "app".to_owned() };
         let ((old, before), (new, after)) = (password("AAAA"), password("BBBB"));

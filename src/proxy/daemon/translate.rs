@@ -163,7 +163,7 @@ mod tests {
         // The epoch continues even if the leader has no report from its primary yet.
         assert!(translated(|c| c.members[0].role = MemberRole::Unknown.into()).primary.is_some());
         let closed = |c: &mut v1::Cluster| {
-            let tenure = c.tenure.as_mut().expect("a tenure");
+            let tenure = c.tenure.as_mut().expect("the cluster has a tenure");
             tenure.closed = Some(v1::Closed::default());
         };
         assert!(translated(closed).ended);
@@ -206,7 +206,10 @@ mod tests {
     #[test]
     fn clients_do_not_pause_for_the_pre_checkpoint() {
         let source = include_str!("../../agent/steps/pre_checkpoint.rs");
-        assert!(source.contains(PRE_CHECKPOINT_MESSAGE), "who hands over says it in other words");
+        assert!(
+            source.contains(PRE_CHECKPOINT_MESSAGE),
+            "the agent's pre-checkpoint message has changed"
+        );
         let writes = translated(|c| {
             c.operation = Some(v1::Operation {
                 kind: OperationKind::Switchover.into(),

@@ -461,14 +461,14 @@ mod tests {
         assert_eq!(
             watermark.advance(&tracker, &cluster(1)),
             EligibleStandbys::From(0),
-            "it has seen nothing yet"
+            "the client has seen nothing yet"
         );
         record_sample(&tracker, "a", 100);
         watermark.record_primary_use();
         assert_eq!(
             watermark.advance(&tracker, &cluster(1)),
             EligibleStandbys::NoneYet,
-            "what is known is from before"
+            "the LSN sample predates the statement"
         );
         record_sample(&tracker, "a", 120);
         assert_eq!(watermark.advance(&tracker, &cluster(1)), EligibleStandbys::From(120));

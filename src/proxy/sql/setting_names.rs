@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_found_however_it_is_written() {
+    fn setting_name_is_found_in_any_syntax() {
         for text in [
             "SET App.Tenant = '1.5'",
             "SELECT 1; SET SESSION \"app\" . \"tenant\" TO x.y",

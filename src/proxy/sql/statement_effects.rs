@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_is_not_taken_for_its_statement() {
+    fn a_comment_is_not_mistaken_for_a_statement() {
         for text in
             ["/* select */ SET a = 1", "-- update\nSET a = 1", "SELECT 1; /* select */ SET a = 1"]
         {
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn lastval_of_an_earlier_transaction_is_noticed() {
+    fn lastval_of_an_earlier_transaction_is_detected() {
         let asks = |queries: &[&str]| {
             let mut tracker = SessionTracker::default();
             queries.iter().for_each(|text| tracker.sent(frontend::QUERY, text.as_bytes(), true));
@@ -728,7 +728,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..<_>::default() })]
 
         #[test]
-        fn a_call_is_noticed_however_it_is_written(
+        fn function_call_is_detected_in_any_syntax(
             before in BEFORE,
             place in "(|1 FROM |1 FROM t JOIN |1 FROM t, LATERAL )",
             name in "(pg_catalog\\.|\"pg_catalog\"\\.)?(currval|\"currval\"|CurrVal)",

@@ -392,7 +392,7 @@ mod tests {
         Rt::new(1).block_on(async {
             let engine = KvMem::new();
             let store_id = load_or_create::<Rt>(&engine, 1, "cp").await.unwrap();
-            assert_eq!(engine.losable_writes(), 0, "it is on disk before anybody hears of it");
+            assert_eq!(engine.losable_writes(), 0, "the store ID is durable before it is returned");
             assert_eq!(load_or_create::<Rt>(&engine, 1, "cp").await.unwrap(), store_id);
             for (node, control_plane) in [(2, "cp"), (1, "other")] {
                 let refused = load_or_create::<Rt>(&engine, node, control_plane).await;

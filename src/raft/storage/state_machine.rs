@@ -256,7 +256,7 @@ mod tests {
         let peer = |id: u64| Peer { name: format!("n{id}"), address: format!("h{id}:1") };
         let nodes: BTreeMap<u64, Peer> = (1..=4).map(|id| (id, peer(id))).collect();
         let membership =
-            Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("a membership");
+            Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("create the membership");
         let meta = SnapshotMeta {
             last_log_id: Some(log_id(2, 9)),
             last_membership: StoredMembership::new(Some(log_id(1, 4)), membership),

@@ -77,12 +77,15 @@ fn every_other_controller_is_accounted_for() {
     let stated = plan(&own, &statement(vec![], &["n2", "n3"])).unwrap();
     assert!(!stated.recovery.proven);
     assert_eq!(stated.new_generation.at, (4, 11));
-    assert_eq!(stated.new_generation.state.nodes.next_id, 1004, "ids that it does not know of");
+    assert_eq!(
+        stated.new_generation.state.nodes.next_id, 1004,
+        "node IDs that may have been assigned elsewhere are skipped"
+    );
     assert_eq!(stated.recovery.generation, Generation(AT.0 / 1000));
     let proven = plan(&own, &statement(vec![receipt(2, (3, 10))], &["n3"])).unwrap();
-    assert!(proven.recovery.proven, "two of three are bound");
+    assert!(proven.recovery.proven, "two of three stores are a majority");
     assert_eq!(proven.new_generation.state.nodes.next_id, 4);
-    assert_eq!(proven.new_generation.at, (5, 11), "no term that was voted in comes back");
+    assert_eq!(proven.new_generation.at, (5, 11), "no Raft term with a vote is reused");
 }
 
 #[test]
@@ -219,7 +222,7 @@ fn file_corruption_is_detected() {
 }
 
 #[test]
-fn a_restored_state_is_in_doubt_and_above_everything_known() {
+fn a_restored_state_is_in_doubt_and_has_the_highest_generation() {
     let names = ["n1", "n2", "n3"];
     let controller = |(i, name): (usize, &&str)| ControllerInfo {
         id: i as u64 + 1,
@@ -299,7 +302,10 @@ fn store_is_initialized_read_and_retired() {
     assert_eq!(offline::read(&engine).unwrap().generation, Generation::FIRST);
     offline::retire(&*engine, &for_node(1)).unwrap();
     offline::retire(&*engine, &for_node(1)).unwrap();
-    assert!(offline::retire(&*engine, &for_node(2)).is_err(), "it serves one recovery");
+    assert!(
+        offline::retire(&*engine, &for_node(2)).is_err(),
+        "a store is retired for only one recovery"
+    );
     assert_eq!(offline::read(&engine).unwrap().ended, Some(EndOfService::RetiredFor(for_node(1))));
 }
 
@@ -313,7 +319,7 @@ fn directory_of_another_user_is_rejected() {
     std::os::unix::fs::chown(dir.path(), Some(1), None).unwrap();
     let other = dir.path().join("other/dir");
     assert!(matches!(OfflineStore::create(&other), Err(OfflineStoreError::WrongUser { .. })));
-    assert!(!dir.path().join("other").exists(), "nothing is made");
+    assert!(!dir.path().join("other").exists(), "no directory is created");
     let data_dir = dir.path().join("data/dir");
     drop(OfflineStore::open(&data_dir));
     std::os::unix::fs::chown(&data_dir, Some(1), None).unwrap();

@@ -53,7 +53,7 @@ pub fn with_memory_limit<T>(bytes_max: usize, what: &str, work: impl FnOnce() ->
     let used = PEAK.get() - before;
     assert!(
         used <= isize::try_from(bytes_max).unwrap_or(isize::MAX),
-        "{what} takes {used} bytes of memory, and at most {bytes_max} are expected"
+        "{what} used {used} bytes of memory; the limit is {bytes_max}"
     );
     result
 }

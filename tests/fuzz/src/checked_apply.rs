@@ -52,9 +52,15 @@ impl CheckedLog {
     pub fn finish(mut self) -> ControlState {
         for (position, command, reply) in &self.applied {
             let replayed = apply(&mut self.initial, *position, command);
-            assert!(replayed == *reply, "once {reply:?}, once {replayed:?} to {command:?}");
+            assert!(
+                replayed == *reply,
+                "replies differ ({reply:?}, then {replayed:?}) for {command:?}"
+            );
         }
-        assert!(self.initial == self.state, "two nodes apply the same and differ");
+        assert!(
+            self.initial == self.state,
+            "two nodes applied the same commands but have different states"
+        );
         assert_snapshot_round_trip(&self.state);
         self.state
     }
@@ -62,7 +68,11 @@ impl CheckedLog {
 
 /// Asserts that the state survives a snapshot round trip.
 fn assert_snapshot_round_trip(state: &ControlState) {
-    let bytes = serde_json::to_vec(state).expect("a state can be written");
-    let decoded: ControlState = serde_json::from_slice(&bytes).expect("a state can be read");
-    assert!(decoded == *state, "a snapshot changes the state: {}", String::from_utf8_lossy(&bytes));
+    let bytes = serde_json::to_vec(state).expect("serialize the state");
+    let decoded: ControlState = serde_json::from_slice(&bytes).expect("deserialize the state");
+    assert!(
+        decoded == *state,
+        "the state changed in a snapshot round trip: {}",
+        String::from_utf8_lossy(&bytes)
+    );
 }

@@ -9,7 +9,7 @@ thread_local! {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime"),
+            .expect("create the runtime"),
     );
 }
 

@@ -52,7 +52,7 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 fn json<T: Serialize>(value: &T) -> Vec<u8> {
-    serde_json::to_vec(value).expect("it can be written")
+    serde_json::to_vec(value).expect("serialize the seed")
 }
 
 fn running() -> ClusterState {
@@ -178,7 +178,8 @@ fn raft(all: &mut Vec<Seed>) {
         entries,
         leader_commit: Some(log_id(3, 4)),
     };
-    let written = |body: &dyn Fn() -> Result<Vec<u8>, wire::PeerRefusal>| body().expect("written");
+    let written =
+        |body: &dyn Fn() -> Result<Vec<u8>, wire::PeerRefusal>| body().expect("encode the message");
     put(0, "append", written(&|| wire::encode(&header, &append, &[])));
     let vote_request = VoteRequest::<Types>::new(vote, Some(log_id(3, 6)));
     put(1, "vote", written(&|| wire::encode(&header, &vote_request, &[])));

@@ -21,7 +21,7 @@ fn inputs(dir_name: &str, target: &FuzzTarget) -> Vec<PathBuf> {
 fn every_input_passes() {
     for target in TARGETS {
         let corpus = inputs("corpus", target);
-        assert!(!corpus.is_empty(), "target {} has nothing to begin with", target.name);
+        assert!(!corpus.is_empty(), "target {} has no seed inputs", target.name);
         for file in corpus.into_iter().chain(inputs("regressions", target)) {
             let bytes = std::fs::read(&file).unwrap();
             let outcome = std::panic::catch_unwind(|| (target.run)(&bytes));
@@ -80,10 +80,10 @@ fn mutated_inputs_pass() {
             if outcome.is_err() {
                 let at = std::env::temp_dir().join(format!("quorate-fuzz-{}", target.name));
                 std::fs::write(&at, &bytes).unwrap();
-                panic!("target {} fails with change {count}: {}", target.name, at.display());
+                panic!("target {} fails with mutation {count}: {}", target.name, at.display());
             }
             count += 1;
         }
-        println!("{}: {count} changed inputs", target.name);
+        println!("{}: {count} mutated inputs", target.name);
     }
 }

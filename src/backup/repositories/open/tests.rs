@@ -260,7 +260,7 @@ async fn a_second_repository_can_be_added_and_one_of_two_can_be_missing() {
     fixture.repositories = 2;
     assert!(
         fixture.open(&a).await.repository().repositories.may_differ(),
-        "it gets the existing backups"
+        "the added repository still needs the existing backups"
     );
     assert_eq!(wrappings(&fixture.repository(1), "s1").len(), 1);
     fixture.unmount(0);
@@ -323,7 +323,7 @@ async fn old_secret_cannot_decrypt_objects_written_after_the_change() {
         assert!(second.poll().await.unwrap());
         write(&second, "wal/after").await.unwrap();
         b.set_secrets(&["s2"], Some("s1"));
-        assert!(!second.poll().await.unwrap(), "one new key for all");
+        assert!(!second.poll().await.unwrap(), "all members share one new encryption key");
         // An operator puts the old secret back on one node.
         b.set_secrets(&["s1", "s2"], Some("s1"));
         assert!(!second.poll().await.unwrap());
@@ -465,7 +465,7 @@ async fn forged_control_objects_are_refused_with_or_without_a_signature() {
     assert_eq!(
         TimelineHistory::parse(Timeline(3), &signed).unwrap(),
         third,
-        "a comment to older versions"
+        "older versions parse the signature as a comment"
     );
     watch.rotate_key().await.unwrap();
     let reader = fixture.reader(Some(&export(&watch).await), None).await.unwrap();
@@ -531,7 +531,7 @@ async fn printed_keys_of_other_clusters_do_not_count_and_removed_ones_still_do()
 }
 
 #[tokio::test]
-async fn a_copy_starts_over_as_another_cluster_and_two_lost_repositories_can_be_accepted() {
+async fn a_copy_becomes_a_new_cluster_and_two_lost_repositories_can_be_accepted() {
     let fixture = Fixture::new(2);
     let (a, joined, mut renamed) = (fixture.node("a"), fixture.node("b"), fixture.node("c"));
     fixture.open(&a).await;

@@ -112,7 +112,7 @@ mod tests {
         archive.add(&format!("{}/x/hanode.log", "n".repeat(99)), long.clone());
         archive.write(&path).unwrap();
         assert!(std::fs::metadata(&path).unwrap().len() < 2000);
-        assert!(archive.write(&path).is_err(), "nothing is written over");
+        assert!(archive.write(&path).is_err(), "an existing file is not overwritten");
         let done = Command::new("tar").arg("-xzf").arg(&path).arg("-C").arg(dir.path()).output();
         let done = done.unwrap();
         assert!(done.status.success() && done.stderr.is_empty(), "{done:?}");

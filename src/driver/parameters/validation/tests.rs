@@ -98,13 +98,13 @@ fn falls_back_after_two_failed_starts() {
     let mut validator = SettingsValidator::default();
     fail_start(&mut validator, &bad);
     fail_start(&mut validator, &bad);
-    assert_eq!(validator.rejection(&bad), None, "there is nothing to go back to");
+    assert_eq!(validator.rejection(&bad), None, "there are no settings to fall back to");
     validator.record = Some(SettingsRecord { good: good(3, &fine), ..SettingsRecord::default() });
     assert_eq!(validator.rejection(&bad).unwrap().setting, "shared_buffers");
     assert_eq!(validator.rejection(&fine), None);
     validator.failures.clear();
     fail_start(&mut validator, &bad);
-    assert_eq!(validator.rejection(&bad), None, "one death can have another reason");
+    assert_eq!(validator.rejection(&bad), None, "a single failed start may have another cause");
 }
 
 #[test]
@@ -132,9 +132,9 @@ fn data_is_suspected_once_all_settings_have_failed() {
         fail_start(&mut validator, settings);
     }
     assert!(validator.rejection(&second).is_some());
-    assert!(!validator.may_cause_start_failure(), "this is its second death");
+    assert!(!validator.may_cause_start_failure(), "this is the second failed start");
     fail_start(&mut validator, &first);
-    assert_eq!(validator.rejection(&second), None, "there is nothing to go back to");
+    assert_eq!(validator.rejection(&second), None, "there are no settings to fall back to");
     validator.record_start(second);
     assert!(!validator.may_cause_start_failure());
 }
@@ -153,7 +153,7 @@ fn only_rejected_settings_are_revalidated() {
     assert_eq!(
         validator.record_validation(&bad, Some(rejection("no library")), now),
         None,
-        "that is no news"
+        "a repeated rejection is not reported again"
     );
     assert_eq!(validator.record_validation(&fine, None, now), None);
     assert!(validator.is_validated(&fine) && !validator.is_stale(&fine, now + REVALIDATE_INTERVAL));
@@ -164,10 +164,10 @@ fn records_settings_of_successful_start() {
     let (first, second) = (settings_with("1MB"), settings_with("2MB"));
     let mut validator = with_good(None);
     let wanted = good(2, &second).unwrap();
-    assert!(!validator.record_successful_start(&wanted), "it was started by somebody else");
+    assert!(!validator.record_successful_start(&wanted), "the agent did not start the server");
     validator.record_start(first.clone());
     assert!(validator.record_successful_start(&good(1, &first).unwrap()));
-    assert!(!validator.record_successful_start(&wanted), "a reload starts nothing");
+    assert!(!validator.record_successful_start(&wanted), "a reload is not a start");
     assert_eq!(validator.record.as_ref().unwrap().started, good(1, &first));
     validator.record_start(second);
     assert!(validator.record_successful_start(&wanted));
@@ -191,16 +191,26 @@ fn only_new_file_errors_cause_rollback() {
     for (before, found, locked_out, expected) in cases {
         let mut validator = SettingsValidator::default();
         validator.record_existing_errors(before);
-        assert_eq!(validator.check(&new, found.clone(), locked_out.clone()), None, "no way back");
+        assert_eq!(
+            validator.check(&new, found.clone(), locked_out.clone()),
+            None,
+            "there are no settings to fall back to"
+        );
         assert!(!validator.may_lock_out(&new));
         validator.record =
             Some(SettingsRecord { good: good(1, &fine), ..SettingsRecord::default() });
-        assert!(validator.is_checked(&new) && !validator.may_lock_out(&new), "it worked");
+        assert!(
+            validator.is_checked(&new) && !validator.may_lock_out(&new),
+            "known-good settings cannot lock the agent out"
+        );
         let verdict = validator.check(&new, found, locked_out);
         assert_eq!(verdict.as_ref().map(|v| v.reason.as_str()), expected);
         if let Some(verdict) = verdict {
             assert_eq!(validator.reject(&new, verdict).as_ref(), Some(&fine));
-            assert!(validator.may_lock_out(&new), "the files may have it still");
+            assert!(
+                validator.may_lock_out(&new),
+                "the files may still contain the rejected settings"
+            );
         }
     }
 }

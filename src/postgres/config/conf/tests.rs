@@ -46,7 +46,7 @@ fn unquote(quoted: &str) -> String {
                 other => panic!("escape of {other:?}"),
             }),
             '\'' => {
-                assert_eq!(chars.next(), Some('\''), "the value ends early");
+                assert_eq!(chars.next(), Some('\''), "an unescaped quote terminates the value");
                 out.push('\'');
             }
             c => out.push(c),
@@ -131,7 +131,11 @@ fn standby_streams_with_own_application_name() {
     let delayed = render(&settings(late)).unwrap();
     assert_eq!(value(&delayed, "recovery_min_apply_delay"), Some("'3600000ms'"));
     let text = render(&settings(role.clone())).unwrap();
-    assert_eq!(value(&text, "primary_conninfo"), Some("''"), "not in the data directory");
+    assert_eq!(
+        value(&text, "primary_conninfo"),
+        Some("''"),
+        "the connection string is not stored in the data directory"
+    );
     assert!(text.ends_with("include_if_exists = 'quorate.replication.conf'\n"), "{text}");
     let replication = render_replication(&settings(role)).unwrap();
     let conninfo = unquote(value(&replication, "primary_conninfo").unwrap());
@@ -317,7 +321,11 @@ fn logical_slots_are_synced_where_supported() {
         ManagedSettings { major: 17, logical_pending_restart: true, ..settings(standby.clone()) };
     pending.operator.insert("wal_level".into(), "logical".into());
     let text = render(&pending).unwrap();
-    assert_eq!(value(&text, "sync_replication_slots"), Some("'off'"), "not before its restart");
+    assert_eq!(
+        value(&text, "sync_replication_slots"),
+        Some("'off'"),
+        "slot synchronization stays off until the restart"
+    );
     let text = render_replication(&pending).unwrap();
     let conninfo = unquote(value(&text, "primary_conninfo").unwrap());
     assert!(conninfo.contains("dbname='postgres'"), "{conninfo}");

@@ -134,7 +134,7 @@ fn saves_edited_and_included_files_without_overwriting() {
     let more = data.join("more.conf").display().to_string();
     assert_eq!(saved(&more[1..].replace('/', "%")), "work_mem = 2MB\n");
     let count = || aside.read_dir().unwrap().count();
-    assert_eq!(count(), 5, "four and the way back: ours are not kept");
+    assert_eq!(count(), 5, "four files and the undo script are saved, but no managed files");
     put("postgresql.conf", &conf::render_main());
     keep().unwrap();
     assert_eq!(count(), 5);
@@ -180,7 +180,7 @@ fn undo_script_restores_configuration() {
         for (name, text) in theirs {
             assert_eq!(get(name), text, "{name}");
         }
-        assert_eq!(get("more.conf"), "work_mem = 3MB\n", "it was never touched");
+        assert_eq!(get("more.conf"), "work_mem = 3MB\n", "the included file is unchanged");
     }
 }
 

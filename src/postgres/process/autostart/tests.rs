@@ -219,7 +219,11 @@ fn finds_units_by_data_directory() {
     let red_hat = "[Service]\nEnvironment=PGDATA=/nonexistent/data/\n\
                    ExecStartPre=/usr/libexec/check ${PGDATA}\nExecStart=/usr/bin/postmaster -D ${PGDATA}\n";
     host.put("vendor/postgresql.service", red_hat);
-    assert_eq!(host.autostarts(), Vec::<String>::new(), "of another directory");
+    assert_eq!(
+        host.autostarts(),
+        Vec::<String>::new(),
+        "units of another data directory are ignored"
+    );
     std::fs::create_dir(host.path("local/postgresql.service.d")).unwrap();
     let drop_in = format!("[Service]\nEnvironment=\"PGDATA={data}/\"\n");
     host.put("local/postgresql.service.d/10.conf", &drop_in);

@@ -26,7 +26,7 @@ fn finds_the_error_that_terminated_the_server() {
     );
     assert!(
         !found.proves_data_damage(),
-        "a directory that is missing here is no fault of the data"
+        "a directory missing on this host does not prove data damage"
     );
 }
 
@@ -72,7 +72,7 @@ fn csv_and_json_logs_are_parsed() {
                     DETAIL:  one, two";
         assert_eq!(found.text, text, "{name}");
         assert_eq!((found.code.as_str(), found.process.as_str()), ("XX001", "startup"), "{name}");
-        assert!(!found.proves_data_damage(), "{name}: it may be that of another server");
+        assert!(!found.proves_data_damage(), "{name}: the file may belong to another server");
     }
 }
 

@@ -192,7 +192,7 @@ fn a_new_timeline_without_its_first_segment_is_found() {
 }
 
 #[test]
-fn a_read_error_is_no_evidence() {
+fn a_read_error_does_not_prove_damage() {
     let (wal, replayed) = WalBuilder::replayed();
     let dir = wal.write();
     std::fs::remove_file(segment(&dir, 1)).unwrap();

@@ -313,7 +313,7 @@ mod tests {
     fn comments_continuations_and_other_transports_yield_no_rules() {
         let text = "# host all all all trust\nlocal all all peer\nhostgssenc all all all gss\n\n\
                     hostssl a, \\\r\n b all ::/0 ldap ldapport=1 \"ldapprefix=a #b\" # why\n";
-        let [rule] = &parse(text).rules[..] else { panic!("one rule") };
+        let [rule] = &parse(text).rules[..] else { panic!("expected one rule") };
         assert_eq!((rule.databases.len(), rule.method), (2, AuthMethod::External("ldap")));
         assert_eq!(rule.options, [&b"ldapport=1"[..], b"ldapprefix=a #b"]);
     }

@@ -11,7 +11,7 @@ static TARGET: LazyLock<&'static FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("QUORATE_FUZZ_TARGET").unwrap_or_default();
     find(&name).unwrap_or_else(|| {
         let names: Vec<&str> = TARGETS.iter().map(|t| t.name).collect();
-        eprintln!("QUORATE_FUZZ_TARGET has to be one of {}", names.join(", "));
+        eprintln!("QUORATE_FUZZ_TARGET must be one of {}", names.join(", "));
         std::process::exit(2);
     })
 });

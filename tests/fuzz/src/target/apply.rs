@@ -29,9 +29,9 @@ pub fn run(bytes: &[u8]) {
 fn apply_json(log: &mut CheckedLog, text: &[u8]) {
     let Ok(commands) = serde_json::from_slice::<Vec<Command>>(text) else { return };
     for (index, command) in commands.into_iter().take(STEPS_MAX).enumerate() {
-        let again = serde_json::to_vec(&command).expect("a command can be written");
-        let again: Command = serde_json::from_slice(&again).expect("a command can be read");
-        assert_eq!(command, again, "the log changes a command");
+        let again = serde_json::to_vec(&command).expect("serialize the command");
+        let again: Command = serde_json::from_slice(&again).expect("deserialize the command");
+        assert_eq!(command, again, "the command changed in a serialization round trip");
         log.apply(RaftPosition { term: 1, index: index as u64 }, command);
     }
 }

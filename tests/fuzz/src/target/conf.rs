@@ -55,7 +55,7 @@ fn check_operator_settings(input: &mut FuzzInput<'_>) {
         return;
     };
     let read = pg_parsers::parse_settings(&text)
-        .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
+        .unwrap_or_else(|line| panic!("PostgreSQL would reject line {line} of {text:?}"));
     let read: BTreeMap<String, String> = read.into_iter().collect();
     for (name, value) in &given {
         if !is_managed(name) {
@@ -66,7 +66,7 @@ fn check_operator_settings(input: &mut FuzzInput<'_>) {
         }
     }
     for name in read.keys() {
-        assert!(!is_managed(name), "{name} is ours: {text:?}");
+        assert!(!is_managed(name), "{name} is a managed setting: {text:?}");
     }
 }
 
@@ -123,7 +123,7 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
     };
     let Ok(text) = render(&settings) else { return };
     let read = pg_parsers::parse_settings(&text)
-        .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
+        .unwrap_or_else(|line| panic!("PostgreSQL would reject line {line} of {text:?}"));
     let get = |name: &str| {
         let found: Vec<&String> = read.iter().filter(|(n, _)| n == name).map(|(_, v)| v).collect();
         assert_eq!(found.len(), 1, "{name} in {text:?}");
@@ -138,8 +138,9 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
     assert_eq!(get("primary_conninfo"), "", "the data directory has no replication identity");
     let Ok(text) = render_replication(&settings) else { return };
     let read = pg_parsers::parse_settings(&text)
-        .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
-    let (_, line) = read.into_iter().find(|(n, _)| n == "primary_conninfo").expect("a conninfo");
+        .unwrap_or_else(|line| panic!("PostgreSQL would reject line {line} of {text:?}"));
+    let (_, line) =
+        read.into_iter().find(|(n, _)| n == "primary_conninfo").expect("primary_conninfo is set");
     match &settings.role {
         ReplicationRole::Standby { host, name, .. } => {
             let read =
@@ -149,7 +150,7 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
             assert_eq!(last("user"), Some(settings.replication_user.as_str()), "{line:?}");
             assert_eq!(last("application_name"), Some(name.as_str()), "{line:?}");
         }
-        _ => assert_eq!(line, "", "only a standby that follows takes WAL from anybody"),
+        _ => assert_eq!(line, "", "only a streaming standby may have a WAL source"),
     }
 }
 
@@ -160,7 +161,7 @@ fn check_alter_system(text: &str) {
     assert_eq!(strip_managed(&stripped), (stripped.clone(), Default::default()), "{text:?}");
     if let Ok(read) = pg_parsers::parse_settings(&stripped) {
         for (name, _) in read {
-            assert!(!is_managed(&name), "{name} is ours, and is kept of {text:?}");
+            assert!(!is_managed(&name), "managed setting {name} was not stripped from {text:?}");
         }
     }
     if let Ok(read) = pg_parsers::parse_settings(text) {

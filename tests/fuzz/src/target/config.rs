@@ -39,8 +39,9 @@ fn check_rejected(error: &Error) {
 }
 
 fn check_accepted(text: &str, file: &Path, config: &Config) {
-    let table: toml::Table = text.parse().expect("it was read as TOML");
-    let reparsed = Config::parse(&table.to_string(), file).expect("the same in another form");
+    let table: toml::Table = text.parse().expect("an accepted configuration is valid TOML");
+    let reparsed =
+        Config::parse(&table.to_string(), file).expect("parse the reformatted configuration");
     assert_eq!(reparsed, *config);
     for cluster in config.clusters.values() {
         // Later stages must not reject what the parser accepted. That would show only when the

@@ -21,12 +21,12 @@ pub fn run(bytes: &[u8]) {
         }
     };
     let warned = text.lines().any(|line| line.starts_with("WARNING:"));
-    assert!(!warned, "a control file is believed that the program warns of");
+    assert!(!warned, "the control file was accepted despite a pg_controldata warning");
     assert!(is_segment_size(data.segment_bytes));
     assert!(data.newest_timeline() >= data.timeline);
     match parse(&format_output(&data)) {
         Ok(reparsed) => assert_eq!(reparsed, data),
-        Err(error) => panic!("{error} in what says the same: {data:?}"),
+        Err(error) => panic!("could not parse the reformatted output: {error}: {data:?}"),
     }
     let damaged = format!("WARNING: Calculated CRC checksum does not match\n{text}");
     assert!(matches!(parse(&damaged), Err(Error::Corrupt { .. })));

@@ -22,6 +22,6 @@ pub fn run(bytes: &[u8]) {
         assert_eq!(Reply::decode(&written), Ok((id, reply.clone())));
         // Later versions may append bytes.
         assert!(packet.starts_with(&written), "{reply:?}");
-        assert_ne!(reply, Reply::Event(TreeState::Lost), "a guard never says that");
+        assert_ne!(reply, Reply::Event(TreeState::Lost), "the guard never sends TreeState::Lost");
     }
 }

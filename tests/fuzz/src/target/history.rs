@@ -26,7 +26,7 @@ pub fn run(bytes: &[u8]) {
         }
     };
     let rendered = history.render();
-    let again = TimelineHistory::parse(timeline, &rendered).expect("what was written can be read");
+    let again = TimelineHistory::parse(timeline, &rendered).expect("parse the rendered history");
     assert_eq!(again, history, "{rendered:?}");
     assert!(history.parent().is_none_or(|parent| parent < timeline));
     let mut probes = vec![Lsn(0), Lsn(u64::MAX)];

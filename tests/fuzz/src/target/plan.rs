@@ -117,7 +117,7 @@ impl SimulatedLeader {
         let planned = plan(&main, cluster, &self.observed, &self.ledger, now, wall);
         let again = plan(&main, cluster, &self.observed, &self.ledger, now, wall);
         assert_eq!(planned, again, "the planner is not deterministic");
-        assert!(!planned.findings.is_empty(), "the planner says nothing");
+        assert!(!planned.findings.is_empty(), "the planner gave no explanation");
         for finding in &planned.findings {
             assert!(!finding.rule().name.is_empty() && !finding.to_string().is_empty());
         }
@@ -126,7 +126,7 @@ impl SimulatedLeader {
             let reply = self.propose(Command { cluster: main, at: wall, change });
             assert!(
                 !matches!(reply, CommandReply::Nothing),
-                "the planner proposes what has no effect, and would do so for ever: {description}"
+                "the planner would propose a no-op command forever: {description}"
             );
         }
     }
@@ -148,11 +148,11 @@ impl SimulatedLeader {
             let (observations, now, wall) = (&self.observed, self.now, self.wall());
             let live = LeaderView { observations, lease_age: None, now, wall };
             let converted = convert::cluster(name, cluster, Some(live));
-            serde_json::to_vec(&converted).expect("a status can be written as JSON");
+            serde_json::to_vec(&converted).expect("serialize the status as JSON");
             assert!(!convert::committed_status_text(cluster).is_empty());
             for event in &cluster.history {
                 let converted = convert::event(event);
-                serde_json::to_vec(&converted).expect("an event can be written as JSON");
+                serde_json::to_vec(&converted).expect("serialize the event as JSON");
             }
             convert::hosts(cluster);
             for member in cluster.members.keys() {
@@ -209,7 +209,7 @@ fn check_action(
             let active = duty.is_some_and(|d| matches!(d.stage, TenureStage::Active { .. }));
             assert!(is_ours(*epoch) && leased(*epoch) && active, "{}", description());
             let ProcessState::Primary { confirmed: Some(confirmed), .. } = &local.process else {
-                panic!("it opens with what nobody confirmed: {}", description());
+                panic!("the primary opens for writes without confirmation: {}", description());
             };
             assert_eq!(confirmed.syncs.last(), Some(sync), "{}", description());
         }
@@ -226,7 +226,7 @@ fn check_action(
     {
         assert!(
             matches!(action, Action::EndEpoch { .. }),
-            "it outlives its lease: {}",
+            "the primary outlives its lease: {}",
             description()
         );
     }

@@ -67,7 +67,7 @@ async fn crash_and_restart(damages: usize, input: &mut FuzzInput<'_>) {
     }
     let recovered = start(&engine).await;
     match (inflicted.as_slice(), recovered) {
-        ([], Err(error)) => panic!("a crash alone makes a start fail: {error}"),
+        ([], Err(error)) => panic!("startup failed after a crash without corruption: {error}"),
         ([], Ok(recovered)) => node.assert_recovered(&recovered, keep == losable),
         ([one], Ok(recovered)) => check_single_damage(&node, one, &recovered),
         ([Damage::Replaced], Err(_)) => {}
@@ -85,7 +85,7 @@ async fn crash_and_restart(damages: usize, input: &mut FuzzInput<'_>) {
 
 fn check_single_damage(node: &SimulatedRaftNode, damage: &Damage, recovered: &RecoveredStore) {
     match damage {
-        Damage::Changed { location } => panic!("nobody notices what was changed in {location}"),
+        Damage::Changed { location } => panic!("corruption in {location} was not detected"),
         // Arbitrary bytes with a valid checksum are not corruption. They must only not cause a
         // panic.
         Damage::Replaced => {}
@@ -93,12 +93,12 @@ fn check_single_damage(node: &SimulatedRaftNode, damage: &Damage, recovered: &Re
             let vote_lost = (*space, key.as_slice()) == (Keyspace::Meta, b"vote");
             let identity_lost = (*space, key.as_slice()) == (Keyspace::Meta, b"identity");
             let knows_a_term = recovered.entries.values().any(|e| e.log_id.leader_id.term > 0);
-            assert!(!(vote_lost && knows_a_term), "nobody notices that the vote is lost");
+            assert!(!(vote_lost && knows_a_term), "the lost vote was not detected");
             let has_more = !recovered.entries.is_empty();
-            assert!(!(identity_lost && has_more), "nobody notices that the identity is lost");
+            assert!(!(identity_lost && has_more), "the lost store identity was not detected");
             node.assert_committed_preserved(recovered);
             if !vote_lost {
-                assert_eq!(recovered.vote, node.vote, "another vote");
+                assert_eq!(recovered.vote, node.vote, "the recovered vote differs");
             }
         }
     }

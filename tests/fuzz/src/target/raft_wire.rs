@@ -44,12 +44,12 @@ pub fn run(bytes: &[u8]) {
 
 fn check_round_trip<T: Serialize + DeserializeOwned>(message: &Message<'_>) {
     let Ok(body) = message.body::<T>() else { return };
-    let written = wire::encode(&message.header, &body, message.raw).expect("it can be written");
-    let decoded = wire::decode(&written).expect("what was written can be read");
+    let written = wire::encode(&message.header, &body, message.raw).expect("encode the message");
+    let decoded = wire::decode(&written).expect("decode the encoded message");
     assert_eq!(decoded.header, message.header);
     assert_eq!(decoded.raw, message.raw);
-    let same: T = decoded.body().expect("what was written can be read");
+    let same: T = decoded.body().expect("decode the encoded message");
     // openraft's messages cannot be compared directly, so compare their JSON.
-    let text = |body: &T| serde_json::to_vec(body).expect("it can be written");
-    assert_eq!(text(&same), text(&body), "a message changes on its way");
+    let text = |body: &T| serde_json::to_vec(body).expect("encode the message");
+    assert_eq!(text(&same), text(&body), "the message changed in a round trip");
 }

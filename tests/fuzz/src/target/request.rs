@@ -111,9 +111,10 @@ where
         Err(status) => check_error(&status),
         Ok(response) => {
             let message = response.into_inner();
-            let decoded = T::decode(message.encode_to_vec().as_slice()).expect("it can be read");
+            let decoded =
+                T::decode(message.encode_to_vec().as_slice()).expect("decode the message");
             assert_eq!(message, decoded);
-            serde_json::to_vec(&message).expect("it can be written as JSON");
+            serde_json::to_vec(&message).expect("serialize the message as JSON");
         }
     }
 }

@@ -36,7 +36,7 @@ fn check_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &
     let bytes_max = 128 * 1024 + 128 * body.len();
     let read = alloc::with_memory_limit(bytes_max, "a message", || decode::<T>(body));
     let Ok(message) = read else { return };
-    let written = encode(&message).expect("what was read can be written");
-    let decoded: T = decode(&written).expect("what was written can be read");
-    assert_eq!(message, decoded, "a message changes on its way");
+    let written = encode(&message).expect("encode the decoded message");
+    let decoded: T = decode(&written).expect("decode the encoded message");
+    assert_eq!(message, decoded, "the message changed in a round trip");
 }

@@ -54,13 +54,14 @@ impl SimulatedRaftNode {
     pub async fn new() -> Self {
         let engine = KvMem::new();
         let shared = || Arc::new(engine.clone());
-        let store = load_or_create::<Rt>(&engine, 1, CONTROL_PLANE).await.expect("a new store");
+        let store =
+            load_or_create::<Rt>(&engine, 1, CONTROL_PLANE).await.expect("create the store");
         Self {
             vote: None,
             store,
-            log: LogStore::open(shared()).expect("a new log"),
-            machine: StateMachine::open(shared()).expect("a new state").0,
-            peers: PeerStores::open(shared()).expect("no peers yet"),
+            log: LogStore::open(shared()).expect("open the Raft log"),
+            machine: StateMachine::open(shared()).expect("open the state machine").0,
+            peers: PeerStores::open(shared()).expect("load the peer store IDs"),
             term: 0,
             entries: BTreeMap::new(),
             all_written: BTreeMap::new(),
@@ -83,7 +84,7 @@ impl SimulatedRaftNode {
             _ => {
                 let peer = 2 + input.below(3) as u64;
                 let store = StoreId::from_bytes([peer as u8; 16]);
-                self.peers.admit::<Rt>(peer, &store).await.expect("one store a peer");
+                self.peers.admit::<Rt>(peer, &store).await.expect("each peer keeps its store ID");
             }
         }
     }
@@ -92,7 +93,7 @@ impl SimulatedRaftNode {
         self.term += 1;
         let leader_id = LeaderId { term: self.term, voted_for: 1 + input.below(3) as u64 };
         let vote = Vote { leader_id, committed: input.flag() };
-        self.log.save_vote(&vote).await.expect("saved");
+        self.log.save_vote(&vote).await.expect("save");
         self.vote = Some(vote);
     }
 
@@ -122,14 +123,14 @@ impl SimulatedRaftNode {
             self.all_written.entry(next).or_default().push(entry.clone());
             new.push(entry);
         }
-        self.log.append(new, IOFlushed::noop()).await.expect("appended");
+        self.log.append(new, IOFlushed::noop()).await.expect("append");
     }
 
     async fn commit_entries(&mut self, input: &mut FuzzInput<'_>) {
         let from = index(self.committed).map_or(0, |i| i + 1);
         let upto = self.entries.range(from..).nth(input.below(6)).map(|(_, e)| e.log_id);
         let Some(upto) = upto else { return };
-        self.log.save_committed(Some(upto)).await.expect("queued");
+        self.log.save_committed(Some(upto)).await.expect("queue the write");
         let entries: Vec<Entry> =
             self.entries.range(from..=upto.index).map(|(_, e)| e.clone()).collect();
         for entry in &entries {
@@ -152,7 +153,7 @@ impl SimulatedRaftNode {
         }
         let items = entries.into_iter().map(|entry| Ok((entry, None)));
         let items = stream::iter(items);
-        RaftStateMachine::<Types>::apply(&mut self.machine, items).await.expect("applied");
+        RaftStateMachine::<Types>::apply(&mut self.machine, items).await.expect("apply");
     }
 
     /// Truncates uncommitted entries, as a new leader with a different log would.
@@ -162,7 +163,7 @@ impl SimulatedRaftNode {
         let Some(keep) = keep else { return };
         let Some(last_retained) = self.entries.get(&keep).map(|e| e.log_id) else { return };
         self.save_vote(input).await;
-        self.log.truncate_after(Some(last_retained)).await.expect("queued");
+        self.log.truncate_after(Some(last_retained)).await.expect("queue the write");
         self.entries.split_off(&(keep + 1));
         self.last = Some(last_retained);
     }
@@ -170,7 +171,7 @@ impl SimulatedRaftNode {
     async fn take_snapshot(&mut self, input: &mut FuzzInput<'_>) {
         let Some(committed) = self.committed else { return };
         let mut builder = RaftStateMachine::<Types>::get_snapshot_builder(&mut self.machine).await;
-        builder.build_snapshot().await.expect("built");
+        builder.build_snapshot().await.expect("build the snapshot");
         self.snapshot = self.snapshot.max(Some(committed.index));
         // The Raft log up to the snapshot may be purged now or later.
         if input.flag() {
@@ -179,7 +180,7 @@ impl SimulatedRaftNode {
     }
 
     async fn purge_log(&mut self, upto: LogId) {
-        self.log.purge(upto).await.expect("queued");
+        self.log.purge(upto).await.expect("queue the write");
         self.entries = self.entries.split_off(&(upto.index + 1));
         if index(self.last) <= Some(upto.index) {
             self.last = Some(upto);
@@ -204,10 +205,10 @@ impl SimulatedRaftNode {
             last_log_id: Some(upto),
             last_membership: StoredMembership::new(Some(log_id(0, 0)), membership()),
         };
-        let data = serde_json::to_vec(&state).expect("written");
+        let data = serde_json::to_vec(&state).expect("serialize the state");
         RaftStateMachine::<Types>::install_snapshot(&mut self.machine, &meta, data)
             .await
-            .expect("installed");
+            .expect("install the snapshot");
         self.states.insert(Some(ahead), state);
         self.committed = Some(upto);
         self.snapshot = Some(ahead);
@@ -217,18 +218,21 @@ impl SimulatedRaftNode {
     /// Checks recovery after a crash without corruption: all synced data must be present, and with
     /// `all`, everything that was written.
     pub fn assert_recovered(&self, recovered: &RecoveredStore, all: bool) {
-        assert_eq!(recovered.store, self.store, "another identity");
-        assert_eq!(recovered.vote, self.vote, "another vote");
+        assert_eq!(recovered.store, self.store, "the recovered store ID differs");
+        assert_eq!(recovered.vote, self.vote, "the recovered vote differs");
         self.assert_nothing_invented(recovered);
         // Every append is synced before it is acknowledged.
         for (index, entry) in &self.entries {
-            assert_eq!(recovered.entries.get(index), Some(entry), "an entry is gone");
+            assert_eq!(recovered.entries.get(index), Some(entry), "a Raft log entry was lost");
         }
-        assert!(recovered.applied >= self.snapshot, "a snapshot is gone");
-        assert_eq!(*recovered.state, self.states[&recovered.applied], "another state");
+        assert!(recovered.applied >= self.snapshot, "a snapshot was lost");
+        assert_eq!(
+            *recovered.state, self.states[&recovered.applied],
+            "the recovered state differs"
+        );
         if all {
-            assert_eq!(recovered.applied, index(self.committed), "the committed position is gone");
-            assert_eq!(recovered.entries, self.entries, "another log");
+            assert_eq!(recovered.applied, index(self.committed), "the commit index was lost");
+            assert_eq!(recovered.entries, self.entries, "the recovered Raft log differs");
         }
     }
 
@@ -236,20 +240,27 @@ impl SimulatedRaftNode {
         for (index, entry) in &recovered.entries {
             let was_written =
                 self.all_written.get(index).is_some_and(|versions| versions.contains(entry));
-            assert!(was_written, "nobody ever wrote {entry:?}");
+            assert!(was_written, "recovered an entry that was never written: {entry:?}");
         }
         if let Some(state) = self.states.get(&recovered.applied) {
-            assert!(*recovered.state == *state, "another state at {:?}", recovered.applied);
+            assert!(
+                *recovered.state == *state,
+                "the recovered state differs at {:?}",
+                recovered.applied
+            );
         }
     }
 
     pub fn assert_committed_preserved(&self, recovered: &RecoveredStore) {
         self.assert_nothing_invented(recovered);
-        assert_eq!(*recovered.state, self.states[&recovered.applied], "another state");
+        assert_eq!(
+            *recovered.state, self.states[&recovered.applied],
+            "the recovered state differs"
+        );
         let Some(committed) = self.committed else { return };
         let missing = (0..=committed.index).find(|index| {
             Some(*index) > recovered.applied && !recovered.entries.contains_key(index)
         });
-        assert_eq!(missing, None, "a committed entry is gone, and the node starts without it");
+        assert_eq!(missing, None, "the node started although a committed entry was lost");
     }
 }
