@@ -10,9 +10,9 @@
 // The benchmark uses the real clock and real sockets.
 #![allow(clippy::disallowed_methods)]
 
+mod controllers;
 mod member;
 mod nodes;
-mod plane;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,8 +24,8 @@ use quorate_bench::{log_progress, machine, ms, pause_for, runtime};
 use quorate_harness::poll_until;
 use serde_json::{Value, json};
 
+use controllers::Controllers;
 use nodes::Fleet;
-use plane::Controllers;
 
 /// Measures the control plane with many clusters.
 #[derive(Debug, Parser)]
