@@ -379,11 +379,11 @@ impl LeaseModel {
     }
 }
 
-const ONE_WRITER: &str = "one writer";
-const INVARIANTS: &str = "invariants of the agreed state";
-const RAFT_LOGS_AGREE: &str = "committed logs agree";
-const ONLY_MODELED_ACTIONS: &str = "only modelled actions";
-const RECOVERS: &str = "it heals";
+const ONE_WRITER: &str = "at most one member accepts writes";
+const INVARIANTS: &str = "the invariants of the replicated state hold";
+const RAFT_LOGS_AGREE: &str = "committed Raft logs agree";
+const ONLY_MODELED_ACTIONS: &str = "only modeled actions occur";
+const RECOVERS: &str = "the cluster recovers";
 
 impl Model for LeaseModel {
     type State = LeaseState;

@@ -48,12 +48,14 @@ fn main() -> ExitCode {
     println!("{} explorations, {states} states, {seconds:.1} s", outcomes.len());
     for outcome in &unexpected {
         match outcome.expected {
-            Expected::Holds => println!("NOT SHOWN: {} holds", outcome.name),
-            Expected::Violated => println!("NOT SHOWN: {} has a counterexample", outcome.name),
+            Expected::Holds => println!("FAILED: expected {} to hold", outcome.name),
+            Expected::Violated => {
+                println!("FAILED: expected a counterexample for {}", outcome.name);
+            }
         }
     }
     if outcomes.is_empty() {
-        eprintln!("no exploration has such a name");
+        eprintln!("no exploration matches this name");
         return ExitCode::from(2);
     }
     if unexpected.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

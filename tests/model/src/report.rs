@@ -70,9 +70,9 @@ impl ExplorationResult {
         };
         let found = match &self.counterexample {
             Some(found) => format!("{} in {} steps", found.property, found.steps),
-            None => "nothing".to_owned(),
+            None => "no violation".to_owned(),
         };
-        let extent = if self.complete { "complete" } else { "cut" };
+        let extent = if self.complete { "complete" } else { "incomplete" };
         println!(
             "{verdict} {:<44} expected {expected:<8} found {found}; {} states, depth {}, {extent}, {:.1} s",
             self.name, self.states, self.depth, self.seconds

@@ -18,5 +18,5 @@ fn scale_argument_is_required() {
 
 #[test]
 fn unknown_exploration_name_fails() {
-    assert_eq!(usage_error(&["quick", "--only", "nothing"]), "no exploration has such a name\n");
+    assert_eq!(usage_error(&["quick", "--only", "nothing"]), "no exploration matches this name\n");
 }

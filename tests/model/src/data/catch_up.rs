@@ -33,7 +33,7 @@ pub fn catch_up(next: &mut Successors<'_>, i: usize) {
             let mut to: DataState = from;
             let wal = own.wal.continued(source, len);
             to.members[i].wal = wal;
-            next.add(TransitionLabel::With(i, "catches up, unreported, from", j), to);
+            next.add(TransitionLabel::With(i, "catches up, without reporting it, from", j), to);
             to.members[i].evidence =
                 next.tables.evidence_id(i, own.guard, own.promised, own.held, wal.epoch(), wal);
             next.add(TransitionLabel::With(i, "catches up from", j), to);

@@ -26,10 +26,10 @@ impl std::fmt::Debug for Transition {
 }
 
 const ACKNOWLEDGED_WRITES_KEPT: &str = "every acknowledged write is on the active primary";
-const OBSERVED_WRITES_KEPT: &str = "what was seen on an active primary stays";
-const INVARIANTS_HOLD: &str = "the invariants of the agreed state hold";
-const ONE_WRITER_PER_TIMELINE: &str = "no two members write one timeline";
-const RECOVERABLE: &str = "from every state an active primary can be reached without a fault";
+const OBSERVED_WRITES_KEPT: &str = "every write read on an active primary is kept";
+const INVARIANTS_HOLD: &str = "the invariants of the replicated state hold";
+const ONE_WRITER_PER_TIMELINE: &str = "no two members write to the same timeline";
+const RECOVERABLE: &str = "an active primary is reachable from every state without a fault";
 
 impl Model for DataModel {
     type State = DataState;

@@ -23,22 +23,22 @@ pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
         MemberStep::Nothing => {}
         MemberStep::End => {
             to.members[i].stop();
-            next.add(TransitionLabel::Member(i, "ends its epoch"), to);
+            next.add(TransitionLabel::Member(i, "stops as primary"), to);
         }
         MemberStep::Disown(epoch) => {
             let member = &mut to.members[i];
             member.ended = member.ended.max(epoch);
-            next.add(TransitionLabel::Numbered(i, "disowns epoch", epoch), to);
+            next.add(TransitionLabel::Numbered(i, "declines epoch", epoch), to);
         }
         MemberStep::StartSealed(promise) => {
             let guard = free_guard(next, i);
             to.members[i].guard = guard;
             seal(next, &mut to, i, promise);
-            next.add(TransitionLabel::Numbered(i, "starts sealed for", promise), to);
+            next.add(TransitionLabel::Numbered(i, "starts sealed for epoch", promise), to);
         }
         MemberStep::Seal(promise) => {
             seal(next, &mut to, i, promise);
-            next.add(TransitionLabel::Numbered(i, "seals for", promise), to);
+            next.add(TransitionLabel::Numbered(i, "is sealed for epoch", promise), to);
         }
         MemberStep::Accept(epoch) => {
             let cluster = next.tables.cluster(to.cluster);
@@ -60,7 +60,10 @@ pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
             promote(next, to, i, epoch, config);
             if next.bounds.catch_up {
                 to.members[i].stop();
-                next.add_fault(TransitionLabel::Numbered(i, "fails its promotion to", epoch), to);
+                next.add_fault(
+                    TransitionLabel::Numbered(i, "fails its promotion in epoch", epoch),
+                    to,
+                );
             }
         }
         MemberStep::Confirm(config, list) => confirm_sync(next, to, i, config, list),
@@ -70,7 +73,7 @@ pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
                 *open = true;
             }
             member.config = config;
-            next.add(TransitionLabel::Member(i, "opens for writes"), to);
+            next.add(TransitionLabel::Member(i, "starts accepting writes"), to);
         }
         MemberStep::HandOver(target) => {
             // The stop is either clean, sending all WAL to a connected target, or a kill.
@@ -81,10 +84,10 @@ pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
             }
             oracle::acknowledge(next.bounds, next.tables, &mut to);
             to.members[i].stop();
-            next.add(TransitionLabel::With(i, "hands over to", target), to);
+            next.add(TransitionLabel::With(i, "shuts down for a switchover to", target), to);
             let mut to = *next.from;
             to.members[i].stop();
-            next.add(TransitionLabel::With(i, "is killed while it hands over to", target), to);
+            next.add(TransitionLabel::With(i, "is killed during a switchover to", target), to);
         }
         MemberStep::Follow(epoch, source) => {
             follow(next, &mut to, i, epoch, source);
@@ -94,7 +97,7 @@ pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
             to.members[i].guard = free_guard(next, i);
             to.members[i].promised = to.members[i].promised.max(epoch);
             follow(next, &mut to, i, epoch, source);
-            next.add(TransitionLabel::With(i, "starts as a follower of", usize::from(source)), to);
+            next.add(TransitionLabel::With(i, "starts as a standby of", usize::from(source)), to);
         }
         MemberStep::Rewind(epoch, source) => {
             replace_data(next, i, epoch, usize::from(source), true)
@@ -182,7 +185,7 @@ fn promote(next: &mut Successors<'_>, mut to: DataState, i: usize, epoch: u8, co
     if cluster.open && cluster.epoch == epoch && cluster.holder == i {
         to.reported_promotion = wal;
     }
-    next.add(TransitionLabel::Numbered(i, "promotes to", number), to);
+    next.add(TransitionLabel::Numbered(i, "is promoted to timeline", number), to);
 }
 
 /// Writes the newest synchronous configuration or, if it is already written, tries to pass the
@@ -190,7 +193,7 @@ fn promote(next: &mut Successors<'_>, mut to: DataState, i: usize, epoch: u8, co
 fn confirm_sync(next: &mut Successors<'_>, mut to: DataState, i: usize, config: u16, list: u16) {
     if to.members[i].config != config {
         to.members[i].config = config;
-        next.add(TransitionLabel::Member(i, "writes the newest configuration"), to);
+        next.add(TransitionLabel::Member(i, "applies the newest synchronous configuration"), to);
         return;
     }
     let (w, members) = next.tables.config(config);
@@ -219,7 +222,10 @@ fn confirm_sync(next: &mut Successors<'_>, mut to: DataState, i: usize, config: 
     if cluster.open && cluster.epoch == epoch && cluster.holder == i {
         to.reported_confirmed = list;
     }
-    next.add(TransitionLabel::Member(i, "has confirmed the newest configuration by a barrier"), to);
+    next.add(
+        TransitionLabel::Member(i, "confirms the newest synchronous configuration with a barrier"),
+        to,
+    );
 }
 
 /// Stops the member and rewinds or clones its data, possibly with an interruption halfway.
@@ -249,7 +255,7 @@ fn replace_data(next: &mut Successors<'_>, i: usize, epoch: u8, source: usize, r
             // The partial data is worthless, but the start of the WAL may be readable.
             half.members[i].wal = data.wal.prefix(1);
             next.add_fault(
-                TransitionLabel::Member(i, "is interrupted while it replaces its data"),
+                TransitionLabel::Member(i, "is interrupted during a rewind or re-clone"),
                 half,
             );
         }
@@ -259,7 +265,7 @@ fn replace_data(next: &mut Successors<'_>, i: usize, epoch: u8, source: usize, r
             true => DataCondition::Intact,
             false => DataCondition::Copied(epoch),
         };
-        let what = if rewind { "is rewound to" } else { "is copied from" };
+        let what = if rewind { "is rewound to" } else { "is re-cloned from" };
         next.add(TransitionLabel::With(i, what, from), to);
     }
 }
@@ -282,6 +288,6 @@ fn prove_copy(next: &mut Successors<'_>, mut to: DataState, i: usize) {
     let streams = can_stream(next.bounds, &to.members[i], &primary);
     if primary.primary() == Some(epoch) && streams && to.members[i].wal.len() >= primary.wal.len() {
         to.members[i].mark = DataCondition::Intact;
-        next.add(TransitionLabel::Member(i, "has proven its copy"), to);
+        next.add(TransitionLabel::Member(i, "has verified its cloned data"), to);
     }
 }

@@ -77,7 +77,7 @@ impl InternTables {
         let mut changes = vec![Change::CreateCluster { spec }];
         changes.extend(self.names.iter().map(|member| Change::RegisterMember {
             member: member.clone(),
-            node: NodeName::new(member.as_str()).expect("a valid name"),
+            node: NodeName::new(member.as_str()).expect("a valid node name"),
             address: member.to_string(),
             agent_address: None,
             priority: 0,
@@ -89,7 +89,7 @@ impl InternTables {
         for change in changes {
             assert!(
                 matches!(apply_change(&mut control, change), CommandReply::Applied { .. }),
-                "a good beginning"
+                "a setup command was not applied"
             );
         }
         self.cluster_id(control, false)
@@ -144,8 +144,12 @@ impl InternTables {
     }
 
     fn tenure(&self, id: Id) -> (Tenure, Vec<SyncConfig>, u64) {
-        let state = self.cluster(id).control.cluster(&cluster_name()).expect("one cluster");
-        (state.tenure.clone().expect("there is data"), state.syncs.clone(), state.next_sync)
+        let state = self.cluster(id).control.cluster(&cluster_name()).expect("the cluster exists");
+        (
+            state.tenure.clone().expect("the cluster has had a primary"),
+            state.syncs.clone(),
+            state.next_sync,
+        )
     }
 
     fn open_proposals(&mut self, input: &ProposalInput, out: &mut Vec<Proposal>) {
@@ -155,7 +159,7 @@ impl InternTables {
         if epoch_to_u8(expect_epoch) < self.bounds.last_epoch {
             let close =
                 Change::Close { expect_epoch, reason: CloseReason::LeaseLost, stopped: false };
-            self.propose(id, close, ProposalKind::Close, "agreed: the epoch is closed", out);
+            self.propose(id, close, ProposalKind::Close, "committed: the epoch is closed", out);
         }
         if promotion != ModelWal::default() {
             let mut lineage = promotion.lineage();
@@ -164,7 +168,7 @@ impl InternTables {
                 last.epoch = expect_epoch;
             }
             let change = Change::RecordPromotion { expect_epoch, guard: guard.clone(), lineage };
-            self.propose(id, change, ProposalKind::Step, "agreed: it is promoted", out);
+            self.propose(id, change, ProposalKind::Step, "committed: the primary is promoted", out);
         }
         if confirmed != 0 {
             let expect_syncs = self.lists[usize::from(confirmed)].clone();
@@ -174,13 +178,13 @@ impl InternTables {
                 expect_syncs: expect_syncs.clone(),
                 postmaster_start_us: 0,
             };
-            self.propose(id, change, ProposalKind::Step, "agreed: it is active", out);
+            self.propose(id, change, ProposalKind::Step, "committed: the primary is active", out);
             let change = Change::FinishSyncChange { expect_epoch, expect_syncs };
             self.propose(
                 id,
                 change,
                 ProposalKind::Step,
-                "agreed: the newest configuration alone",
+                "committed: only the newest synchronous configuration is in force",
                 out,
             );
         }
@@ -195,7 +199,7 @@ impl InternTables {
                 if same(current) || !planned {
                     continue;
                 }
-                let text = format!("agreed: changing to {to}");
+                let text = format!("committed: changing to {to}");
                 let expect_syncs = syncs.clone();
                 let change = Change::BeginSyncChange { expect_epoch, expect_syncs, to };
                 self.propose(id, change, ProposalKind::Change, &text, out);
@@ -277,8 +281,10 @@ impl InternTables {
                     if self.bounds.choice == SyncChoice::Planned && !planned {
                         continue;
                     }
-                    let text =
-                        format!("agreed: {} is granted epoch {}, {sync}", best.member, sync.epoch);
+                    let text = format!(
+                        "committed: {} is granted epoch {}, {sync}",
+                        best.member, sync.epoch
+                    );
                     let grant = Change::Grant(Grant {
                         expect_epoch: tenure.epoch,
                         expect_syncs: expect_syncs.clone(),
@@ -302,7 +308,7 @@ impl InternTables {
         let expect_epoch = epoch(self.cluster(id).epoch);
         let outcome = OperationOutcome::Failed { why: String::new() };
         let change = Change::FinishOperation { operation: 0, outcome };
-        self.propose(id, change, ProposalKind::Step, "agreed: the operation is given up", out);
+        self.propose(id, change, ProposalKind::Step, "committed: the operation is aborted", out);
         if !may_operate {
             return;
         }

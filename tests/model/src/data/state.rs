@@ -168,9 +168,9 @@ impl fmt::Display for ModelMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.process {
             ModelProcess::Down => write!(f, "down")?,
-            ModelProcess::Sealed { promise } => write!(f, "sealed {promise}")?,
+            ModelProcess::Sealed { promise } => write!(f, "sealed for epoch {promise}")?,
             ModelProcess::Following { epoch, source } => {
-                write!(f, "follows {} in {epoch}", name(usize::from(source)))?;
+                write!(f, "follows {} in epoch {epoch}", name(usize::from(source)))?;
             }
             ModelProcess::Primary { epoch, promoted, open, .. } => {
                 let how = match (promoted, open) {
@@ -178,7 +178,7 @@ impl fmt::Display for ModelMember {
                     (true, false) => "promoted",
                     (true, true) => "open",
                 };
-                write!(f, "primary {epoch} {how}")?;
+                write!(f, "primary in epoch {epoch}, {how}")?;
             }
         }
         write!(f, " [{:?}]", self.wal)?;
@@ -186,7 +186,7 @@ impl fmt::Display for ModelMember {
             DataCondition::Intact if !self.present => write!(f, " empty"),
             DataCondition::Intact => Ok(()),
             DataCondition::Replacing => write!(f, " replacing"),
-            DataCondition::Copied(epoch) => write!(f, " copied {epoch}"),
+            DataCondition::Copied(epoch) => write!(f, " cloned from epoch {epoch}"),
         }
     }
 }
@@ -196,6 +196,6 @@ impl fmt::Debug for DataState {
         for (i, member) in self.members.iter().enumerate() {
             write!(f, "{} {member}; ", name(i))?;
         }
-        write!(f, "acknowledged {:b}, seen {:b}", self.acknowledged, self.observed)
+        write!(f, "acknowledged {:b}, read {:b}", self.acknowledged, self.observed)
     }
 }

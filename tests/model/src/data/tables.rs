@@ -68,7 +68,7 @@ pub struct InternTables {
 }
 
 pub(super) fn cluster_name() -> ClusterName {
-    ClusterName::new("main").expect("a valid name")
+    ClusterName::new("main").expect("a valid cluster name")
 }
 
 pub(super) fn guard_id(member: usize, incarnation: u8) -> GuardId {
@@ -82,7 +82,7 @@ fn incarnation_of(guard: &GuardId) -> u8 {
 }
 
 pub(super) fn epoch_to_u8(epoch: Epoch) -> u8 {
-    u8::try_from(epoch.0).expect("epochs are bounded")
+    u8::try_from(epoch.0).expect("the epoch fits in a u8")
 }
 
 pub(super) fn epoch(number: u8) -> Epoch {
@@ -90,7 +90,7 @@ pub(super) fn epoch(number: u8) -> Epoch {
 }
 
 fn as_id(number: usize) -> Id {
-    Id::try_from(number).expect("the bounds give more different values than a table can hold")
+    Id::try_from(number).expect("the number of distinct values fits the table's ID type")
 }
 
 impl InternTables {
@@ -98,7 +98,7 @@ impl InternTables {
     /// start.
     pub fn new(bounds: &Bounds) -> Self {
         let names: Vec<MemberName> = (0..bounds.members)
-            .map(|i| MemberName::new(name(i).to_string()).expect("a valid name"))
+            .map(|i| MemberName::new(name(i).to_string()).expect("a valid member name"))
             .collect();
         let none = SyncConfig::asynchronous(Epoch(0), 0);
         let mut tables = Self {
@@ -244,7 +244,7 @@ impl InternTables {
                 operation.id = 0;
             }
         }
-        let mut key = serde_json::to_vec(&control).expect("states can be written");
+        let mut key = serde_json::to_vec(&control).expect("serialize the replicated state");
         key.push(u8::from(broken));
         if let Some(id) = self.cluster_ids.get(&key) {
             return *id;
@@ -257,8 +257,8 @@ impl InternTables {
     }
 
     fn describe(&mut self, control: ControlState, broken: bool) -> InternedCluster {
-        let state = control.cluster(&cluster_name()).expect("there is one cluster").clone();
-        let tenure = state.tenure.clone().expect("there is data");
+        let state = control.cluster(&cluster_name()).expect("the cluster exists").clone();
+        let tenure = state.tenure.clone().expect("the cluster has had a primary");
         let mut views = [0; MEMBERS_MAX];
         for (i, view) in views.iter_mut().enumerate().take(self.bounds.members) {
             *view = self.view_id(desired(&state, &self.names[i]));
@@ -289,6 +289,6 @@ impl InternTables {
     }
 
     pub(super) fn member(&self, name: &MemberName) -> usize {
-        self.names.iter().position(|n| n == name).expect("members do not change")
+        self.names.iter().position(|n| n == name).expect("the member exists")
     }
 }

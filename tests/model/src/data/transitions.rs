@@ -126,7 +126,7 @@ impl DataModel {
                     !text.contains("closed")
                         && !text.contains("operator")
                         && !text.contains("changing")
-                        && (cluster.open || text.starts_with("agreed: a"))
+                        && (cluster.open || text.starts_with("committed: a"))
                 }
                 TransitionLabel::Member(_, what) | TransitionLabel::Numbered(_, what, _) => {
                     *what != "writes"
@@ -143,7 +143,7 @@ impl DataModel {
                 None => break,
             }
         }
-        panic!("the beginning is not reached: {state:?}");
+        panic!("the initial state was not reached: {state:?}");
     }
 
     /// Returns the initial state plus one unreplicated write on the first member.
@@ -275,7 +275,7 @@ impl Successors<'_> {
         if member.view != latest_view {
             let mut to = s;
             to.members[i].view = latest_view;
-            self.add(TransitionLabel::Member(i, "hears what is agreed"), to);
+            self.add(TransitionLabel::Member(i, "receives the committed state"), to);
         }
         let step = self.tables.step(i, &member);
         member_steps::execute_step(self, i, &step);
@@ -323,7 +323,7 @@ impl Successors<'_> {
             if to.members[source].senders[i].config != 0 && self.bounds.half_open {
                 to.members[source].senders[i].flushed = len;
             }
-            self.add(TransitionLabel::Numbered(i, "has flushed up to", len), to);
+            self.add(TransitionLabel::Numbered(i, "has flushed WAL up to", len), to);
         }
     }
 
@@ -346,14 +346,14 @@ impl Successors<'_> {
                 let mut to = s;
                 to.members[i].senders[j].config = s.members[i].config;
                 self.add(
-                    TransitionLabel::With(i, "has the new setting in the walsender of", j),
+                    TransitionLabel::With(i, "reloads its settings in the walsender for", j),
                     to,
                 );
             }
             if self.bounds.half_open && !oracle::streams(&s, j, i) {
                 let mut to = s;
                 to.members[i].senders[j] = WalSender::default();
-                self.add(TransitionLabel::With(i, "loses the walsender of", j), to);
+                self.add(TransitionLabel::With(i, "loses the walsender for", j), to);
             }
         }
     }
@@ -383,7 +383,7 @@ impl Successors<'_> {
                 || self.bounds.without(MemberMutant::OldViewAfterCrash)
             {
                 to.members[i].view = self.first_view(i);
-                self.add(TransitionLabel::Member(i, "crashes, and hears old news"), to);
+                self.add(TransitionLabel::Member(i, "crashes and receives a stale state"), to);
             }
         }
         if self.bounds.wipe && member.present {
@@ -399,12 +399,12 @@ impl Successors<'_> {
             let view = self.tables.cluster(s.cluster).views[i];
             let ModelMember { evidence, .. } = member;
             to.members[i] = ModelMember { view, evidence, ..ModelMember::default() };
-            self.add(TransitionLabel::Member(i, "loses its data directory and its record"), to);
+            self.add(TransitionLabel::Member(i, "loses its data directory and member record"), to);
             if member.present {
                 let (wal, present, mark) = (member.wal, true, DataCondition::Copied(0));
                 to.members[i] =
                     ModelMember { view, evidence, wal, present, mark, ..ModelMember::default() };
-                self.add(TransitionLabel::Member(i, "loses its record"), to);
+                self.add(TransitionLabel::Member(i, "loses its member record"), to);
             }
         }
         if member.present && member.mark == DataCondition::Intact {
@@ -415,7 +415,7 @@ impl Successors<'_> {
             to.members[i].stop();
             to.members[i] =
                 ModelMember { lost: true, evidence: member.evidence, ..ModelMember::default() };
-            self.add(TransitionLabel::Member(i, "is lost for good"), to);
+            self.add(TransitionLabel::Member(i, "is permanently lost"), to);
         }
     }
 
@@ -444,7 +444,10 @@ impl Successors<'_> {
                     present: true,
                     ..ModelMember::default()
                 };
-                self.add(TransitionLabel::Numbered(i, "is reverted to", len), to);
+                self.add(
+                    TransitionLabel::Numbered(i, "is reverted to a snapshot with WAL up to", len),
+                    to,
+                );
             }
         }
         let primary = s.members[holder];

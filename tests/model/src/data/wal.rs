@@ -31,7 +31,7 @@ impl ModelWal {
 
     fn with(self, record: u8) -> Self {
         let len = self.len();
-        assert!(len < RECORDS_MAX, "the bounds allow more records than a log can hold");
+        assert!(len < RECORDS_MAX, "the bounds allow more than RECORDS_MAX WAL records");
         ModelWal(self.0 | u64::from(record) << (8 * len))
     }
 

@@ -187,7 +187,7 @@ impl LeaseModel {
         let acked = ledger.acked.map(|(epoch, age)| arrive(epoch, age));
         let tickets = pending.map(|p| p.map(|(epoch, age)| arrive(epoch, age)));
         if let Some(ticket) = acked {
-            assert!(full.acknowledge(ticket), "a ticket of this ledger");
+            assert!(full.acknowledge(ticket), "the lease ledger rejected its own ticket");
         }
         (full, tickets)
     }

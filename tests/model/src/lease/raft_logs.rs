@@ -103,17 +103,17 @@ const LOGS_MAX: LogId = 60_000;
 
 /// Builds a production value from the fields that matter here. The others take their defaults.
 pub fn from_json<T: DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).expect("a value of the type")
+    serde_json::from_value(value).expect("deserialize the JSON value")
 }
 
 /// Returns the name of the only cluster.
 pub fn cluster() -> ClusterName {
-    ClusterName::new("main").expect("a valid name")
+    ClusterName::new("main").expect("a valid cluster name")
 }
 
 pub fn member_name(member: u8) -> MemberName {
     let letter = char::from(b'a' + member);
-    MemberName::new(letter.to_string()).expect("a valid name")
+    MemberName::new(letter.to_string()).expect("a valid member name")
 }
 
 /// Returns the ID of one incarnation of a member's guard.
@@ -157,7 +157,7 @@ impl RaftLogs {
         let mut changes = vec![Change::CreateCluster { spec }];
         changes.extend(names.iter().map(|name| Change::RegisterMember {
             member: name.clone(),
-            node: NodeName::new(format!("node-{name}")).expect("a valid name"),
+            node: NodeName::new(format!("node-{name}")).expect("a valid node name"),
             address: format!("{name}.example:5432"),
             agent_address: None,
             priority: 0,
@@ -172,19 +172,19 @@ impl RaftLogs {
         let grant = Cmd::Grant { epoch: FIRST_EPOCH - 1, member: 0, guard: 1, expired_in: 0 };
         let entry = Entry { term: 1, cmd: grant };
         logs.put(logs.derive(UNKNOWN, None, entry, state.clone()));
-        let change = logs.change(&state, grant).expect("a command");
+        let change = logs.change(&state, grant).expect("the grant yields a change");
         apply_change(&mut state, 1, change);
         logs.put(logs.derive(ROOT, None, entry, state));
         logs
     }
 
     fn put(&self, log: RaftLog) {
-        let slot = self.all.get(usize::from(log.id)).expect("fewer logs than there is room for");
-        assert!(slot.set(log).is_ok(), "a number is given once");
+        let slot = self.all.get(usize::from(log.id)).expect("the Raft log table has a free slot");
+        assert!(slot.set(log).is_ok(), "a Raft log ID was assigned twice");
     }
 
     pub fn get(&self, id: LogId) -> &RaftLog {
-        self.all.get(usize::from(id)).and_then(OnceLock::get).expect("a number that was given")
+        self.all.get(usize::from(id)).and_then(OnceLock::get).expect("a known Raft log ID")
     }
 
     /// Returns the log that extends `id` by `entry`.
@@ -314,8 +314,8 @@ impl RaftLogs {
 
     fn tenure(&self, state: &ControlState) -> Tenure {
         let tenure = state.cluster(&cluster()).and_then(|c| c.tenure.as_ref());
-        let tenure = tenure.expect("the cluster has data from the beginning");
-        let small = |epoch: Epoch| u8::try_from(epoch.0).expect("few epochs");
+        let tenure = tenure.expect("the cluster has had a primary");
+        let small = |epoch: Epoch| u8::try_from(epoch.0).expect("the epoch fits in a u8");
         let members = 0..self.members;
         let guards = 0..16;
         Tenure {

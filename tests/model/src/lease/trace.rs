@@ -19,27 +19,29 @@ impl fmt::Display for TraceStep<'_> {
         let m = |member: u8| char::from(b'a' + member);
         let renewal = |member: u8| {
             let claim = state.members[usize::from(member) % MEMBERS_MAX].renewal.claim();
-            claim.map_or(String::new(), |c| format!("of epoch {} sent {} ago", c.epoch, c.age))
+            claim.map_or(String::new(), |c| {
+                format!("for epoch {} sent {} ticks ago", c.epoch, c.age)
+            })
         };
         match *action {
-            Action::Tick => write!(f, "a tick passes"),
+            Action::Tick => write!(f, "the clock advances one tick"),
             Action::Elect { node, voter } => {
                 write!(f, "{} is elected with the vote of {}", n(node), n(voter))
             }
             Action::Replicate { leader, to, part: false } => {
-                write!(f, "{} replicates its log to {}", n(leader), n(to))
+                write!(f, "{} replicates its Raft log to {}", n(leader), n(to))
             }
             Action::Replicate { leader, to, part: true } => {
                 write!(f, "{} replicates all but its last entry to {}", n(leader), n(to))
             }
             Action::Commit { leader } => write!(f, "{} commits", n(leader)),
             Action::Append { leader, cmd } => write!(f, "{} appends {cmd}", n(leader)),
-            Action::Decide { leader, cmd } => write!(f, "{} is to propose {cmd}", n(leader)),
+            Action::Decide { leader, cmd } => write!(f, "{} decides to propose {cmd}", n(leader)),
             Action::EarlyBarrier { leader, by } => {
-                write!(f, "{} passes a barrier that {} confirms", n(leader), n(by))
+                write!(f, "{} passes a read barrier confirmed by {}", n(leader), n(by))
             }
             Action::Prejudge { member, leader } => {
-                write!(f, "{} judges {}'s renewal {}", n(leader), m(member), renewal(member))
+                write!(f, "{} checks {}'s renewal {}", n(leader), m(member), renewal(member))
             }
             Action::Arrive { member, leader } => {
                 write!(f, "{}'s renewal {} arrives at {}", m(member), renewal(member), n(leader))
@@ -47,7 +49,12 @@ impl fmt::Display for TraceStep<'_> {
             Action::Confirm { member, by } => {
                 let leader_name = state.members[usize::from(member)].renewal.node().map(n);
                 let leader_name = leader_name.unwrap_or_default();
-                write!(f, "{} confirms {leader_name}, which judges {}'s renewal", n(by), m(member))
+                write!(
+                    f,
+                    "{} confirms {leader_name} as leader, which checks {}'s renewal",
+                    n(by),
+                    m(member)
+                )
             }
             Action::Settle { member } => {
                 let leader_name = state.members[usize::from(member)].renewal.node().map(n);
@@ -59,25 +66,32 @@ impl fmt::Display for TraceStep<'_> {
                 )
             }
             Action::TakeLease { member } => {
-                write!(f, "{} takes the lease {}", m(member), renewal(member))
+                write!(f, "{} receives the lease {}", m(member), renewal(member))
             }
             Action::RenewAt { member, leader } => {
                 write!(f, "{} sends a renewal, which arrives at {}", m(member), n(leader))
             }
             Action::LearnAndAct { member, from } => {
-                write!(f, "{} hears the agreed state from {} and acts", m(member), n(from))
+                write!(
+                    f,
+                    "{} receives the committed state from {} and acts on it",
+                    m(member),
+                    n(from)
+                )
             }
             Action::ArmLate { member } => write!(f, "{}'s guard is armed", m(member)),
             Action::Renew { member } => write!(f, "{} sends a renewal", m(member)),
             Action::Learn { member, from } => {
-                write!(f, "{} hears the agreed state from {}", m(member), n(from))
+                write!(f, "{} receives the committed state from {}", m(member), n(from))
             }
-            Action::Agent { member } => write!(f, "{}'s agent acts", m(member)),
+            Action::Agent { member } => write!(f, "{}'s agent runs one step", m(member)),
             Action::Promoted { member } => write!(f, "{} is promoted", m(member)),
             Action::Die { member } => write!(f, "{}'s postmaster dies", m(member)),
-            Action::Vanish { member } => write!(f, "{}'s last process is gone", m(member)),
-            Action::RestartAgent { member } => write!(f, "{}'s agent starts anew", m(member)),
-            Action::RunAgain { member } => write!(f, "{} runs its epoch again", m(member)),
+            Action::Vanish { member } => write!(f, "{}'s last process exits", m(member)),
+            Action::RestartAgent { member } => write!(f, "{}'s agent restarts", m(member)),
+            Action::RunAgain { member } => {
+                write!(f, "{} restarts as primary in the same epoch", m(member))
+            }
         }
     }
 }
@@ -85,14 +99,18 @@ impl fmt::Display for TraceStep<'_> {
 impl fmt::Display for Cmd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Cmd::Noop => write!(f, "nothing"),
-            Cmd::Close { epoch, stopped: true } => write!(f, "close of {epoch}, stop proven"),
-            Cmd::Close { epoch, stopped: false } => write!(f, "close of {epoch}"),
-            Cmd::RecordStop { epoch } => write!(f, "stop of {epoch}"),
+            Cmd::Noop => write!(f, "Noop"),
+            Cmd::Close { epoch, stopped: true } => write!(f, "Close(epoch {epoch}, stop verified)"),
+            Cmd::Close { epoch, stopped: false } => write!(f, "Close(epoch {epoch})"),
+            Cmd::RecordStop { epoch } => write!(f, "RecordStop(epoch {epoch})"),
             Cmd::Grant { epoch, member, guard, expired_in } => {
                 let basis = if *expired_in == 0 { "stopped" } else { "expired" };
                 let to = char::from(b'a' + member);
-                write!(f, "grant of {} to {to} (guard {guard}): {epoch} {basis}", epoch + 1)
+                write!(
+                    f,
+                    "Grant(epoch {} to {to}, guard {guard}; epoch {epoch} {basis})",
+                    epoch + 1
+                )
             }
         }
     }
