@@ -187,7 +187,7 @@ impl FaultInjector {
         let Some(cluster) = newest.state.cluster(&cluster_name()) else { return };
         if read_quorum::is_lost_by_wipe(cluster, node, self.0.nodes[node].databases()) {
             observer.observed().read_quorum_lost = true;
-            observer.log_fault(index, Some(node), || "leaves no read quorum".to_owned());
+            observer.log_fault(index, Some(node), || "makes a read quorum impossible".to_owned());
         }
     }
 
@@ -204,7 +204,7 @@ impl FaultInjector {
     }
 
     fn end_all(&self) {
-        crate::trace(|| "faults are over".to_owned());
+        crate::trace(|| "all faults have ended".to_owned());
         self.waiting().clear();
         let active: Vec<usize> = self.state().active.keys().copied().collect();
         for index in active {

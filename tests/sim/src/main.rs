@@ -168,14 +168,14 @@ struct PlanSelection {
 impl PlanSelection {
     fn plan(&self) -> Result<FaultPlan, String> {
         if let Some(name) = &self.without {
-            let case = mutant_search::find_case(name)
-                .ok_or_else(|| format!("there is no mutant {name}"))?;
+            let case =
+                mutant_search::find_case(name).ok_or_else(|| format!("unknown mutant {name}"))?;
             quorate_domain::mutant::disable_rule(Some(case.mutant));
         }
         match (&self.plan, self.seed) {
             (Some(path), _) => load_plan(path),
             (None, Some(seed)) => Ok(schedule::generate(seed, self.profile.0).fast(self.fast)),
-            (None, None) => Err("name a seed or a plan".to_owned()),
+            (None, None) => Err("specify --seed or --plan".to_owned()),
         }
     }
 }
@@ -219,7 +219,7 @@ fn run(command: SimCommand) -> Result<bool, String> {
         SimCommand::Shrink { which, runs, out } => {
             let plan = which.plan()?;
             match run_catching_panics(&plan).found {
-                None => Err("nothing is wrong with this plan".to_owned()),
+                None => Err("this plan causes no violation".to_owned()),
                 Some(found) => shrink_and_report(&plan, &found, runs, &out).map(|()| false),
             }
         }
@@ -241,7 +241,7 @@ fn run(command: SimCommand) -> Result<bool, String> {
             Ok(true)
         }
         SimCommand::Hunt { case, from, seeds_max, wall_s_max } => {
-            let case = mutant_search::find_case(&case).ok_or("there is no such mutant")?;
+            let case = mutant_search::find_case(&case).ok_or("unknown mutant")?;
             println!(
                 "{}",
                 to_json(&mutant_search::search(
@@ -261,9 +261,9 @@ fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
 fn print_violation(outcome: &RunOutcome, campaign: &Campaign) {
     if let Some(ViolationSummary { rule, at_us, what }) = &outcome.found {
         let (seed, seconds) = (outcome.seed, *at_us as f64 / 1e6);
-        println!("seed {seed}: {rule} is broken at {seconds:.3} s: {what}");
+        println!("seed {seed}: {rule} violated at {seconds:.3} s: {what}");
         let fast = if campaign.fast { " FAST=1" } else { "" };
-        println!("  again: make sim SEED={seed} PROFILE={}{fast}", campaign.profile.name());
+        println!("  to reproduce: make sim SEED={seed} PROFILE={}{fast}", campaign.profile.name());
     }
 }
 
@@ -283,7 +283,7 @@ fn run_campaign(campaign: &Campaign, shrink_runs: u32, out: &Path) -> Result<boo
 
 fn save_and_print_path(plan: &FaultPlan, out: &Path, name: &str) -> Result<(), String> {
     let path = save_plan(plan, out, name).map_err(|e| format!("{}: {e}", out.display()))?;
-    println!("written to {}", path.display());
+    println!("plan saved to {}", path.display());
     Ok(())
 }
 
@@ -295,13 +295,13 @@ fn shrink_and_report(
 ) -> Result<(), String> {
     let shrunk = shrink_failing_plan(plan, found, runs);
     println!(
-        "{} faults and {} operations are left of {} and {}, after {} runs{}",
+        "shrunk to {} faults and {} operations, from {} and {}, in {} runs{}",
         shrunk.plan.faults.len(),
         shrunk.plan.operations.len(),
         plan.faults.len(),
         plan.operations.len(),
         shrunk.runs,
-        if shrunk.complete { "" } else { ", which were used up" }
+        if shrunk.complete { "" } else { " (run limit reached)" }
     );
     save_and_print_path(&shrunk.plan, out, &format!("seed-{}-small", plan.seed))?;
     print!("{}", run_and_report(&shrunk.plan));
@@ -322,16 +322,16 @@ fn run_regressions(dir: &Path) -> Result<bool, String> {
         let (first, second) = (run_catching_panics(&plan), run_catching_panics(&plan));
         let name = path.display();
         match &first.found {
-            Some(found) => println!("{name}: {} is broken: {}", found.rule, found.what),
-            None if first != second => println!("{name}: two runs of it differ"),
+            Some(found) => println!("{name}: {} violated: {}", found.rule, found.what),
+            None if first != second => println!("{name}: two runs gave different results"),
             None => continue,
         }
         all_passed = false;
     }
     println!(
-        "{} plans that once failed: {}",
+        "{} regression plans: {}",
         paths.len(),
-        if all_passed { "all right" } else { "WRONG" }
+        if all_passed { "all passed" } else { "FAILED" }
     );
     Ok(all_passed)
 }

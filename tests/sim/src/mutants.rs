@@ -132,205 +132,212 @@ pub const CASES: &[MutantCase] = &[
         Mutant::NoFullWindow,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The primary renews, at once the leadership of the control plane is transferred and the \
-         primary is cut off. The new leader knows of no renewal, closes after suspect_ms and finds \
-         the lease run out since long: it grants while the old one writes on.",
+        "The primary renews its lease. Raft leadership is then transferred at once and the \
+         primary is partitioned. The new leader knows of no renewal, closes the epoch after \
+         suspect_ms and considers the lease long expired. It grants the next epoch while the old \
+         primary still accepts writes.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::PendingNotCounted,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "A renewal waits at the leader for its barrier while the last acknowledged one gets old: \
-         the leader grants, then acknowledges the one that waited.",
+        "A lease renewal waits at the leader for its read barrier while the last acknowledged one \
+         expires. The leader grants the next epoch, then acknowledges the waiting renewal.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::NoClockFactor,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The holder's clock is slow, the leader's is fast, both within the bound; the holder is cut \
-         off right after a renewal.",
+        "The primary's clock is slow and the leader's is fast, both within the drift bound. The \
+         primary is partitioned right after a lease renewal.",
     )
     .with(Precondition::WideClocks),
     case(
         Mutant::NoLease,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The granted member is cut off before its first renewal is acknowledged and promotes all \
-         the same, under no timer; the leader grants another epoch after suspect_ms.",
+        "The chosen member is partitioned before its first lease renewal is acknowledged, and \
+         promotes anyway, without a fencing timer. The leader grants another epoch after \
+         suspect_ms.",
     )
     .with(Precondition::Hands),
     case(
         Mutant::NoReadQuorum,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "One standby confirms a write, the other lags. The primary and the first standby are lost; \
-         the one that lags is promoted alone.",
+        "One standby acknowledges a write while the other lags. The primary and the first standby \
+         fail, and the lagging standby is promoted on its own.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::OrderByPosition,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A primary with much WAL that nobody confirmed is lost; its successor acknowledges a little \
-         and is lost with it, while the first one is back: the greater position of the older epoch \
-         wins.",
+        "A primary with much unacknowledged WAL fails. Its successor acknowledges a few writes \
+         and also fails, while the first primary is back. The higher LSN of the older epoch wins.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::NoJointChange,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A standby goes silent and is dropped from the configuration at once; the primary, still \
-         with the old one, acknowledges by that standby alone and is lost. Who is left covers the \
-         new configuration and lacks the write.",
+        "A standby becomes unreachable and is dropped from the synchronous configuration at once. \
+         The primary, still using the old configuration, commits with only that standby and then \
+         fails. The remaining members cover the new configuration but lack the write.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::ChangeEndsUnconfirmed,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "As without a joint change: the old configuration is given up before the primary runs with \
-         the new one, and the primary is lost in between.",
+        "The old synchronous configuration is dropped before the primary uses the new one, and \
+         the primary fails in between, as with no-joint-change.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::NoMixture,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "From ANY 2 of two to ANY 1 of one: a walsender that has the new number takes the other's \
-         confirmation, and the primary is lost before the change is done.",
+        "During a change from ANY 2 of two standbys to ANY 1 of one, a walsender that has the new \
+         count accepts the other standby's acknowledgment. The primary fails before the change \
+         completes.",
     )
     .with(Precondition::TwoConfirm),
     case(
         Mutant::NoCompareAndSet,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "The planner decides on a set of configurations, and another is put beside them before its \
-         grant is applied: a primary whose clock stands still changes its configuration and \
-         acknowledges by it.",
+        "The planner decides on a set of synchronous configurations, and another is added before \
+         its grant is applied: a primary whose clock has stopped changes its configuration and \
+         acknowledges commits under it.",
     )
     .with(Precondition::BadClocks),
     case(
         Mutant::GrantReplacesSyncs,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "The chosen member dies before its barrier. Its configuration names only a standby that \
-         lacks what the epoch before had acknowledged, and that one is promoted by it.",
+        "The chosen member crashes before its barrier. Its synchronous configuration names only a \
+         standby that lacks commits of the previous epoch, and that standby is promoted.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::OlderIsImplied,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "As above, where the newer configuration is not such that whoever covers it covers the \
-         older.",
+        "As with grant-replaces-syncs, where covering the newer synchronous configuration does \
+         not imply covering the older one.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::AnyHolderCovers,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "The holder of an old epoch returns, diverged, when the holder of a newer one is lost, and \
-         is taken for a proof of what the newer one acknowledged.",
+        "The diverged primary of an old epoch returns when the primary of a newer epoch fails, \
+         and is treated as evidence of what the newer one acknowledged.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::NoCoverageByRecord,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "A granted member dies for good before it is active, after another has flushed records of \
-         its epoch: the two that have everything are never enough.",
+        "The chosen member fails permanently before it is active, after another member has \
+         flushed WAL of its epoch. The two members that have all commits never form a read \
+         quorum.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::GranteeIsNoHolder,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "A member is granted an epoch, never hears of it, and comes back sealed when the others are \
-         lost for good: it covers everything and is not believed.",
+        "A member is granted an epoch, never learns of it, and returns sealed after the others \
+         have failed permanently. It has every commit but is not counted.",
     ),
     case(
         Mutant::RewindAtOnce,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "The old primary is rewound while its successor is not active yet; the successor's data is \
-         lost for good, and nobody covers the old epoch any more.",
+        "The old primary is rewound before its successor is active. The successor's data is \
+         permanently lost, and no member covers the old epoch any more.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::ForeignEpochIsPrefix,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A member promoted for an epoch that was never recorded dies, and comes back under the next \
-         primary: its log is taken for a beginning of the agreed one, it confirms, and its rows are \
-         others.",
+        "A member crashes after a promotion that was never recorded, and returns under the next \
+         primary. Its WAL is mistaken for a prefix of the cluster's, so it acknowledges commits \
+         although its rows differ.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::FollowsDiverged,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "A primary is killed with WAL that nobody had. It comes back, is never rewound, and the \
-         new primary refuses to send to it for ever.",
+        "A primary is killed with WAL that no standby has. It returns and is never rewound, so \
+         the new primary refuses to stream to it forever.",
     ),
     case(
         Mutant::NoBarrier,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "One standby confirms a write that the other lacks, and the primary is lost. The first is \
-         promoted and active at once, with a configuration of the other alone; the link between \
-         them is cut, and the new primary is lost before the other has anything of it.",
+        "One standby acknowledges a write that the other lacks, and the primary fails. The first \
+         standby is promoted and active at once, with the other as its only synchronous standby. \
+         The link between them is cut, and the new primary fails before the other has received \
+         anything.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::OpensBeforeActive,
         ExpectedChecker::Read,
         RunKind::Fast,
-        "As without the barrier, but the old configurations still hold: clients read on the new \
-         primary what only it has, it is lost, and the old primary with the others is back without \
-         it.",
+        "As with no-barrier, but the old synchronous configurations still apply. Clients read \
+         rows that only the new primary has. It fails, and the old primary and the other members \
+         return without those rows.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::OpensWithNewest,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "A new primary is active, and its postmaster stands still for longer than the opening has: the \
-         old one comes back, a change of the synchronous standbys is begun, and from then on opening \
-         and confirming wait for each other.",
+        "A new primary is active, and its postmaster hangs for longer than the timeout for \
+         enabling writes. The old primary returns and a change of the synchronous standbys \
+         starts. From then on, enabling writes and confirming the change wait for each other.",
     )
     .with(Precondition::Openings),
     case(
         Mutant::ReplacedCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A rewind or a copy is interrupted. What is there is started and counts for what it once \
-         confirmed; or it is waited for, and never comes up.",
+        "A rewind or re-clone is interrupted. The partial data directory is started and counted \
+         for the commits that it once acknowledged, or the failover waits for it and it never \
+         starts.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::OldSealCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A standby that has just begun to follow is still known by what it said when it was sealed, \
-         and the primary is cut off from the controllers: it is taken for sealed, and confirms on.",
+        "A standby that has just started streaming is still known by its report from when it was \
+         sealed, and the primary is partitioned from the controllers. The standby is considered \
+         sealed but keeps acknowledging commits.",
     )
     .with(Precondition::Early),
     case(
         Mutant::NewestIsSilenced,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "The configuration is being changed when the primary is cut off from all but one standby: \
-         that one still confirms by the old configuration.",
+        "The primary is partitioned from all but one standby while the synchronous configuration \
+         is changing. That standby still acknowledges commits under the old configuration.",
     )
     .with(Precondition::Early),
     case(
         Mutant::AsyncIsSilenced,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "Commits wait for nobody, and the primary is cut off, its clients not.",
+        "Replication is asynchronous, and the primary is partitioned from everything but its \
+         clients.",
     )
     .with(Precondition::Early),
     // ---- Raft ----
@@ -338,63 +345,63 @@ pub const CASES: &[MutantCase] = &[
         Mutant::LeaderRestored,
         ExpectedChecker::Agreed,
         RunKind::Raft,
-        "The leader's disk is slow. An entry is committed by the others' disks, the leader's \
-         machine loses power before its own, and is back within an election timeout: it leads on \
-         and writes another entry under the same log id.",
+        "The leader's disk is slow. An entry is committed on the followers' disks, and the leader \
+         loses power before its own flush. It restarts within an election timeout, remains leader \
+         and writes another entry with the same log ID.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::VoteNotSynced,
         ExpectedChecker::Agreed,
         RunKind::Raft,
-        "A controller votes and its machine loses power before the vote is on disk. The elected \
-         leader is cut off, and the controller, back again, votes for another in the same term: \
-         two leaders write different entries under the same log ids.",
+        "A controller votes and loses power before the vote is on disk. The elected leader is \
+         partitioned, and the restarted controller votes for another candidate in the same term. \
+         Two leaders write different entries with the same log IDs.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::AppendNotSynced,
         ExpectedChecker::Agreed,
         RunKind::Raft,
-        "Disks are slow. A grant is committed, and the machines of the leader and of a follower \
-         lose power at once: the third controller never had it. The same epoch is granted again, to \
-         another or with another configuration.",
+        "Disks are slow. A grant is committed, and the leader and one follower lose power \
+         together. The third controller never had the entry, so the same epoch is granted again, \
+         to another member or with another configuration.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::OtherStoreAdmitted,
         ExpectedChecker::Agreed,
         RunKind::Raft,
-        "A follower is cut off while entries are committed by the two others. The other follower's \
-         Raft store is wiped, the leader is isolated: the wiped one elects the one that has \
-         nothing.",
+        "A follower is partitioned while the other two controllers commit entries. The other \
+         follower's Raft store is wiped and the leader is isolated. The wiped controller elects \
+         the one that lacks the entries.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::PreVoteGranted,
         ExpectedChecker::Calm,
         RunKind::Raft,
-        "A follower that hears nobody, and is heard, asks for votes in ever higher terms: each time \
-         the leader is forced out, until the primary has not been renewed for a lease.",
+        "A follower that can send but not receive requests votes in ever higher terms. Each \
+         request deposes the leader, until the primary's lease expires.",
     )
     .with(Precondition::OneFollower),
     case(
         Mutant::BarrierSkipped,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "Primary and leader of the control plane are on one node, as for some seconds after a \
-         failover, and the node is cut off: it renews its own lease for ever while the others grant \
-         the next epoch.",
+        "The primary and the Raft leader are on one node, as they are for a few seconds after a \
+         failover, and that node is partitioned. It renews its own lease forever while the others \
+         grant the next epoch.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::BarrierShared,
         ExpectedChecker::OneWriter,
         RunKind::Raft,
-        "The daemon with the leader and the primary stands still just when the answers to a barrier \
-         are on their way, for longer than an election takes. When it goes on, a renewal of now \
-         joins the barrier of before and is acknowledged by a leader that was deposed; then the node \
-         is cut off.",
+        "The daemon that runs the Raft leader and the primary hangs for longer than an election, \
+         while the replies to a read barrier are in flight. When it resumes, a new lease renewal \
+         joins the old read barrier and is acknowledged by the deposed leader. The node is then \
+         partitioned.",
     )
     .with(Precondition::Elections),
     // ---- controller, agent and RPC ----
@@ -402,40 +409,40 @@ pub const CASES: &[MutantCase] = &[
         Mutant::LedgerKept,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "A controller leads, loses the leadership and gains it again, right after the leader in \
-         between has acknowledged a renewal, and the primary is cut off.",
+        "A controller loses Raft leadership and regains it right after the intermediate leader \
+         has acknowledged a lease renewal, and the primary is partitioned.",
     )
     .with(Precondition::Elections),
     case(
         Mutant::LeaseFromAnswer,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The daemon of the primary stands still for about two seconds while a renewal is on its \
-         way, and the node is cut off meanwhile, its clients not. When it goes on, the answer of \
-         long ago is good for a whole lease from now.",
+        "The primary's daemon hangs for about two seconds with a lease renewal in flight, and the \
+         node is meanwhile partitioned from everything but its clients. When the daemon resumes, \
+         the stale reply gives it a full lease from that moment.",
     )
     .with(Precondition::Hands),
     case(
         Mutant::GrantIsLease,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "A granted member stands still, or is cut off, right when it learns of the grant. The epoch \
-         has no renewal, so the next is granted as soon as it is closed; the first one goes on, \
-         promotes and writes by a lease that nobody gave.",
+        "The chosen member hangs or is partitioned just as it learns of its grant. The epoch has \
+         no lease renewal, so the next one is granted as soon as it is closed. The first member \
+         resumes, promotes and accepts writes under a lease that was never issued.",
     )
     .with(Precondition::Directed),
     case(
         Mutant::GuardNotArmed,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The daemon of the primary is killed, or stands still, for longer than a lease.",
+        "The primary's daemon is killed, or hangs, for longer than a lease.",
     )
     .with(Precondition::RudeClients),
     case(
         Mutant::DeathIsProof,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The postmaster alone is killed: its backends go on with their sessions, and the next epoch \
+        "Only the postmaster is killed. Its backends continue their sessions, and the next epoch \
          is active within a second.",
     )
     .with(Precondition::RudeClients),
@@ -443,88 +450,129 @@ pub const CASES: &[MutantCase] = &[
         Mutant::ReplacingNotMarked,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A member's machine loses power in the middle of a rewind or a copy. What is there looks \
-         startable; it is sealed, counts, and lacks what it once confirmed, when another of the \
-         quorum is lost.",
+        "A member's host loses power during a rewind or re-clone. The data directory looks \
+         usable, so the member is sealed and counted. It lacks commits that it once acknowledged \
+         when another member of the quorum fails.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::CopyCountsAtOnce,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A standby that confirmed a write is wiped and copied anew from another standby, which lags. \
-         Primary and the rest of the quorum are lost: the copy stands for a write that it lacks.",
+        "A standby that acknowledged a write is wiped and re-cloned from a lagging standby. The \
+         primary and the rest of the quorum fail, and the clone is counted for a write that it \
+         lacks.",
     )
     .with(Precondition::CloneFrom),
     case(
         Mutant::FrozenKeepsLease,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "The postmaster stands still and nobody wakes it: the primary is renewed for ever, and takes \
-         no connection.",
+        "The postmaster hangs and never resumes. The primary's lease is renewed forever, although \
+         it accepts no connections.",
     )
     .with(Precondition::RudeClients),
     case(
         Mutant::CountingMemberLeaves,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A standby that confirmed a write is removed before another configuration is in force. The \
-         primary is lost: those that are left are taken for enough, and none of them has it.",
+        "A standby that acknowledged a write is removed before another synchronous configuration \
+         is in force. The primary fails, and the remaining members count as a read quorum \
+         although none has the write.",
     )
     .with(Precondition::Leavers),
     case(
         Mutant::AsksOneController,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "Whoever is asked first does not lead.",
+        "The first controller that the agent contacts is not the Raft leader.",
     ),
     // ---- degraded networks and reverted controllers ----
-case(Mutant::LateReplyDropped, ExpectedChecker::Failovers, RunKind::Raft, "Every round trip takes 0.45 s, and the healthy primary loses its lease.").with(Precondition::Degraded),
-case(Mutant::NoForwarding, ExpectedChecker::Failovers, RunKind::Raft, "Only the link between the primary and the Raft leader is cut.").with(Precondition::Degraded),
-case(Mutant::UnreachablePrimaryKept, ExpectedChecker::Failovers, RunKind::Raft, "No standby reaches the primary, which renews its lease while all commits wait.").with(Precondition::Degraded),
-case(Mutant::NoDamping, ExpectedChecker::Failovers, RunKind::Raft, "Each primary in turn is cut off for a second.").with(Precondition::Degraded),
-case(Mutant::RevertedNotResent, ExpectedChecker::Failovers, RunKind::Raft, "A follower is reverted, the other one is lost, and then the primary.").with(Precondition::Degraded),
-case(Mutant::RevertedVotes, ExpectedChecker::Agreed, RunKind::Raft, "A reverted follower elects the controller that never had the entries it forgot.").with(Precondition::Degraded),
-// ---- failsafe ----
+    case(
+        Mutant::LateReplyDropped,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "Every round trip takes 0.45 s, and the healthy primary loses its lease.",
+    )
+    .with(Precondition::Degraded),
+    case(
+        Mutant::NoForwarding,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "Only the link between the primary and the Raft leader is cut.",
+    )
+    .with(Precondition::Degraded),
+    case(
+        Mutant::UnreachablePrimaryKept,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "No standby can reach the primary, which renews its lease while all commits wait.",
+    )
+    .with(Precondition::Degraded),
+    case(
+        Mutant::NoDamping,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "Each successive primary is partitioned for a second.",
+    )
+    .with(Precondition::Degraded),
+    case(
+        Mutant::RevertedNotResent,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "One follower is reverted to a snapshot, then the other fails, then the primary.",
+    )
+    .with(Precondition::Degraded),
+    case(
+        Mutant::RevertedVotes,
+        ExpectedChecker::Agreed,
+        RunKind::Raft,
+        "A reverted follower elects the controller that never had the entries it lost.",
+    )
+    .with(Precondition::Degraded),
+    // ---- failsafe ----
     case(
         Mutant::PeerMissing,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The primary and a standby hear each other and no controller; the other standby hears the \
-         controllers, is sealed, waits and is promoted, while the first two go on.",
+        "The primary and one standby reach each other but no controller. The other standby \
+         reaches the controllers, is sealed, waits and is promoted, while the first two keep \
+         running.",
     )
     .with(Precondition::Failsafe),
     case(
         Mutant::PromiseNotKept,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The primary hears no controller, its peers hear both. They promise, are sealed a moment \
-         later, and one is granted the next epoch while the lease that they kept runs.",
+        "The primary reaches no controller, but its peers reach both it and the controllers. They \
+         give the failsafe promise and are sealed a moment later. One is granted the next epoch \
+         while the lease that they extended is still valid.",
     )
     .with(Precondition::Failsafe),
     case(
         Mutant::PromiseForgotten,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "As above, and the daemon of a peer is killed right after it has promised: it comes back, \
-         knows nothing of it, and is promoted.",
+        "As with promise-not-kept, and a peer's daemon is killed right after its failsafe \
+         promise. It restarts with no record of the promise, and the peer is promoted.",
     )
     .with(Precondition::Failsafe),
     case(
         Mutant::AnyMemberIsPeer,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "A member joins after the grant. Primary and peers are cut off from the controllers and from \
-         it: nobody asked it to promise anything, and it is promoted.",
+        "A member joins after the grant. The primary and its peers are partitioned from the \
+         controllers and from that member. It was never asked for a failsafe promise, and is \
+         promoted.",
     )
     .with(Precondition::Failsafe),
     case(
         Mutant::OldPeersAsked,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "A member joins, and an epoch is granted to another: it is a peer of that one. Primary and \
-         the other peers are cut off from the controllers and from it, and go on without its promise; \
-         it is promoted.",
+        "A member joins and becomes a failsafe peer of the next primary. The primary and its \
+         other peers are partitioned from the controllers and from that member, and keep running \
+         without its promise. The member is promoted.",
     )
     .with(Precondition::Failsafe),
     // ---- database driver ----
@@ -532,79 +580,83 @@ case(Mutant::RevertedVotes, ExpectedChecker::Agreed, RunKind::Raft, "A reverted 
         Mutant::GuardCountsMonotonic,
         ExpectedChecker::OneWriter,
         RunKind::Fast,
-        "The daemon of the primary is killed, its machine is suspended for longer than a lease, and \
-         goes on while another is primary: the guard believes that little time has passed.",
+        "The primary's daemon is killed, and its host is suspended for longer than a lease. The \
+         host resumes while another member is primary, and the guard's clock shows that little \
+         time has passed.",
     )
     .with(Precondition::RudeClients),
     case(
         Mutant::ReopensAfterCrash,
         ExpectedChecker::Read,
         RunKind::Fast,
-        "Replication is cut and a commit waits. A backend crashes, PostgreSQL opens by itself and \
-         shows the row, and the node is lost: it was read, and is gone.",
+        "Replication is cut and a commit waits. A backend crashes, PostgreSQL restarts \
+         automatically and shows the row, and the node fails. A row that was read is lost.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::NoSeal,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A primary whose clock stands still writes on after its lease. A standby that was sealed \
-         for the next epoch goes on confirming what its position does not tell of.",
+        "A primary whose clock has stopped keeps writing after its lease has expired. A standby \
+         that was sealed for the next epoch keeps acknowledging WAL beyond its reported LSN.",
     )
     .with(Precondition::BadClocks),
     case(
         Mutant::NamesAfterPromotion,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "The daemon is killed between the promotion and the setting of the names: until the guard's \
-         timer fires the primary acknowledges what nobody else has.",
+        "The daemon is killed between the promotion and setting synchronous_standby_names. Until \
+         the guard's timer fires, the primary acknowledges commits that no standby has.",
     )
     .with(Precondition::Directed),
     case(
         Mutant::TimelineNotEpoch,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "Any promotion after one that was never done: the number is not that of the epoch, and \
-         nothing agrees any more. Where two promotions took one number a fork is taken for a \
-         beginning, and a write is lost.",
+        "After a promotion that never happened, the next one gets a timeline ID that differs from \
+         its epoch. If two promotions use the same timeline ID, diverged WAL is mistaken for a \
+         prefix and a write is lost.",
     ),
     case(
         Mutant::WalsendersNotRefreshed,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A walsender is stuck over a change from one confirmation to two: the barrier passes by others, \
-         the old configuration is given up, and the stuck one releases a write by it.",
+        "A walsender hangs during a change from one required acknowledgment to two. The barrier \
+         passes through other walsenders, the old configuration is dropped, and the hung \
+         walsender releases a commit under it.",
     )
     .with(Precondition::Directed),
     case(
         Mutant::FailedPromotionKeepsRank,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "The primary crashes, and neither it nor the first standby can be promoted: they are chosen \
-         again and again, and the healthy standby never.",
+        "The primary crashes, and neither it nor the first standby can be promoted. They are \
+         chosen repeatedly, and the healthy standby never is.",
     )
     .with(Precondition::Directed),
     case(
         Mutant::NoCatchUp,
         ExpectedChecker::Heals,
         RunKind::Fast,
-        "The only member that can be promoted lags when the primary crashes: it may lack \
-         acknowledged commits, and never gets them.",
+        "The only member that can be promoted is lagging when the primary crashes. It may lack \
+         acknowledged commits, and never receives them.",
     )
     .with(Precondition::Directed),
-case(Mutant::FollowedEpochCounts,
+    case(
+        Mutant::FollowedEpochCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A standby that lags is told to follow a new primary, cannot reach it, and the new primary \
-         is lost: it counts as if it had a record of that epoch, and so covers the one before.",
+        "A lagging standby is told to follow a new primary but cannot reach it, and the new \
+         primary fails. The standby is counted as if it had WAL of that epoch, and so as covering \
+         the previous one.",
     )
     .with(Precondition::Losses),
     case(
         Mutant::RecordNotSynced,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A member's machine loses power in the middle of a copy or rewind, before the mark of it is \
-         on disk.",
+        "A member's host loses power during a re-clone or rewind, before the in-progress marker \
+         is on disk.",
     )
     .with(Precondition::Losses),
     // ---- disagreeing reports of one fact ----
@@ -612,24 +664,26 @@ case(Mutant::FollowedEpochCounts,
         Mutant::UnreadableWalCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "One standby acknowledges commits, and one of their records is damaged on its disk. The primary \
-         and the leader crash, and the new leader takes the end of replay for all that was flushed.",
+        "One standby acknowledges commits, and one of their WAL records is corrupted on its disk. \
+         The primary and the Raft leader crash, and the new leader mistakes the end of replay for \
+         the flush LSN.",
     )
     .with(Precondition::Witnesses),
     case(
         Mutant::RegressedCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "One standby acknowledges commits, and is reverted to a snapshot together with its record. The \
-         primary crashes, and the reverted standby completes the read quorum.",
+        "One standby acknowledges commits, and is reverted to a snapshot together with its member \
+         record. The primary crashes, and the reverted standby completes the read quorum.",
     )
     .with(Precondition::Witnesses),
     case(
         Mutant::CloneCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A clone holds a member's slot for a long time, and is the only one to acknowledge some commits. \
-         The primary and the leader crash, and the member completes the read quorum without them.",
+        "A clone holds a member's replication slot for a long time, and is the only one to \
+         acknowledge some commits. The primary and the Raft leader crash, and the member \
+         completes the read quorum without them.",
     )
     .with(Precondition::Witnesses),
 ];
@@ -639,24 +693,24 @@ case(Mutant::FollowedEpochCounts,
 pub const REDUNDANT_RULES: &[(Mutant, &str)] = &[
     (
         Mutant::ExpiryOfAnyTerm,
-        "a close is committed before any expiry is judged, and no later leader renews a closed \
-         epoch: the complete search of the model finds nothing either",
+        "an epoch is closed before its lease expiry is checked, and no later leader renews a \
+         closed epoch; the exhaustive model check finds no violation either",
     ),
     (
         Mutant::StopNotFinal,
-        "an epoch belongs to one life of the guard, and a stopped tree needs another",
+        "an epoch belongs to one run of the guard, and restarting PostgreSQL needs a new guard",
     ),
     (
         Mutant::GuardNotCompared,
-        "the leader compares the guard at every renewal, so another life has no lease",
+        "the leader compares the guard ID at every renewal, so a new guard gets no lease",
     ),
     (
         Mutant::ProofOfAnyGuard,
-        "it takes a second machine with the identity of the first, which no simulation has",
+        "a violation needs a second host with the identity of the first, which no plan has",
     ),
     (
         Mutant::LeaseNeverEnds,
-        "the kernel's timer in the guard ends the tree before any lease can be granted again",
+        "the guard's kernel timer kills PostgreSQL before a new lease can be granted",
     ),
 ];
 
@@ -673,7 +727,7 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::PendingNotCounted, MODEL),
     (Mutant::ReplacedCounts, MODEL),
     (Mutant::RewindAtOnce, MODEL),
-    (Mutant::LateReplyConfirms, "the test of a Raft group with slow replies"),
+    (Mutant::LateReplyConfirms, "the Raft group test with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
 ];
 

@@ -213,9 +213,7 @@ impl SimNode {
         }
         self.0.databases.machine_died(&location, torn);
         let name = &self.0.setup.name;
-        crate::trace(|| {
-            format!("{name} has no power; of unsynced batches {kept} kept, {lost} lost")
-        });
+        crate::trace(|| format!("{name} lost power; unsynced batches: {kept} kept, {lost} lost"));
     }
 
     /// Boots the machine if it is off.
@@ -250,7 +248,7 @@ impl SimNode {
         self.0.disk.process_died();
         self.0.observer.controller_exited(self.location().node);
         let name = &self.0.setup.name;
-        crate::trace(|| format!("{name}: hanode is gone"));
+        crate::trace(|| format!("{name}: hanode is no longer running"));
     }
 
     /// Starts a daemon and returns its scope and join handle.
@@ -324,9 +322,9 @@ async fn supervise(node: SimNode) {
         let (scope, ended) = node.launch();
         let ended = ended.await;
         crate::trace(|| match &ended {
-            Ok(Ok(())) => "hanode has ended in order".to_owned(),
-            Ok(Err(error)) => format!("hanode has ended: {error}"),
-            Err(error) => format!("hanode has ended: {error}"),
+            Ok(Ok(())) => "hanode exited cleanly".to_owned(),
+            Ok(Err(error)) => format!("hanode exited: {error}"),
+            Err(error) => format!("hanode exited: {error}"),
         });
         // Kill any remaining tasks of the process.
         if node.lock().daemon == Some(scope) {

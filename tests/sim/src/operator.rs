@@ -155,18 +155,18 @@ pub async fn execute(
         OperatorRequest::CheckRemoved { member } => {
             match read_cluster(controller, clock, cluster).await {
                 Ok((committed, _)) if committed.removed.contains_key(&member) => {
-                    OperatorOutcome::Accepted { text: "it is removed".to_owned() }
+                    OperatorOutcome::Accepted { text: "the member was removed".to_owned() }
                 }
                 Ok((committed, _)) if committed.leaving.contains_key(&member) => {
-                    OperatorOutcome::Unknown { reason: "it is leaving still".to_owned() }
+                    OperatorOutcome::Unknown { reason: "the removal is in progress".to_owned() }
                 }
-                Ok(_) => refused("it stays"),
+                Ok(_) => refused("the member was not removed"),
                 Err(outcome) => outcome,
             }
         }
         OperatorRequest::TransferLeadership { to } => {
             match controller.raft.transfer_leadership(to, TRANSFER_TIMEOUT).await {
-                Ok(()) => OperatorOutcome::Accepted { text: format!("controller {to} leads") },
+                Ok(()) => OperatorOutcome::Accepted { text: format!("controller {to} is leader") },
                 Err(error) => refused(error),
             }
         }
@@ -176,7 +176,7 @@ pub async fn execute(
         OperatorRequest::RemoveController { id } => match read_as_leader(controller).await {
             // An earlier attempt succeeded, but its response was lost.
             Ok(state) if state.nodes.is_removed(id) => {
-                OperatorOutcome::Accepted { text: "it goes".to_owned() }
+                OperatorOutcome::Accepted { text: "the controller was removed".to_owned() }
             }
             Ok(_) => propose_nodes(controller, clock, NodesAction::Remove { id }).await,
             Err(outcome) => outcome,
@@ -233,7 +233,7 @@ async fn read_cluster(
     cluster: &ClusterName,
 ) -> Result<(ClusterState, ClusterView), OperatorOutcome> {
     let state = read_as_leader(controller).await?;
-    let committed = state.cluster(cluster).ok_or_else(|| refused("there is no such cluster"))?;
+    let committed = state.cluster(cluster).ok_or_else(|| refused("the cluster does not exist"))?;
     let view = controller.memory.clusters(clock.now()).remove(cluster).unwrap_or_default();
     Ok((committed.clone(), view))
 }
@@ -358,9 +358,9 @@ fn to_outcome(proposed: Result<CommandReply, ProposeError>) -> OperatorOutcome {
             OperatorOutcome::Accepted { text: format!("operation {id}") }
         }
         Ok(CommandReply::Applied { operation: None }) => {
-            OperatorOutcome::Accepted { text: "it is done".to_owned() }
+            OperatorOutcome::Accepted { text: "the command was applied".to_owned() }
         }
-        Ok(CommandReply::Nothing) => refused("it has no effect"),
+        Ok(CommandReply::Nothing) => refused("the command had no effect"),
         Ok(CommandReply::Rejected(rejection)) => refused(rejection),
         Err(ProposeError::NotLeader { .. }) => OperatorOutcome::NotLeader,
         Err(error) if error.is_unknown() => OperatorOutcome::Unknown { reason: error.to_string() },

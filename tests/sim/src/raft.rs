@@ -227,7 +227,7 @@ impl<RT: AsyncRuntime> Consensus for RaftHandle<RT> {
             (Self::Fast(seat), MembershipPrecondition::Fast(term)) => {
                 seat.change_nodes(step, peer, term, deadline).await
             }
-            _ => unreachable!("a run has one kind of agreement"),
+            _ => unreachable!("a run uses only one consensus implementation"),
         }
     }
 }

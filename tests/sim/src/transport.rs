@@ -74,7 +74,11 @@ impl SimTransport {
     ) -> Result<Vec<u8>, CallError> {
         let to = self.addresses.resolve(address).ok_or(CallError::Unreachable("no such host"))?;
         crate::trace(|| {
-            format!("ask {address} {name} {} {:08x}", request.len(), crc32c::crc32c(&request))
+            format!(
+                "request to {address} {name} {} {:08x}",
+                request.len(),
+                crc32c::crc32c(&request)
+            )
         });
         let header = RequestHeader { method, deadline };
         let outcome = net::call(to, port, header.encode(&request), deadline).await;
@@ -91,11 +95,11 @@ impl SimTransport {
         crate::trace(|| match &outcome {
             Ok(reply) => {
                 let sum = crc32c::crc32c(reply);
-                format!("answer of {address} {name} {} {sum:08x}", reply.len())
+                format!("response from {address} {name} {} {sum:08x}", reply.len())
             }
-            Err(CallError::TimedOut) => format!("no answer of {address} {name}"),
+            Err(CallError::TimedOut) => format!("no response from {address} {name}"),
             Err(CallError::Unreachable(reason)) => {
-                format!("no answer of {address} {name}: {reason}")
+                format!("no response from {address} {name}: {reason}")
             }
         });
         outcome

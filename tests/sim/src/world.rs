@@ -35,7 +35,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the name of the simulated cluster.
 pub fn cluster_name() -> ClusterName {
-    ClusterName::new(CLUSTER).unwrap_or_else(|_| unreachable!("it is a name"))
+    ClusterName::new(CLUSTER).unwrap_or_else(|_| unreachable!("CLUSTER is a valid name"))
 }
 
 /// An omniscient view of all controllers.
@@ -149,7 +149,8 @@ impl Observer {
                 let (term, leads, established) = (now.term, now.is_leader, now.established);
                 let ended = now.ended.as_ref().map(ToString::to_string).unwrap_or_default();
                 format!(
-                    "role term={term} leads={leads} sure={established} leader={leader:?} {ended}"
+                    "role term={term} is_leader={leads} established={established} \
+                     leader={leader:?} {ended}"
                 )
             });
             let (elected, term) = {
@@ -163,7 +164,11 @@ impl Observer {
                 (leads && !led, term)
             };
             if elected {
-                self.log_event(Some(self.node), EventClass::Leader, format!("leads term {term}"));
+                self.log_event(
+                    Some(self.node),
+                    EventClass::Leader,
+                    format!("Raft leader in term {term}"),
+                );
                 self.emit_trigger(TriggerEvent::Elected);
             }
             if role.changed().await.is_err() {
@@ -371,7 +376,7 @@ impl Sim {
     /// Returns what the leader is waiting for, as it would explain it to an operator.
     pub fn findings(&self) -> Vec<String> {
         let controller = self.leader().and_then(|node| self.nodes.get(node)?.active_controller());
-        let Some(controller) = controller else { return vec!["no controller leads".to_owned()] };
+        let Some(controller) = controller else { return vec!["no Raft leader".to_owned()] };
         let clusters = controller.memory.clusters(BootTime::default());
         let cluster = clusters.get(&cluster_name());
         cluster.iter().flat_map(|c| c.findings.iter().map(ToString::to_string)).collect()

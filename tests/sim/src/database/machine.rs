@@ -289,7 +289,7 @@ impl Machine {
         let is_primary =
             inner.host.server.run().is_some_and(|run| matches!(run.phase, ServerPhase::Primary));
         if !std::mem::replace(&mut inner.is_promoted, is_primary) && is_primary {
-            self.step(schedule::TriggerEvent::Promoted, "it has left recovery");
+            self.step(schedule::TriggerEvent::Promoted, "recovery has ended");
         }
         let due = inner.host.next_due();
         if due.is_some_and(|due| inner.next_wake.is_none_or(|armed| due < armed)) {
@@ -318,11 +318,11 @@ impl Machine {
             }
             ServerEvent::PostmasterExited { cause: how } => {
                 inner.out_of_space |= how.contains("No space left");
-                self.note(None, EventClass::Member, format!("PostgreSQL ends: {how}"));
+                self.note(None, EventClass::Member, format!("PostgreSQL exited: {how}"));
                 inner.tree.send_replace(TreeStatus::Ended { how });
             }
             ServerEvent::AllExited => {
-                self.trace(|| "no process of PostgreSQL is left".to_owned());
+                self.trace(|| "all PostgreSQL processes have exited".to_owned());
                 inner.faults.tree_ended();
                 inner.tree.send_if_modified(|tree| {
                     let unreported = *tree == TreeStatus::Running;
@@ -334,7 +334,7 @@ impl Machine {
             }
             ServerEvent::SyncWaitCanceled { rows } => self.0.registry.record_canceled(rows),
             ServerEvent::StreamingStarted { timeline } => {
-                let text = format!("it streams timeline {timeline}");
+                let text = format!("streaming timeline {timeline}");
                 self.step(schedule::TriggerEvent::Streams, text);
             }
             ServerEvent::Log { text } => self.trace(|| format!("PostgreSQL: {text}")),

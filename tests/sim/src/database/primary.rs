@@ -23,7 +23,7 @@ impl SimDatabase {
         }
         let mut server = SimSession(&self.machine);
         let lineage = promote::promote::<Rt, _>(&self, &mut server, epoch, sync).await?;
-        self.machine.trace(|| format!("it is promoted in epoch {epoch}"));
+        self.machine.trace(|| format!("promoted in epoch {epoch}"));
         let mut memory = self.memory();
         (memory.following, memory.connected_settings) = (None, None);
         memory.known_primary = true;

@@ -162,7 +162,8 @@ impl SimDatabase {
             dir.standby_signal = true;
             drop(inner);
             if !removed.is_empty() {
-                self.machine.trace(|| format!("histories {removed:?} were never written"));
+                self.machine
+                    .trace(|| format!("removed history files of unused timelines {removed:?}"));
             }
         }
         self.forget_tree();

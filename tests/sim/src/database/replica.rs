@@ -81,7 +81,7 @@ impl SimDatabase {
             dir.conf = settings;
             inner.host.server.set_dir(Some(dir));
         });
-        self.machine.trace(|| format!("a data directory {system_id} is made"));
+        self.machine.trace(|| format!("initdb finished: system identifier {system_id}"));
         Ok(system_id)
     }
 
@@ -183,10 +183,8 @@ impl SimDatabase {
         match outcome {
             RewindFetch::Done => {
                 mark.clear();
-                self.machine.step(
-                    TriggerEvent::RewindDone,
-                    format!("it is rewound to epoch {}", duty.epoch),
-                );
+                self.machine
+                    .step(TriggerEvent::RewindDone, format!("rewound to epoch {}", duty.epoch));
                 Ok(RewindOutcome::Done)
             }
             RewindFetch::NotRequired => {
@@ -221,8 +219,7 @@ impl SimDatabase {
             Outcome::NotRequired => return RewindFetch::NotRequired,
             Outcome::Refused(reason) => return RewindFetch::Failed { reason, touched: false },
         }
-        self.machine
-            .step(TriggerEvent::RewindBegun, "files are removed and overwritten by a rewind");
+        self.machine.step(TriggerEvent::RewindBegun, "pg_rewind is modifying files");
         self.machine.with(|inner, _| {
             if let Some(dir) = inner.host.server.dir_mut() {
                 dir.corruption = Some("pg_rewind was interrupted".to_owned());
@@ -326,12 +323,13 @@ impl SimDatabase {
         match remote.slot(&name, QUERY_TIMEOUT).await? {
             None => remote.create_slot(&name, QUERY_TIMEOUT).await?,
             Some(slot) if slot.lost && standby.is_none() => {
-                self.machine.trace(|| format!("the slot at {address} has lost its WAL"));
+                self.machine
+                    .trace(|| format!("the replication slot at {address} has lost its WAL"));
             }
             Some(_) => {}
         }
         let backup = remote.begin_backup(CHUNK_TIMEOUT).await?;
-        self.machine.step(TriggerEvent::CopyBegun, format!("a copy from {address} begins"));
+        self.machine.step(TriggerEvent::CopyBegun, format!("cloning from {address}"));
         let report_progress = |done, total| progress(done, total);
         self.fetch_chunks(&remote, &report_progress).await?;
         let copy = remote.end_backup(backup, CHUNK_TIMEOUT).await?;
@@ -342,7 +340,7 @@ impl SimDatabase {
         self.machine.write_disk(true).await?;
         let timeline = copy.wal.timelines().map(|(timeline, _)| timeline).max().unwrap_or_default();
         self.install(copy);
-        self.machine.step(TriggerEvent::CopyDone, format!("it is copied from {address}"));
+        self.machine.step(TriggerEvent::CopyDone, format!("cloned from {address}"));
         if let Some(standby) = standby {
             // A source standby that now follows another primary may have sent that primary's WAL.
             source::check_promise(self, duty, standby).await?;

@@ -38,10 +38,8 @@ impl SimDatabase {
         let mut server = SimSession(&self.machine);
         let position = steps::seal::seal::<Rt, _>(&self, &mut server, promise).await?;
         self.memory().following = None;
-        self.machine.step(
-            TriggerEvent::Sealed,
-            format!("it is sealed for epoch {promise} at {}", position.lsn),
-        );
+        self.machine
+            .step(TriggerEvent::Sealed, format!("sealed for epoch {promise} at {}", position.lsn));
         Ok(position)
     }
 }

@@ -36,7 +36,7 @@ impl SimDatabase {
         asked: &StillRequested,
     ) -> Result<()> {
         self.running()?;
-        self.machine.step(TriggerEvent::HandOver, format!("it hands over to {target}"));
+        self.machine.step(TriggerEvent::HandOver, format!("switching over to {target}"));
         let mut server = SimSession(&self.machine);
         stop::stop_for_switchover::<Rt, _, _>(self, &mut server, target, asked).await
     }
@@ -84,7 +84,7 @@ impl Postmaster for SimDatabase {
 
     async fn begin_stop(&self) -> Result<()> {
         self.wait_for_guard().await?;
-        self.machine.trace(|| "it is told to stop in order".to_owned());
+        self.machine.trace(|| "clean shutdown requested".to_owned());
         self.machine.with(|inner, now| inner.host.server.stop(now, ShutdownMode::Fast));
         Ok(())
     }
@@ -99,7 +99,7 @@ impl Postmaster for SimDatabase {
     }
 
     async fn kill_and_wait(&self) -> Result<()> {
-        self.machine.trace(|| "the stop is held up: the tree is killed".to_owned());
+        self.machine.trace(|| "shutdown stalled; killing PostgreSQL".to_owned());
         SimDatabase::kill_and_wait(self).await
     }
 }

@@ -70,20 +70,20 @@ impl FaultInjector {
                 let node = &self.0.nodes[node.resolve(&roles)];
                 node.configure(|_, old| *old = old.as_ref().map(|_| tags));
                 node.signal(Signal::LeaveRunning);
-                OperatorOutcome::Accepted { text: "its daemon starts anew".to_owned() }
+                OperatorOutcome::Accepted { text: "restarting the daemon".to_owned() }
             }
             OperatorAction::Set(setting) => {
                 self.send_to_leader(OperatorRequest::UpdateSpec(setting)).await
             }
             OperatorAction::RestartDaemon { node } => {
                 self.0.nodes[node.resolve(&roles)].signal(Signal::LeaveRunning);
-                OperatorOutcome::Accepted { text: "its daemon starts anew".to_owned() }
+                OperatorOutcome::Accepted { text: "restarting the daemon".to_owned() }
             }
             OperatorAction::TransferLeadership { to } => match self.0.nodes[to.resolve(&roles)]
                 .raft_id()
             {
                 Some(to) => self.send_to_leader(OperatorRequest::TransferLeadership { to }).await,
-                None => OperatorOutcome::Refused { reason: "it is no controller".to_owned() },
+                None => OperatorOutcome::Refused { reason: "not a controller".to_owned() },
             },
             OperatorAction::AddController { node } => self.add_controller(node).await,
             OperatorAction::RemoveController { node } => {
@@ -95,10 +95,10 @@ impl FaultInjector {
         };
         report(&match outcome {
             OperatorOutcome::Accepted { text } => text,
-            OperatorOutcome::Invited { id } => format!("it comes in as controller {id}"),
-            OperatorOutcome::NotLeader => "no leader was found".to_owned(),
+            OperatorOutcome::Invited { id } => format!("joining as controller {id}"),
+            OperatorOutcome::NotLeader => "no Raft leader was found".to_owned(),
             OperatorOutcome::Refused { reason } => format!("refused: {reason}"),
-            OperatorOutcome::Unknown { reason } => format!("nobody knows: {reason}"),
+            OperatorOutcome::Unknown { reason } => format!("outcome unknown: {reason}"),
         });
     }
 
@@ -132,7 +132,7 @@ impl FaultInjector {
         loop {
             match self.send_to_leader(OperatorRequest::Resume).await {
                 OperatorOutcome::Accepted { .. } => {
-                    return OperatorOutcome::Accepted { text: "it is over".to_owned() };
+                    return OperatorOutcome::Accepted { text: "the cluster is resumed".to_owned() };
                 }
                 // The pause never took effect or has already ended.
                 OperatorOutcome::Refused { reason }
@@ -152,14 +152,16 @@ impl FaultInjector {
         if !matches!(outcome, OperatorOutcome::Accepted { .. } | OperatorOutcome::Unknown { .. }) {
             return outcome;
         }
-        let stays = || OperatorOutcome::Refused { reason: "it stays".to_owned() };
+        let stays = || OperatorOutcome::Refused { reason: "the member was not removed".to_owned() };
         loop {
             match self
                 .send_to_leader(OperatorRequest::CheckRemoved { member: member.clone() })
                 .await
             {
                 OperatorOutcome::Accepted { .. } => break,
-                OperatorOutcome::Refused { reason } if reason == "it stays" => return stays(),
+                OperatorOutcome::Refused { reason } if reason == "the member was not removed" => {
+                    return stays();
+                }
                 _ => exec::sleep(RETRY_INTERVAL).await,
             }
         }
@@ -172,7 +174,7 @@ impl FaultInjector {
             match self.send_to_leader(OperatorRequest::Permit { member: member.clone() }).await {
                 OperatorOutcome::Accepted { .. } => {
                     return OperatorOutcome::Accepted {
-                        text: "it was removed, and may come back".to_owned(),
+                        text: "the member was removed and may rejoin".to_owned(),
                     };
                 }
                 // An earlier attempt succeeded, but its response was lost.
@@ -206,7 +208,7 @@ impl FaultInjector {
     async fn add_controller(&self, at: schedule::NodeIndex) -> OperatorOutcome {
         let node = &self.0.nodes[at];
         if node.raft_id().is_none() {
-            return OperatorOutcome::Refused { reason: "it is no controller".to_owned() };
+            return OperatorOutcome::Refused { reason: "not a controller".to_owned() };
         }
         let outcome = self
             .retry_until_accepted(OperatorRequest::AddController { name: Topology::node_name(at) })
@@ -231,7 +233,7 @@ impl FaultInjector {
     async fn remove_controller(&self, node: schedule::NodeIndex) -> OperatorOutcome {
         match self.0.nodes[node].raft_id() {
             Some(id) => self.retry_until_accepted(OperatorRequest::RemoveController { id }).await,
-            None => OperatorOutcome::Refused { reason: "it is no controller".to_owned() },
+            None => OperatorOutcome::Refused { reason: "not a controller".to_owned() },
         }
     }
 

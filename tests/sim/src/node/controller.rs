@@ -128,11 +128,11 @@ impl SimController {
                 RunResult::Shutdown => return Ok(()),
                 RunResult::Failed { error, released } => (error, released),
             };
-            let passes =
+            let will_retry =
                 released && error.is_transient() && (self.has_agent || !error.is_corruption());
-            let what = if passes { "it is tried again" } else { "it is not tried again" };
+            let what = if will_retry { "it is tried again" } else { "it is not tried again" };
             let text = format!("the controller takes no part: {error}; {what}");
-            tracing::error!(%error, passes, "this node's controller takes no part");
+            tracing::error!(%error, will_retry, "this node's controller failed");
             let alarm = Alarm::new(AlarmCode::ControllerDown, text);
             self.alarms.set(AlarmCode::ControllerDown, vec![alarm]);
             if error.is_removal() && self.has_agent {
@@ -140,7 +140,7 @@ impl SimController {
                 wait_for_shutdown(self.shutdown_rx.clone()).await;
                 return Ok(());
             }
-            if !passes {
+            if !will_retry {
                 return Err(error);
             }
             if self.clock.now().since(started) >= BACKOFF_RESET_AFTER {
@@ -271,7 +271,10 @@ impl SimController {
             }
         };
         if Rt::timeout(STORE_RELEASE_TIMEOUT, unshared).await.is_err() {
-            tracing::error!(holders = Arc::strong_count(&engine) - 1, "the store is not let go of");
+            tracing::error!(
+                holders = Arc::strong_count(&engine) - 1,
+                "the Raft store is still in use"
+            );
             return false;
         }
         drop(engine);

@@ -44,7 +44,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Controller(#[from] controller::Error),
     /// An agent task exited.
-    #[error("the agent ended")]
+    #[error("the agent exited")]
     Agent,
 }
 

@@ -41,7 +41,7 @@ pub fn run_catching_panics(plan: &FaultPlan) -> RunOutcome {
     run.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-        let what = text.unwrap_or_else(|| "a panic without words".to_owned());
+        let what = text.unwrap_or_else(|| "panic without a message".to_owned());
         let found = ViolationSummary { rule: CheckRule::NoPanic.name().to_owned(), at_us: 0, what };
         RunOutcome { seed: plan.seed, found: Some(found), ..RunOutcome::default() }
     })
@@ -67,10 +67,11 @@ fn run_seed(campaign: &Campaign, seed: u64) -> RunOutcome {
         let what = match hash_in_subprocess(seed, campaign.profile, campaign.fast) {
             Ok(hash) if hash == outcome.hash => None,
             Ok(hash) => Some(format!(
-                "this process has hash {:016x} and another has {hash:016x}: the run is not repeatable",
+                "the run is not deterministic: hash {:016x} in this process, {hash:016x} in \
+                 another",
                 outcome.hash
             )),
-            Err(reason) => Some(format!("the run in another process failed: {reason}")),
+            Err(reason) => Some(format!("the run in a subprocess failed: {reason}")),
         };
         let rule = "repeatable".to_owned();
         outcome.found = what.map(|what| ViolationSummary { rule, at_us: 0, what });

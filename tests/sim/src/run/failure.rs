@@ -30,14 +30,15 @@ pub fn run_and_report(plan: &FaultPlan) -> String {
     let (faults, operations) = (plan.faults.len(), plan.operations.len());
     let nodes = plan.topology.nodes.len();
     let head = format!(
-        "seed {}: {nodes} nodes, {faults} faults, {operations} operations, {} s and then {} s to heal\n",
+        "seed {}: {nodes} nodes, {faults} faults, {operations} operations, {} s plus {} s to \
+         recover\n",
         plan.seed,
         plan.horizon_ms / 1000,
         plan.heal_ms / 1000
     );
     let end = match &outcome.found {
-        Some(found) => format!("\n{} is broken.\n", found.rule),
-        None => "\nNothing is wrong.\n".to_owned(),
+        Some(found) => format!("\nRule {} was violated.\n", found.rule),
+        None => "\nNo violations.\n".to_owned(),
     };
     let hash = format!("hash {:016x}\n", outcome.hash);
     [head, report, end, hash].concat()

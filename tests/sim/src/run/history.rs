@@ -105,25 +105,27 @@ pub fn describe_event(event: &Event) -> String {
         EventKind::MemberRegistered { member, .. } => format!("{member} registers"),
         EventKind::MemberChanged { member } => format!("{member} has changed"),
         EventKind::AdoptionStarted { member, .. } => {
-            format!("the data of {member} is to be adopted")
+            format!("adopting the data directory of {member}")
         }
-        EventKind::Adopted { member, .. } => format!("the data of {member} is adopted"),
+        EventKind::Adopted { member, .. } => format!("adopted the data directory of {member}"),
         EventKind::ClusterDefined { by } => format!("{by} creates the cluster"),
-        EventKind::MemberRemovalStarted { member, .. } => format!("{member} is to be removed"),
-        EventKind::MemberRemovalAbandoned { member, why } => format!("{member} stays: {why}"),
+        EventKind::MemberRemovalStarted { member, .. } => format!("removing {member}"),
+        EventKind::MemberRemovalAbandoned { member, why } => {
+            format!("removal of {member} aborted: {why}")
+        }
         EventKind::MemberRemoved { member, .. } => format!("{member} is removed"),
-        EventKind::MemberPermitted { member, .. } => format!("{member} may come back"),
-        EventKind::BootstrapStarted { member } => format!("{member} is to make the data"),
-        EventKind::BootstrapFinished { member, .. } => format!("{member} has made the data"),
+        EventKind::MemberPermitted { member, .. } => format!("{member} may rejoin"),
+        EventKind::BootstrapStarted { member } => format!("{member} is chosen to run initdb"),
+        EventKind::BootstrapFinished { member, .. } => format!("{member} has finished initdb"),
         EventKind::BootstrapAbandoned { member, why } => {
-            format!("{member} is not to make the data any more: {why}")
+            format!("bootstrap on {member} aborted: {why}")
         }
         EventKind::EpochClosed { closed, member, reason, stopped } => {
-            let stopped = if *stopped { ", its stop is proven" } else { "" };
+            let stopped = if *stopped { ", shutdown verified" } else { "" };
             format!("epoch {closed} of {member} is closed: {reason:?}{stopped}")
         }
         EventKind::StopProven { closed, member } => {
-            format!("{member} has proved that it stopped in epoch {closed}")
+            format!("shutdown of {member} in epoch {closed} is verified")
         }
         EventKind::Granted { member, wal_epoch, lsn, data_loss_accepted, at_stake, sync } => {
             let loss = match (data_loss_accepted, at_stake) {
@@ -131,7 +133,7 @@ pub fn describe_event(event: &Event) -> String {
                 (_, stake) => {
                     let configs = stake.iter().flat_map(|s| &s.uncovered);
                     let names: Vec<String> = configs.map(|u| u.config.to_string()).collect();
-                    format!(", giving up what {} stood for", names.join(" and "))
+                    format!(", accepting the loss of commits under {}", names.join(" and "))
                 }
             };
             format!(
@@ -141,31 +143,33 @@ pub fn describe_event(event: &Event) -> String {
         EventKind::Promoted { member, start } => {
             format!("{member} is promoted to timeline {epoch}, which begins at {start}")
         }
-        EventKind::Activated { member } => format!("{member} opens for writes in epoch {epoch}"),
-        EventKind::SyncChanging { to } => format!("{to} is put in force beside what is"),
-        EventKind::SyncChanged { to } => format!("{to} alone is in force"),
+        EventKind::Activated { member } => format!("{member} accepts writes in epoch {epoch}"),
+        EventKind::SyncChanging { to } => format!("synchronous configuration is changing to {to}"),
+        EventKind::SyncChanged { to } => format!("synchronous configuration changed to {to}"),
         EventKind::OperationStep { operation, member, target: None } => {
-            format!("operation {operation}: it is the turn of {member}")
+            format!("operation {operation}: processing {member}")
         }
         EventKind::OperationStep { operation, member, target: Some(target) } => {
-            format!("operation {operation}: {member} is to leave its role to {target}")
+            format!("operation {operation}: switchover from {member} to {target}")
         }
         EventKind::Paused { by, .. } => format!("{by} pauses the cluster"),
         EventKind::Resumed { by } => format!("{by} resumes the cluster"),
         EventKind::ControlPlaneRecovered { generation, node, .. } => {
-            format!("generation {generation} of the control plane begins on {node}")
+            format!("control plane recovered on {node} as generation {generation}")
         }
         EventKind::EpochRaised { from, known, .. } => {
-            format!("the epoch is raised from {from}, above {known}")
+            format!("epoch raised from {from} to above {known}")
         }
-        EventKind::AlarmRaised { member, alarm } => format!("{member} raises {:?}", alarm.code),
-        EventKind::AlarmCleared { member, code, .. } => format!("{member} clears {code:?}"),
-        EventKind::Noticed { member, code, text } => format!("{member} notices {code:?}: {text}"),
+        EventKind::AlarmRaised { member, alarm } => {
+            format!("{member} raises alarm {:?}", alarm.code)
+        }
+        EventKind::AlarmCleared { member, code, .. } => format!("{member} clears alarm {code:?}"),
+        EventKind::Noticed { member, code, text } => format!("{member} reports {code:?}: {text}"),
         EventKind::SpecChanged { revision, by, .. } => {
-            format!("the specification has revision {revision} by {by}")
+            format!("{by} changed the cluster configuration to revision {revision}")
         }
         EventKind::SpecRolledBack { revision, refused, to, member, .. } => {
-            format!("the specification goes back to {to} as {revision}: {member} refuses {refused}")
+            format!("configuration rolled back to {to} as {revision}: {member} rejected {refused}")
         }
         EventKind::OperationStarted { operation, kind, .. } => {
             format!("operation {operation} begins: {kind:?}")

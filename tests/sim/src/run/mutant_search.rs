@@ -152,7 +152,7 @@ pub fn search_all(
 ) -> Result<bool, String> {
     let mut chosen = Vec::new();
     for name in only {
-        chosen.push(find_case(name).ok_or_else(|| format!("there is no mutant named {name}"))?);
+        chosen.push(find_case(name).ok_or_else(|| format!("unknown mutant {name}"))?);
     }
     if only.is_empty() {
         let is_here =
@@ -208,7 +208,7 @@ fn search_in_subprocess(case: &MutantCase, limits: SearchLimits) -> Result<Searc
         thread::sleep(POLL_INTERVAL);
     }
     let mut text = String::new();
-    let mut stdout = child.stdout.take().ok_or("there is no answer")?;
+    let mut stdout = child.stdout.take().ok_or("the subprocess has no stdout")?;
     stdout.read_to_string(&mut text).map_err(|e| e.to_string())?;
     serde_json::from_str(&text).map_err(|e| e.to_string())
 }
@@ -224,7 +224,7 @@ pub fn table_row(case: &MutantCase, search_result: &SearchResult) -> String {
             names.dedup();
             names.extend((case.precondition == Precondition::Directed).then_some(DIRECTED));
             let label =
-                if search_result.endless { "NOT FOUND: a run does not end" } else { "NOT FOUND" };
+                if search_result.endless { "NOT FOUND: a run did not finish" } else { "NOT FOUND" };
             (label.to_owned(), names.join(", "))
         }
     };
@@ -232,7 +232,7 @@ pub fn table_row(case: &MutantCase, search_result: &SearchResult) -> String {
         search_result.unclean.iter().map(|(seed, profile)| format!("{profile} {seed}")).collect();
     let unclean = match unclean.is_empty() {
         true => String::new(),
-        false => format!("; fail with the rule in place: {}", unclean.join(", ")),
+        false => format!("; also fail without the mutant: {}", unclean.join(", ")),
     };
     format!(
         "| `{}` | {result}{unclean} | {} | {profile} | {:.2} | {:.1} s |",
@@ -244,5 +244,5 @@ pub fn table_row(case: &MutantCase, search_result: &SearchResult) -> String {
 }
 
 /// Header of the result table.
-pub const TABLE_HEADER: &str = "| rule left out | found by | seeds | profile | simulated hours | time |\n\
+pub const TABLE_HEADER: &str = "| mutant | found by | seeds | profile | simulated hours | time |\n\
                         |---|---|---|---|---|---|";

@@ -95,9 +95,9 @@ impl CampaignStats {
         let mean = self.healed_ms.0.checked_div(self.healed).unwrap_or(0);
         format!(
             "{} seeds, {hours:.2} simulated hours, {} failovers and {} switchovers, writes: {} \
-             acknowledged, {} unknown, {} refused\nhealed in {mean} ms on average, {} ms at most; {} \
-             violations\n{wall_s:.1} s of wall time, {:.1} cluster-hours a minute, {} polls, hash \
-             {:016x}",
+             acknowledged, {} unknown, {} refused\nrecovered in {mean} ms on average, \
+             {} ms at most; {} violations\n{wall_s:.1} s of wall time, \
+             {:.1} cluster-hours per minute, {} polls, hash {:016x}",
             self.runs,
             self.primary_changes - self.switchovers.min(self.primary_changes),
             self.switchovers,

@@ -224,14 +224,16 @@ impl ActiveRun {
             return ControlFlow::Continue(());
         }
         let describe = |last: FinalState| match last.response {
-            Ok((Some(epoch), _)) => format!("m{} is open in epoch {epoch}", last.node),
-            Ok((None, _)) => format!("m{} is not open for writes", last.node),
-            Err(reason) => format!("m{} does not answer: {reason}", last.node),
+            Ok((Some(epoch), _)) => format!("m{} accepts writes in epoch {epoch}", last.node),
+            Ok((None, _)) => format!("m{} does not accept writes", last.node),
+            Err(reason) => format!("m{} does not respond: {reason}", last.node),
         };
         let members: Vec<String> = final_states.into_iter().map(describe).collect();
         let waits = self.sim.findings().join("; ");
-        let reason =
-            format!("no write is acknowledged; {}; the leader: {waits}", members.join("; "));
+        let reason = format!(
+            "no write is acknowledged; {}; Raft leader reports: {waits}",
+            members.join("; ")
+        );
         self.sim.observer().observed().checker.not_recovered(micros(), &reason);
         ControlFlow::Continue(())
     }
@@ -243,7 +245,7 @@ impl ActiveRun {
             let change = self.sim.observer().observed().newest.state.nodes.change.clone();
             let Some(change) = change else { return ControlFlow::Continue(()) };
             if millis() >= deadline {
-                let reason = format!("a change of the controllers does not end: {change:?}");
+                let reason = format!("a Raft membership change did not complete: {change:?}");
                 self.sim.observer().observed().checker.not_recovered(micros(), &reason);
                 return ControlFlow::Continue(());
             }

@@ -54,11 +54,11 @@ fn run_until(sim: &Sim, what: &str, limit_ms: u64, mut holds: impl FnMut(&Sim) -
         }
         run(sim, 10);
     }
-    panic!("never: {what}");
+    panic!("timed out waiting until {what}");
 }
 
 fn leader(sim: &Sim) -> usize {
-    run_until(sim, "a leader", 60_000, |sim| sim.leader().is_some());
+    run_until(sim, "a Raft leader is elected", 60_000, |sim| sim.leader().is_some());
     sim.leader().unwrap()
 }
 
@@ -94,7 +94,7 @@ fn create(sim: &Sim, name: &str) {
             run(sim, 10);
         }
     }
-    panic!("{name} is never created");
+    panic!("cluster {name} was not created");
 }
 
 fn clusters(sim: &Sim, node: usize) -> usize {
@@ -103,7 +103,7 @@ fn clusters(sim: &Sim, node: usize) -> usize {
 }
 
 fn await_cluster_count(sim: &Sim, nodes: &[usize], count: usize) {
-    run_until(sim, "all have applied it", 60_000, |sim| {
+    run_until(sim, "all nodes have the expected clusters", 60_000, |sim| {
         nodes.iter().all(|node| clusters(sim, *node) == count)
     });
 }
@@ -161,7 +161,7 @@ fn a_wiped_store_is_refused() {
         node.power_on();
         sim.world().keep_trace(true);
         run(&sim, 20_000);
-        assert!(node.active_controller().is_none(), "it takes no part");
+        assert!(node.active_controller().is_none(), "the wiped controller is running");
         let trace = sim.world().take_trace();
         assert!(trace.iter().any(|line| line.contains("its disk was wiped")));
         create(&sim, "b");
@@ -186,7 +186,7 @@ fn lagging_follower_receives_snapshot() {
     sim.nodes()[node].power_on();
     create(&sim, "c");
     let trace = sim.world().take_trace();
-    assert!(trace.iter().any(|line| line.contains(" snapshot ")), "it was sent one");
+    assert!(trace.iter().any(|line| line.contains(" snapshot ")), "no snapshot was sent");
     sim.nodes().iter().for_each(quorate_sim::node::SimNode::power_on);
     await_cluster_count(&sim, &[0, 1, 2], 3);
 }
@@ -200,7 +200,7 @@ fn failed_store_is_reopened_in_process() {
         let daemon = sim.nodes()[node].daemon();
         sim.nodes()[node].disk().set_failing(true);
         propose(&sim, node, "b");
-        run_until(&sim, "it takes no part", 10_000, |sim| {
+        run_until(&sim, "the controller with the failing disk stops", 10_000, |sim| {
             sim.nodes()[node].active_controller().is_none()
         });
         create(&sim, "b");
@@ -211,7 +211,9 @@ fn failed_store_is_reopened_in_process() {
         let node = leader(&sim);
         sim.nodes()[node].disk().set_stuck(true);
         propose(&sim, node, "c");
-        run_until(&sim, "another leads", 20_000, |sim| sim.leader().is_some_and(|l| l != node));
+        run_until(&sim, "another controller is leader", 20_000, |sim| {
+            sim.leader().is_some_and(|l| l != node)
+        });
         create(&sim, "c");
         sim.nodes()[node].disk().set_stuck(false);
         await_cluster_count(&sim, &[0, 1, 2], 3);
@@ -232,7 +234,7 @@ fn run_under_faults(seed: u64, fast: bool) -> u64 {
             drop(propose(&sim, leader, &format!("c{}", proposals % 7)));
         }
     }
-    assert!(sim.leader().is_some(), "seed {seed}: nobody leads");
+    assert!(sim.leader().is_some(), "seed {seed}: no Raft leader");
     create(&sim, "last");
     sim.world().trace_hash()
 }
@@ -279,7 +281,7 @@ fn controllers_can_be_added_replaced_and_removed() {
         create(&sim, "a");
         run(&sim, 20_000);
         assert_eq!(voters(&sim), [1, 3, 4, 5]);
-        run_until(&sim, "all but the first", 40_000, |sim| voters(sim) == [3, 4, 5]);
+        run_until(&sim, "controller 1 is removed", 40_000, |sim| voters(sim) == [3, 4, 5]);
         create(&sim, "b");
         await_cluster_count(&sim, &[1, 2, 3], 2);
         let state = sim.observer().observed().newest.state.clone();

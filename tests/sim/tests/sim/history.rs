@@ -94,6 +94,6 @@ fn forced_grant_reports_accepted_loss() {
         push_event(&mut state, 5, granted(config(5, 10)));
         let events = reader.new_events(&state);
         assert_eq!(events[0].accepted_loss, Some((5, coverage)));
-        assert!(describe_event(&events[0].event).contains("giving up"));
+        assert!(describe_event(&events[0].event).contains("accepting the loss"));
     }
 }

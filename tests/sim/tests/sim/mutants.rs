@@ -18,7 +18,7 @@ fn every_mutant_is_tested_or_listed_as_redundant() {
     let elsewhere = DETECTED_ELSEWHERE.iter().map(|(mutant, _)| *mutant);
     let found: BTreeSet<_> = CASES.iter().map(|case| case.mutant).chain(elsewhere).collect();
     let redundant: BTreeSet<_> = REDUNDANT_RULES.iter().map(|(mutant, _)| *mutant).collect();
-    assert!(found.is_disjoint(&redundant), "what is kept twice cannot be found");
+    assert!(found.is_disjoint(&redundant), "a mutant is listed as both detectable and redundant");
     let listed: BTreeSet<String> = found.union(&redundant).map(|m| format!("{m:?}")).collect();
     assert_eq!(all.symmetric_difference(&listed).collect::<Vec<_>>(), Vec::<&String>::new());
 }

@@ -43,7 +43,7 @@ fn await_primary(sim: &Sim, what: &str, above: u64, standbys: usize) -> (usize, 
             for line in sim.world().take_trace().iter().filter(|l| l.contains(" log ")) {
                 eprintln!("{line}");
             }
-            panic!("never: {what}");
+            panic!("timed out waiting until {what}");
         }
         run(sim, now + 20);
     }
@@ -55,17 +55,17 @@ fn cluster_starts_and_fails_over() {
         let sim = Sim::build(&plan(seed, 3));
         sim.world().keep_trace(true);
         sim.start();
-        let (first, epoch) = await_primary(&sim, "it comes up", 0, 2);
+        let (first, epoch) = await_primary(&sim, "the cluster starts", 0, 2);
         let crash = FaultKind::CrashBackend { node: NodeSelector::Node(first) };
         sim.databases().begin_fault(sim.nodes()[first].location(), 0, &crash);
-        await_primary(&sim, "it fails over", epoch, 2);
+        await_primary(&sim, "the cluster fails over", epoch, 2);
         // Failover needs a synchronous standby, so wait for one.
         run(&sim, exec::now() / 1_000_000 + 12_000);
-        let (second, epoch) = await_primary(&sim, "it stays whole", epoch, 2);
+        let (second, epoch) = await_primary(&sim, "both standbys are still streaming", epoch, 2);
         sim.nodes()[second].power_off(false);
-        await_primary(&sim, "another leads", epoch, 0);
+        await_primary(&sim, "another member is primary", epoch, 0);
         sim.nodes()[second].power_on();
-        await_primary(&sim, "it comes back", epoch, 2);
+        await_primary(&sim, "the old primary rejoins", epoch, 2);
     }
 }
 
@@ -89,7 +89,7 @@ fn planned_faults_and_operations_are_executed() {
         let sim = Sim::build(&plan);
         sim.start();
         run(&sim, 60_000);
-        await_primary(&sim, "it heals, in the fourth epoch or later", 3, 2);
+        await_primary(&sim, "the cluster recovers in epoch 4 or later", 3, 2);
         let observed = sim.observer().observed();
         let texts: Vec<String> =
             observed.event_log.entries().iter().map(|entry| entry.text.clone()).collect();

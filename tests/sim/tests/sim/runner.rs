@@ -82,7 +82,7 @@ fn run_produces_verdict_counters_and_report() {
     assert_eq!(outcome.takeovers, 1);
     assert!(outcome.acknowledged > 50 && outcome.healed_ms.is_some(), "{outcome:?}");
     assert!(report.contains("the machine n0 loses power") || report.contains("loses power"));
-    assert!(report.contains("opens for writes in epoch"), "{report}");
+    assert!(report.contains("accepts writes in epoch"), "{report}");
     assert!(report.lines().count() < 110 && trace.is_empty());
     // The outcome does not depend on the verbosity.
     let again = run_plan(&plan(), Verbosity::OutcomeOnly).outcome;
@@ -97,7 +97,7 @@ fn lost_rows_are_detected() {
     let unreplicated = |databases| UnreplicatedServers { databases, written_on: Arc::default() };
     let FinishedRun { outcome, report, .. } =
         run_plan_with(&plan(), Verbosity::Report, unreplicated);
-    let found = outcome.found.expect("rows are missing");
+    let found = outcome.found.expect("the lost rows are detected");
     assert_eq!(found.rule, "acknowledged-kept", "{report}");
     assert!(report.contains("Broken: ") && report.contains("VIOLATION"), "{report}");
     assert!(report.contains("  write "), "{report}");
