@@ -26,7 +26,7 @@ if [ "${1:-}" = --short ]; then
     cluster::operations::members_are_restarted_reloaded_and_reinitialized
     driver::settings::settings_that_prevent_startup_are_never_written
     pool_isolation::state_set_by_a_trigger_stays_with_its_client
-    pool_logins::a_new_login_gets_what_a_direct_login_gets
+    pool_logins::a_pooled_login_matches_a_direct_login
     reads::primary_only_state_is_read_on_the_primary
   )
   tests='none()'

@@ -38,7 +38,7 @@ class Jdbc {
 
   static void assertEqual(Object expected, Object actual) {
     if (!expected.equals(actual)) {
-      throw new AssertionError("wanted " + expected + ", found " + actual);
+      throw new AssertionError("expected " + expected + ", found " + actual);
     }
   }
 
@@ -51,7 +51,7 @@ class Jdbc {
       }
       return;
     }
-    throw new AssertionError(state + " was to come");
+    throw new AssertionError("expected SQLSTATE " + state + ", but the statement succeeded");
   }
 
   static String url(int port, String params) {

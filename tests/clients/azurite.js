@@ -30,5 +30,5 @@ function createContainer() {
     if (response?.ok) return console.log(account, key.toString("base64"));
     if (response) throw new Error(await response.text());
   }
-  throw new Error("Azurite does not answer");
+  throw new Error("Azurite did not respond within 60 s");
 })();

@@ -171,7 +171,7 @@ async function main() {
   for (const { name, table, pool, done } of pools) {
     const sum = (await done).reduce((a, b) => a + b)
     const { rows } = await pool.query(`SELECT count(*)::int AS n FROM ${table}`)
-    assert.deepEqual(rows, [{ n: sum }], 'what was acknowledged is there, and no more')
+    assert.deepEqual(rows, [{ n: sum }], 'the table must have exactly the acknowledged rows')
     await pool.end()
     console.log(`${name}: ${sum} transactions`)
   }

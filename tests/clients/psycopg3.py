@@ -21,7 +21,7 @@ def assert_raises(error, action):
         action()
     except error:
         return
-    raise AssertionError(f"{error.__name__} was to come")
+    raise AssertionError(f"{error.__name__} was not raised")
 
 
 def types(conn):
@@ -209,7 +209,7 @@ def main():
     for name, pool, done in pools:
         with pool.connection() as conn:
             rows = conn.execute(f"SELECT count(*) FROM python_{name}_work").fetchone()
-        assert len(done) == 2 and rows == (sum(done),), f"{name}: {done} were acknowledged, {rows} are there"
+        assert len(done) == 2 and rows == (sum(done),), f"{name}: acknowledged {done}, but found {rows} rows"
         pool.close()
         print(f"{name}: {sum(done)} transactions", flush=True)
 

@@ -11,9 +11,9 @@ socket=/run/quorate/main.a/socket
 step() { printf '%s\n' "-- $*" >&2; }
 fail() {
   printf '%s\n' "FAILED: $*" >&2
-  echo "---- log of the daemon" >&2
+  echo "---- daemon log" >&2
   tail -n 60 /var/log/quorate.service.log >&2 || true
-  echo "---- log of PostgreSQL" >&2
+  echo "---- PostgreSQL server log" >&2
   cat /var/log/quorate/main/*.log 2>/dev/null | tail -n 20 >&2 || true
   exit 1
 }
@@ -25,12 +25,12 @@ until_true() {
   local what=$1 end=$((SECONDS + 90))
   shift
   until "$@" >/dev/null 2>&1; do
-    [ "$SECONDS" -lt "$end" ] || fail "waited in vain: $what"
+    [ "$SECONDS" -lt "$end" ] || fail "timed out waiting until $what"
     sleep 0.1
   done
 }
-assert_absent() { if [ -e "$1" ] || [ -L "$1" ]; then fail "$1 is still there"; fi; }
-assert_exists() { [ -e "$1" ] || fail "$1 is not there"; }
+assert_absent() { if [ -e "$1" ] || [ -L "$1" ]; then fail "$1 still exists"; fi; }
+assert_exists() { [ -e "$1" ] || fail "$1 does not exist"; }
 # Counts the processes of this name, except zombies, which only wait for PID 1 to reap them.
 count() { pgrep -xc --runstates R,S,D,T,t "$1" || true; }
 daemons() { count hanode; }
@@ -62,7 +62,7 @@ control_file_state() {
     sed -n 's/^Database cluster state: *//p'
 }
 
-step "installed: everything is in place, nothing is started"
+step "install: all files exist, and no service is started"
 before=$(daemons)
 dpkg -i "$old" >/tmp/test/install.log 2>&1 || fail "$(cat /tmp/test/install.log)"
 grep -q 'not configured or started' /tmp/test/install.log
@@ -92,12 +92,12 @@ if grep -qE '^Files: vendor/(proptest|quorate)-|/registry/src/' "$documents/copy
 fi
 [ "$(dpkg-parsechangelog -l "$documents/changelog.Debian.gz" -S Version)" = "$(dpkg-deb -f "$old" Version)" ]
 
-step "started without a configuration: nothing runs"
+step "start without a configuration: the daemon does not run"
 systemctl start quorate 2>/tmp/test/start.log
 grep -q 'condition failed' /tmp/test/start.log
 [ "$(daemons)" = "$before" ]
 
-step "configured and started: a cluster of one node comes up"
+step "configure and start: a single-node cluster opens for writes"
 install -m 0600 /dev/null /etc/quorate/secret
 head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >/etc/quorate/secret
 secret=$(cat /etc/quorate/secret)
@@ -161,7 +161,7 @@ written() { wc -l </tmp/test/written; }
 more_than() { [ "$(written)" -gt "$1" ]; }
 until_true "rows are written" more_than 10
 
-step "upgraded: another daemon, the same PostgreSQL, no write was refused"
+step "upgrade: the daemon restarts, PostgreSQL keeps running, and no write is refused"
 server_processes >/tmp/test/tree
 chmod 0751 /etc/quorate /var/lib/quorate /var/log/quorate
 pid=$(cat /run/fake-systemd/quorate.service.pid)
@@ -169,7 +169,7 @@ dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)
 [ "$(cat /run/fake-systemd/quorate.service.pid)" != "$pid" ]
 [ "$(dpkg-query -W -f '${Version}' quorate)" = "$(dpkg-deb -f "$new" Version)" ]
 until_true "rows are written after the upgrade" more_than $(($(written) + 20))
-until_true "the same epoch goes on" has_epoch "$epoch"
+until_true "the new daemon renews the lease in the same epoch" has_epoch "$epoch"
 server_processes | diff - /tmp/test/tree
 [ "$(stat -c %a /etc/quorate /var/lib/quorate /var/log/quorate | sort -u)" = 751 ] || fail "the upgrade reset a mode"
 grep -q '^cluster = "main"' /etc/quorate/hactl.toml || fail "the operator's file was overwritten"
@@ -177,7 +177,7 @@ if grep -q 'quorate-members' /run/fake-systemd/calls && grep -qE '^(re)?start.*m
   fail "the members were restarted"
 fi
 
-step "upgraded with a file that the new version refuses: the old daemon goes on"
+step "upgrade with a configuration that the new version rejects: the old daemon keeps running"
 pid=$(cat /run/fake-systemd/quorate.service.pid)
 cp "$config" /tmp/test/good.toml
 echo 'nonsense = 1' | cat - /tmp/test/good.toml >"$config"
@@ -187,13 +187,13 @@ grep -q nonsense /tmp/test/refused.log
 [ "$(cat /run/fake-systemd/quorate.service.pid)" = "$pid" ]
 assert_exists "/proc/$pid"
 cp /tmp/test/good.toml "$config"
-until_true "rows are written still" more_than $(($(written) + 10))
+until_true "rows are written after the rejected configuration" more_than $(($(written) + 10))
 touch /tmp/test/enough
 wait "$writer"
 [ ! -s /tmp/test/refused ] || fail "writes were refused: $(cat /tmp/test/refused)"
 [ "$(sql 'SELECT count(*) FROM rows')" = "$(written)" ] || fail "rows are missing"
 
-step "removal aborted: the units that were stopped run again"
+step "aborted removal: the stopped units are started again"
 # dpkg calls the scripts in this order when prerm or the removal fails.
 /var/lib/dpkg/info/quorate.prerm remove
 if systemctl is-active quorate; then fail "prerm did not stop the daemon"; fi
@@ -201,7 +201,7 @@ if systemctl is-active quorate; then fail "prerm did not stop the daemon"; fi
 systemctl is-active quorate quorate-members
 until_true "the cluster opens for writes after the aborted removal" open_for_writes
 
-step "removed: PostgreSQL was shut down cleanly; configuration and state stay"
+step "remove: PostgreSQL shuts down cleanly; configuration and state are kept"
 dpkg --remove quorate >/tmp/test/remove.log 2>&1 || fail "$(cat /tmp/test/remove.log)"
 [ "$(daemons)" = 0 ] || fail "$(pgrep -xa hanode)"
 [ "$(count postgres)" = 0 ] || fail "$(pgrep -xa postgres)"
@@ -211,13 +211,13 @@ for file in "$config" /etc/quorate/secret /etc/quorate/hactl.toml /var/lib/quora
   assert_exists "$file"
 done
 
-step "installed again: the same data comes back"
+step "reinstall: the cluster starts with the same data"
 dpkg -i "$new" >/tmp/test/again.log 2>&1 || fail "$(cat /tmp/test/again.log)"
 systemctl start quorate quorate-members
 until_true "the cluster opens for writes again" open_for_writes
 [ "$(sql 'SELECT count(*) FROM rows')" = "$(written)" ]
 
-step "purged while it runs: shut down cleanly, everything of the package is gone, PGDATA stays"
+step "purge while running: PostgreSQL shuts down cleanly, the package's files are removed, PGDATA is kept"
 state=/var/lib/quorate
 assert_exists "$state/secret.json"
 # Kept: data of other kinds, and files that are not the daemon's.
@@ -250,7 +250,7 @@ if grep -rlF "$secret" "$state"; then fail "the secret is still on disk"; fi
 [ "$(count postgres)" = 0 ] || fail "$(pgrep -xa postgres)"
 grep -q 'never removed' /tmp/test/purge.log
 
-step "purged with node.data_dir elsewhere: only the secret is removed there"
+step "purge with a custom node.data_dir: only the secret is removed there"
 mkdir -p /etc/quorate /srv/node
 touch /srv/node/{secret.json,unrelated}
 printf '[node]\ndata_dir = "/srv/node"\n' >"$config"

@@ -21,9 +21,10 @@ pub struct Postgres {
 /// Returns the path of a PostgreSQL program: in `PGBIN`, or else of the newest installed version.
 pub fn program(name: &str) -> PathBuf {
     let newest = || {
-        let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
+        let versions = std::fs::read_dir("/usr/lib/postgresql")
+            .expect("PostgreSQL is installed or PGBIN is set");
         let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let newest = majors.max().expect("PostgreSQL, or PGBIN set");
+        let newest = majors.max().expect("PostgreSQL is installed or PGBIN is set");
         PathBuf::from(format!("/usr/lib/postgresql/{newest}/bin"))
     };
     std::env::var_os("PGBIN").map_or_else(newest, PathBuf::from).join(name)
@@ -34,7 +35,7 @@ pub fn program(name: &str) -> PathBuf {
 pub fn server_user() -> Option<(u32, u32)> {
     let id = |arguments: &[&str]| -> u32 {
         let output = Command::new("id").args(arguments).output().expect("id");
-        String::from_utf8_lossy(&output.stdout).trim().parse().expect("a number")
+        String::from_utf8_lossy(&output.stdout).trim().parse().expect("parse the number")
     };
     (id(&["-u"]) == 0).then(|| (id(&["-u", "postgres"]), id(&["-g", "postgres"])))
 }
@@ -47,12 +48,14 @@ pub fn run(name: &str, arguments: &[&str]) -> String {
         command.uid(user).gid(group);
     }
     // Use a file, not a pipe: the server that pg_ctl starts would keep a pipe open.
-    let log = tempfile::tempfile().expect("a file");
-    command.stdout(log.try_clone().expect("a file")).stderr(log.try_clone().expect("a file"));
+    let log = tempfile::tempfile().expect("create a temporary file");
+    command
+        .stdout(log.try_clone().expect("clone the file handle"))
+        .stderr(log.try_clone().expect("clone the file handle"));
     let status = command.status().unwrap_or_else(|e| panic!("{name}: {e}"));
     use std::io::{Read as _, Seek as _};
     let (mut log, mut text) = (log, String::new());
-    log.rewind().and_then(|()| log.read_to_string(&mut text)).expect("a log");
+    log.rewind().and_then(|()| log.read_to_string(&mut text)).expect("read the program's output");
     assert!(status.success(), "{name} {arguments:?}: {status}\n{text}");
     text
 }
@@ -64,7 +67,7 @@ pub fn path_str(path: &Path) -> &str {
 
 /// Creates a directory owned by the server's user.
 pub fn create_server_dir(path: PathBuf) -> PathBuf {
-    std::fs::create_dir_all(&path).expect("a directory");
+    std::fs::create_dir_all(&path).expect("create a directory");
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700)).expect("chmod");
     if let Some((user, group)) = server_user() {
         std::os::unix::fs::chown(&path, Some(user), Some(group)).expect("chown");
@@ -123,7 +126,7 @@ impl Postgres {
     pub async fn client(&self) -> tokio_postgres::Client {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(self.port).user("postgres").dbname("postgres");
-        let (client, connection) = config.connect(tokio_postgres::NoTls).await.expect("a session");
+        let (client, connection) = config.connect(tokio_postgres::NoTls).await.expect("log in");
         tokio::spawn(connection);
         client
     }

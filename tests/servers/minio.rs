@@ -33,8 +33,8 @@ fn program(name: &str, dir: &tempfile::TempDir) -> Command {
 
 impl Minio {
     pub fn start(port: u16) -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        let log = File::create(dir.path().join("log")).expect("a file");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let log = File::create(dir.path().join("log")).expect("create the log file");
         let process = program("minio", &dir)
             .args(["server", "--address", &format!("127.0.0.1:{port}")])
             .arg(dir.path().join("data"))
@@ -43,7 +43,7 @@ impl Minio {
             // Enables virtual-hosted style.
             .env("MINIO_DOMAIN", "localhost")
             .env("MINIO_KMS_SECRET_KEY", format!("{KMS_KEY}:{}=", "A".repeat(43)))
-            .stdout(log.try_clone().expect("a file"))
+            .stdout(log.try_clone().expect("clone the file handle"))
             .stderr(log)
             .spawn();
         let mut minio = Self { port, process: process.expect("minio starts"), dir };
@@ -52,7 +52,8 @@ impl Minio {
         while std::net::TcpStream::connect(("127.0.0.1", port)).is_err()
             || minio.try_mc("admin user list local").is_err()
         {
-            let is_running = minio.process.try_wait().expect("a status").is_none();
+            let is_running =
+                minio.process.try_wait().expect("check whether MinIO is running").is_none();
             let log = || std::fs::read_to_string(minio.dir.path().join("log"));
             assert!(
                 is_running && started.elapsed() < START_TIMEOUT,
@@ -84,13 +85,14 @@ impl Minio {
     /// `s3://company-backups/quorate`.
     pub fn add_user(&self, may_delete: bool) {
         let manual = include_str!("../../docs/backup-stores.md");
-        let (_, section) = manual.split_once("\n## Permissions").expect("the section");
-        let (_, policy) = section.split_once("```json").expect("the policy");
-        let policy = policy.split("```").next().expect("its end");
+        let (_, section) =
+            manual.split_once("\n## Permissions").expect("the manual has a Permissions section");
+        let (_, policy) = section.split_once("```json").expect("the section has a JSON policy");
+        let policy = policy.split("```").next().expect("the policy's code block is closed");
         let delete = ", \"s3:DeleteObject\"";
         assert!(policy.contains(delete), "{policy}");
         let policy = if may_delete { policy.to_owned() } else { policy.replace(delete, "") };
-        std::fs::write(self.dir.path().join("policy.json"), policy).expect("a file");
+        std::fs::write(self.dir.path().join("policy.json"), policy).expect("write the file");
         self.mc("admin policy create local backup policy.json");
         self.mc(&format!("admin user add local quorate {SECRET}"));
         self.mc("admin policy attach local backup --user quorate");

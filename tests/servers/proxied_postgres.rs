@@ -25,9 +25,10 @@ pub struct Postgres {
 /// Returns the path of a PostgreSQL program.
 pub fn pg_binary(name: &str) -> PathBuf {
     let newest = || {
-        let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
+        let versions = std::fs::read_dir("/usr/lib/postgresql")
+            .expect("PostgreSQL is installed or PGBIN is set");
         let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let newest = majors.max().expect("PostgreSQL, or PGBIN set");
+        let newest = majors.max().expect("PostgreSQL is installed or PGBIN is set");
         PathBuf::from(format!("/usr/lib/postgresql/{newest}/bin"))
     };
     std::env::var_os("PGBIN").map_or_else(newest, PathBuf::from).join(name)
@@ -38,7 +39,7 @@ pub fn pg_binary(name: &str) -> PathBuf {
 pub fn server_uid() -> Option<u32> {
     let id = |arguments: &[&str]| -> u32 {
         let output = Command::new("id").args(arguments).output().expect("id");
-        String::from_utf8_lossy(&output.stdout).trim().parse().expect("a number")
+        String::from_utf8_lossy(&output.stdout).trim().parse().expect("parse the number")
     };
     (id(&["-u"]) == 0).then(|| id(&["-u", "postgres"]))
 }
@@ -50,13 +51,17 @@ fn run(name: &str, arguments: &[&str]) {
         command.uid(user).gid(user);
     }
     // Not a pipe, which the server that pg_ctl starts would keep open.
-    let log = tempfile::tempfile().expect("a file");
-    command.stdout(log.try_clone().expect("a file")).stderr(log.try_clone().expect("a file"));
+    let log = tempfile::tempfile().expect("create a temporary file");
+    command
+        .stdout(log.try_clone().expect("clone the file handle"))
+        .stderr(log.try_clone().expect("clone the file handle"));
     let status = command.status().unwrap_or_else(|e| panic!("{name}: {e}"));
     if !status.success() {
         use std::io::{Read as _, Seek as _};
         let (mut log, mut text) = (log, String::new());
-        log.rewind().and_then(|()| log.read_to_string(&mut text)).expect("a log");
+        log.rewind()
+            .and_then(|()| log.read_to_string(&mut text))
+            .expect("read the program's output");
         panic!("{name} {arguments:?}: {status}\n{text}");
     }
 }
@@ -106,7 +111,8 @@ impl Postgres {
         std::fs::write(dir.join("pg_hba.conf"), hba).expect("pg_hba.conf");
         // Before PostgreSQL 14 the default is MD5.
         let encryption = "password_encryption = 'scram-sha-256'\n";
-        std::fs::write(dir.join("postgresql.auto.conf"), encryption).expect("a setting");
+        std::fs::write(dir.join("postgresql.auto.conf"), encryption)
+            .expect("write postgresql.auto.conf");
         let primary = Postgres { port, name: "a", dir, _root: root };
         primary.start();
         let make = format!(
@@ -154,7 +160,7 @@ impl Postgres {
     pub fn require_tls(&self, certificate: &str, key: &str) {
         for (name, text) in [("server.crt", certificate), ("server.key", key)] {
             let file = self.dir.join(name);
-            std::fs::write(&file, text).expect("a file");
+            std::fs::write(&file, text).expect("write the file");
             let mode = std::fs::Permissions::from_mode(0o600);
             std::fs::set_permissions(&file, mode).expect("chmod");
             if let Some(user) = server_uid() {
@@ -185,7 +191,7 @@ impl Postgres {
     pub async fn superuser(&self) -> tokio_postgres::Client {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(self.port).user("postgres").dbname("postgres");
-        let (client, connection) = config.connect(tokio_postgres::NoTls).await.expect("a session");
+        let (client, connection) = config.connect(tokio_postgres::NoTls).await.expect("log in");
         tokio::spawn(connection);
         client
     }
@@ -202,13 +208,13 @@ impl Postgres {
 
     /// Returns the server log.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self._root.path().join("log")).expect("a log")
+        std::fs::read_to_string(self._root.path().join("log")).expect("read the server log")
     }
 
     /// Returns the proxy's source of SCRAM verifiers.
     pub fn verifier_source(&self) -> VerifierSource {
         let passfile = self._root.path().join("passfile");
-        std::fs::write(&passfile, "*:*:*:postgres:whatever\n").expect("a file");
+        std::fs::write(&passfile, "*:*:*:postgres:whatever\n").expect("write the file");
         let socket = self._root.path().join(format!(".s.PGSQL.{}", self.port));
         VerifierSource { socket, user: "postgres".to_owned(), passfile }
     }

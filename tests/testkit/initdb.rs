@@ -21,7 +21,7 @@ impl Template {
     /// Selects the template for the server program `postgres`. `variant` distinguishes the ways in
     /// which one test program creates data directories, such as by the arguments of `initdb`.
     pub fn new(postgres: &Path, variant: impl Hash) -> Self {
-        let test = std::env::current_exe().expect("the path of this program");
+        let test = std::env::current_exe().expect("get the path of the test binary");
         let uid = std::fs::metadata("/proc/self").expect("/proc/self").uid();
         let locale = ["LC_ALL", "LC_COLLATE", "LC_CTYPE", "LANG", "TZ"].map(std::env::var_os);
         let prefix = format!("initdb-{:016x}-", hash((&test, postgres, uid, locale, variant)));
@@ -52,14 +52,14 @@ impl Template {
 
     /// Saves `data`, on which no server may be running, and removes the templates of older builds.
     pub fn save(&self, data: &Path) {
-        std::fs::create_dir_all(&self.cache_dir).expect("a directory");
-        let staging = tempfile::tempdir_in(&self.cache_dir).expect("a directory");
+        std::fs::create_dir_all(&self.cache_dir).expect("create a directory");
+        let staging = tempfile::tempdir_in(&self.cache_dir).expect("create a temporary directory");
         let (staged, template) = (staging.path().join("data"), self.cache_dir.join(&self.name));
         copy_dir(data, &staged);
         // The rename fails if another test saved the template first.
         let renamed = std::fs::rename(staged, &template);
         assert!(template.exists(), "{renamed:?}");
-        for entry in std::fs::read_dir(&self.cache_dir).expect("the cache").flatten() {
+        for entry in std::fs::read_dir(&self.cache_dir).expect("list the initdb cache").flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with(&self.prefix) && name != self.name {
                 // Another test may be removing it too.

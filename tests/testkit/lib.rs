@@ -71,8 +71,8 @@ fn is_allowed(reason: Reason, no_skip: Option<&OsStr>) -> bool {
 
 /// The directory into which Cargo built the programs: the parent of the running test's `deps`.
 pub fn build_dir() -> std::path::PathBuf {
-    let test = std::env::current_exe().expect("the path of this program");
-    test.ancestors().nth(2).expect("a build directory").to_owned()
+    let test = std::env::current_exe().expect("get the path of the test binary");
+    test.ancestors().nth(2).expect("the test binary is in a build directory").to_owned()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ pub fn free_port() -> u16 {
             FIRST_PORT + own.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % PORT_COUNT;
         // An abstract Unix socket name reserves the port until this process exits.
         let name = SocketAddr::from_abstract_name(format!("quorate-test-port-{port}"));
-        if let Ok(claim) = UnixListener::bind_addr(&name.expect("a short name"))
+        if let Ok(claim) = UnixListener::bind_addr(&name.expect("the socket name is short enough"))
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
         {
             std::mem::forget(claim);

@@ -16,5 +16,5 @@ pub fn root() -> PathBuf {
 
 /// Creates a directory in [`root`].
 pub fn dir() -> TempDir {
-    tempfile::Builder::new().prefix("quo-").tempdir_in(root()).expect("a scratch directory")
+    tempfile::Builder::new().prefix("quo-").tempdir_in(root()).expect("create a scratch directory")
 }

@@ -161,7 +161,7 @@ impl ArchivedCluster {
         let server = Postgres::start(job.data, Arc::clone(&old.root));
         let started = std::time::Instant::now();
         while server.psql("SELECT pg_is_in_recovery()") != "f" {
-            assert!(started.elapsed() < WAIT_TIMEOUT, "it is still in recovery");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "the restored server is still in recovery");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.uploader = start_uploader(&self.repository, &server, timeline).await;
@@ -250,10 +250,13 @@ impl ArchivedCluster {
             let fetched = fs::read(path).unwrap();
             assert!(
                 fetched[..length] == reference(segment.timeline, &name)[..length],
-                "{name} is wrong"
+                "segment {name} differs from the original WAL"
             );
             if end.0 <= start + SEGMENT {
-                assert!(fetched[length..] == vec![0; SEGMENT as usize - length], "{name} has more");
+                assert!(
+                    fetched[length..] == vec![0; SEGMENT as usize - length],
+                    "segment {name} has data past the end of the restored WAL"
+                );
                 return end;
             }
             number += 1;
@@ -445,7 +448,10 @@ impl Fixture {
             (&plan.backup.id, object.starts_with("pack/") || object.starts_with("backup/"));
         if reads_object && !done.contains(id) {
             match self.cluster.restore_files(repository, id).await {
-                Ok(files) => assert!(files == self.backups[id].0, "backup {id} is wrong"),
+                Ok(files) => assert!(
+                    files == self.backups[id].0,
+                    "the files restored from backup {id} differ"
+                ),
                 Err(restore::Error::Repository(Error::Damaged { name, .. })) => {
                     return refused(
                         catalog
@@ -520,7 +526,7 @@ impl Fixture {
             let is_reached = self.restore(&repository, goal, object, &mut done).await;
             assert!(
                 is_reached || !is_single && self.requires_object(goal, object),
-                "{:?} is blocked",
+                "the recovery target {:?} cannot be reached",
                 goal.target
             );
             is_all_reached &= is_reached;
@@ -549,7 +555,10 @@ impl Fixture {
             assert_eq!(repaired, [0, 1].map(|index| u64::from(index == repositories[0])));
             let is_replaced = object.starts_with("trial/check-");
             let content = || fs::read(self.cluster.path(repositories[0], object)).unwrap();
-            assert!(is_replaced || content() == self.objects[0][object], "it is not repaired");
+            assert!(
+                is_replaced || content() == self.objects[0][object],
+                "the damaged object was not repaired"
+            );
         } else if object.starts_with("timeline/") {
             assert!(source.unwrap().report.is_healthy(), "the history is rebuilt from the WAL");
         } else if !is_all_reached {
@@ -606,7 +615,10 @@ async fn damage_to_any_object_is_survived_or_refused() {
     Corruption::Truncate(content.len() / 2).apply(&paths[1]);
     let found = check(false).await;
     assert!(!found.is_healthy() && found.lost.is_empty(), "{found:?}");
-    assert!(fs::read(&paths[0]).unwrap() != content, "nothing is written without repair");
+    assert!(
+        fs::read(&paths[0]).unwrap() != content,
+        "the damaged pack was rewritten without a repair"
+    );
     assert!(check(true).await.is_healthy());
     assert!(paths.iter().all(|path| fs::read(path).unwrap() == content));
 
@@ -671,7 +683,9 @@ async fn a_target_on_an_abandoned_timeline_is_refused_with_that_timeline() {
     assert!(oldest.time.millis() <= before && before < kept.time, "{ranges:?}");
     assert!(on_second.time < after && after <= on_third.time, "{ranges:?}");
 
-    eprintln!("-- the same when only the later backup leads to the newest timeline");
+    eprintln!(
+        "-- the timeline is also named if only the later backup leads to the newest timeline"
+    );
     let only_later = newest.plan(&time(on_second), Some(&later.id)).unwrap_err().to_string();
     assert!(only_later.contains("add --timeline 2,"), "{only_later}");
 }

@@ -16,7 +16,7 @@ use crate::{backup_job, start_and_verify, table_digests};
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 fn flush_lsn(server: &Postgres) -> Lsn {
-    server.psql("SELECT pg_current_wal_flush_lsn()").parse().expect("an LSN")
+    server.psql("SELECT pg_current_wal_flush_lsn()").parse().expect("parse the LSN")
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,7 +80,7 @@ impl Schedulers {
                 repositories.clone(),
                 policy.clone(),
                 Arc::new(|_, _| unreachable!("test restores are off")),
-                Arc::new(|_, _| unreachable!("there is one control plane")),
+                Arc::new(|_, _| unreachable!("the test has no standby cluster")),
                 signals.clone(),
             ));
         }
@@ -94,7 +94,10 @@ impl Schedulers {
         });
         let schedulers = Self { members, repositories, relay, _tasks: tasks };
         let has_inventory = |member| read_status(member).coverage.has_builtin_backups();
-        wait_for("the first surveys", || schedulers.members.iter().all(has_inventory)).await;
+        wait_for("every member has listed the backups", || {
+            schedulers.members.iter().all(has_inventory)
+        })
+        .await;
         schedulers
     }
 
@@ -115,7 +118,7 @@ impl Schedulers {
             sleep(Duration::from_millis(500)).await;
             if self.archived() == archived && flush_lsn(primary) > archived {
                 let is_covered = || coverage(&self.members).until > Some(since);
-                return wait_for("recoverable until now", is_covered).await;
+                return wait_for("the recovery window extends to the present", is_covered).await;
             }
             assert!(started.elapsed() < WAIT_TIMEOUT, "idle WAL is uploaded continuously");
         }
@@ -155,7 +158,7 @@ async fn three_idle_members_make_under_sixty_requests_an_hour_and_lose_no_commit
     .await
     .unwrap();
     let sees_backup = |member| read_status(member).coverage.from.is_some();
-    wait_for("all members hear of the backup", || schedulers.members.iter().all(sees_backup)).await;
+    wait_for("all members report the backup", || schedulers.members.iter().all(sees_backup)).await;
 
     // The first hours can include surveys that the backup caused.
     let (hour, started) = (Duration::from_secs(3600) / TIME_LAPSE, Instant::now());
@@ -289,7 +292,7 @@ async fn a_new_tablespace_gets_a_base_backup() {
         Schedulers::start(&[&a], BackupPolicy { backup_interval: Some(NEVER), ..POLICY }).await;
     let has_backup_after = async |since: WallMillis| {
         let is_newer = || coverage(&schedulers.members).base.is_some_and(|base| base.ended > since);
-        wait_for("a base backup", is_newer).await;
+        wait_for("a new base backup is taken", is_newer).await;
     };
     let first = base::BackupList::read(&repository.repositories, &repository.cipher)
         .await

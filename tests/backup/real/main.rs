@@ -35,7 +35,7 @@ struct TestRepository {
 impl TestRepository {
     fn new() -> TestRepository {
         let dir = quorate_testkit::scratch::dir();
-        let repositories = Repositories::directory(dir.path()).expect("a site");
+        let repositories = Repositories::directory(dir.path()).expect("open the backup repository");
         TestRepository { dir, repositories, cipher: Cipher::new(&[7; 32]) }
     }
 
@@ -62,7 +62,7 @@ impl TestRepository {
         let packs = std::fs::read_dir(self.dir.path().join("pack")).into_iter().flatten().flatten();
         // An object that is still being written has `#` in its name.
         let complete = packs.filter(|entry| !entry.file_name().to_string_lossy().contains('#'));
-        complete.map(|entry| entry.metadata().expect("a file").len()).sum()
+        complete.map(|entry| entry.metadata().expect("read the file's metadata").len()).sum()
     }
 }
 
@@ -131,7 +131,7 @@ fn start_and_verify(server: &Postgres, data: PathBuf) -> String {
     let restored = Postgres::start(data, Arc::clone(&server.root));
     let started = std::time::Instant::now();
     while restored.psql("SELECT pg_is_in_recovery()") != "f" {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "it is still in recovery");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "the restored server is still in recovery");
         std::thread::sleep(Duration::from_millis(20));
     }
     let digests = table_digests(&restored);
@@ -229,7 +229,11 @@ async fn backup_under_load_restores_completely() {
     std::fs::remove_file(copy.join("pg_wal")).unwrap();
     store.restore(&onto).await.unwrap();
     let version = std::fs::metadata(into.join("PG_VERSION")).unwrap();
-    assert_eq!(std::os::unix::fs::MetadataExt::nlink(&version), 1, "it is written by two names");
+    assert_eq!(
+        std::os::unix::fs::MetadataExt::nlink(&version),
+        1,
+        "the restored file is still hard-linked to the copy"
+    );
 
     let running = restore_job(&a, &second, a.data.clone());
     let refused = store.restore(&running).await.unwrap_err().to_string();
@@ -272,7 +276,7 @@ async fn standby_backup_and_restore_resume_after_interruption() {
     let all = store.pack_bytes();
     assert!(
         resumed.new_bytes < all * 3 / 4,
-        "{partial_bytes} of {all} bytes were there: {resumed:?}"
+        "{partial_bytes} of {all} bytes were already stored: {resumed:?}"
     );
     a.psql("DELETE FROM t WHERE g < 100");
     wait_for_archiver(&a);
@@ -357,7 +361,10 @@ async fn restore_after_many_incremental_backups_needs_few_requests() {
     restore::restore(&job, &store.repositories, &store.cipher, &progress).await.unwrap();
     let requests = server.state().requests.len();
     assert!(requests < 20 * 8 / 2, "{requests} requests for 20 parts and 8 days");
-    assert!(progress.steps.load(Ordering::Relaxed) > 1000, "files are made and synced");
+    assert!(
+        progress.steps.load(Ordering::Relaxed) > 1000,
+        "creating and syncing files counts as progress"
+    );
     assert_eq!(start_and_verify(&a, job.data), table_digests(&a));
 }
 

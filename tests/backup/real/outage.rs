@@ -58,13 +58,14 @@ fn start_scheduler_with(
     server: &Postgres,
     repositories: &[quorate_backup::RepositoryConfig],
 ) -> tokio::task::JoinHandle<()> {
-    let test_restore: scheduler::TestRestoreFn = Arc::new(|_, _| unreachable!("nothing is tried"));
+    let test_restore: scheduler::TestRestoreFn =
+        Arc::new(|_, _| unreachable!("test restores are off"));
     tokio::spawn(scheduler::run_scheduler(
         member(server),
         Repositories::open(repositories, 1).unwrap(),
         POLICY,
         test_restore,
-        Arc::new(|_, _| unreachable!("nobody else leads")),
+        Arc::new(|_, _| unreachable!("the test has no standby cluster")),
         scheduler::SchedulerSignals {
             refresh_token: tokio::sync::watch::channel(None).1,
             stopping: tokio::sync::watch::channel(false).1,
@@ -96,7 +97,7 @@ async fn wait_for_status(
 async fn write_and_wait_for_archive(server: &Postgres) -> Lsn {
     server.psql("CREATE TABLE t (); DROP TABLE t");
     let end: Lsn = server.psql("SELECT pg_current_wal_flush_lsn()").parse().unwrap();
-    wait_for_status(server, "the log is sent", |status| status.log_wanted >= Some(end)).await;
+    wait_for_status(server, "all WAL is archived", |status| status.log_wanted >= Some(end)).await;
     end
 }
 
@@ -112,15 +113,17 @@ async fn wal_goes_to_remaining_repository_and_is_retained_if_none_is_reachable()
     std::fs::rename(&north, north.with_extension("away")).unwrap();
     let second = start_scheduler(&server);
     let archived = write_and_wait_for_archive(&server).await;
-    wait_for_status(&server, "it is told, and backups are still looked after", |status| {
-        status.coverage.sites_away == 1 && status.coverage.key_exported.is_some()
-    })
+    wait_for_status(
+        &server,
+        "the status reports the unreachable repository, and backup management continues",
+        |status| status.coverage.sites_away == 1 && status.coverage.key_exported.is_some(),
+    )
     .await;
     second.abort();
 
     std::fs::rename(&south, south.with_extension("away")).unwrap();
     let _third = start_scheduler(&server);
-    let told = wait_for_status(&server, "it has begun anew", |status| {
+    let told = wait_for_status(&server, "the restarted scheduler reports a problem", |status| {
         status.coverage.key_exported.is_none() && !status.problems.is_empty()
     })
     .await;
@@ -141,9 +144,11 @@ async fn unresponsive_repository_does_not_block_wal_archiving() {
         Some(quorate_servers::mock_s3::Fault::Slow(Duration::from_secs(3600)));
     let _scheduler = start_scheduler_with(&server, &repositories);
     write_and_wait_for_archive(&server).await;
-    wait_for_status(&server, "it is told, and backups are still looked after", |status| {
-        status.coverage.sites_away == 1 && status.coverage.key_exported.is_some()
-    })
+    wait_for_status(
+        &server,
+        "the status reports the unresponsive repository, and backup management continues",
+        |status| status.coverage.sites_away == 1 && status.coverage.key_exported.is_some(),
+    )
     .await;
     write_and_wait_for_archive(&server).await;
 }
@@ -169,7 +174,7 @@ async fn corrupt_page_raises_alarm() {
         .unwrap();
     let _scheduler = start_scheduler_with(&server, &repositories);
     let expected = format!("of member a has checksum failures in page 3 of {file}");
-    wait_for_status(&server, "it is told", |status| {
+    wait_for_status(&server, "the status reports the checksum failure", |status| {
         status.problems.iter().any(|p| p.contains(&expected))
     })
     .await;
@@ -190,5 +195,8 @@ async fn a_failing_repository_does_not_delay_a_base_backup() {
     store.state().intercept =
         Some(Box::new(|_| Some(quorate_servers::mock_s3::error_response(503, "SlowDown", ""))));
     let backup = scheduler::take_base_backup(&member, &repository, &POLICY, true, &progress);
-    tokio::time::timeout(WAIT_TIMEOUT, backup).await.expect("it waits").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, backup)
+        .await
+        .expect("the backup does not wait for the failing repository")
+        .unwrap();
 }

@@ -29,7 +29,7 @@ async fn object_lock_gets_a_checksum_with_every_write() {
 }
 
 #[tokio::test]
-async fn a_store_that_rejects_checksums_is_written_without() {
+async fn checksums_are_omitted_if_the_store_rejects_them() {
     for (status, code, conditions_unknown) in [
         (400, "InvalidArgument", false),
         (501, "NotImplemented", false),
@@ -109,7 +109,7 @@ async fn virtual_hosted_style_puts_the_bucket_into_the_host_name() {
 }
 
 #[tokio::test]
-async fn errors_of_bucket_settings_are_named() {
+async fn bucket_setting_errors_include_hints() {
     let server = MockStore::start(SECRET);
     for (status, code, headers, hint) in [
         (403, "InvalidObjectState", "", "archive storage class"),
@@ -134,7 +134,7 @@ async fn errors_of_bucket_settings_are_named() {
 }
 
 #[tokio::test]
-async fn refused_deletions_are_one_steady_warning() {
+async fn refused_deletions_raise_one_persistent_warning() {
     let (server, dir) = (MockStore::start(SECRET), tempfile::tempdir().unwrap());
     server.intercept(|request| {
         (request.method == "DELETE").then(|| error_response(403, "AccessDenied", ""))

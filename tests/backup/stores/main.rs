@@ -128,8 +128,11 @@ async fn azurite_supports_all_operations() {
     let mut node = Command::new(root.join("scripts/run-nodejs.sh"));
     node.arg(root.join("tests/clients/azurite.js")).arg(port.to_string());
     let mut node = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let line =
-        BufReader::new(node.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
+    let line = BufReader::new(node.stdout.take().unwrap())
+        .lines()
+        .next()
+        .expect("Azurite starts")
+        .unwrap();
     let (account, key) = line.split_once(' ').unwrap();
     let config = RepositoryConfig {
         address: "az://bucket/path".to_owned(),
@@ -142,14 +145,14 @@ async fn azurite_supports_all_operations() {
     let wrong_key = open(&[RepositoryConfig { secret: Some("AAAA".to_owned()), ..config }], 1);
     assert!(
         wrong_key.read("main/7/wal/3").await.is_err(),
-        "who is refused has not heard that it is missing"
+        "an authentication failure must not be reported as a missing object"
     );
     assert!(node.wait().unwrap().success());
 }
 
 #[tokio::test]
-#[ignore = "needs a store: BACKUP_SITE has its settings, as JSON"]
-async fn a_store_of_yours_does_all() {
+#[ignore = "needs an object store: set BACKUP_SITE to its settings, as JSON"]
+async fn configured_store_supports_all_operations() {
     let json = std::env::var("BACKUP_SITE").expect("BACKUP_SITE is set");
     if !exercise_store(Repositories::open(&[serde_json::from_str(&json).unwrap()], 1).unwrap())
         .await
@@ -256,7 +259,7 @@ async fn one_reachable_repository_is_enough() {
     }
     assert!(
         !server.state().objects.contains_key("/bucket/path/c"),
-        "what is removed stays removed"
+        "repository sync restored a deleted object"
     );
     std::fs::remove_dir_all(dir.path()).unwrap();
     assert_eq!(repositories.read("b").await.unwrap().unwrap(), sample_content());
@@ -281,9 +284,12 @@ async fn quorum_only_mode_skips_unresponsive_repository() {
     assert_eq!(
         repositories.health()[0].failure,
         None,
-        "somebody has waited until its time was over"
+        "a request waited for the unresponsive repository until it timed out"
     );
-    assert!(server.state().requests.len() <= 1, "it was asked again");
+    assert!(
+        server.state().requests.len() <= 1,
+        "the unresponsive repository received further requests"
+    );
 
     server.state().permanent_fault = None;
     assert_eq!(repositories.quorum_only(false).catch_up().await.unwrap(), 1);
@@ -368,7 +374,10 @@ async fn repository_has_one_owner() {
     assert_eq!(repositories.owner().await.unwrap(), Some(owner("three")));
     repositories.claim(owner("two")).await.unwrap_err();
     repositories.claim(owner("three")).await.unwrap();
-    assert!(repositories.first_timeline().await.unwrap() > 13 + 13, "two may have used some");
+    assert!(
+        repositories.first_timeline().await.unwrap() > 13 + 13,
+        "timelines that the previous owner may have used must be skipped"
+    );
     let first = open(&[s3(&server, "s3://bucket")], 1).with_prefix("main/7");
     assert_eq!(first.owner().await.unwrap(), Some(owner("three")));
 

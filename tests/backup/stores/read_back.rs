@@ -34,7 +34,7 @@ async fn the_first_write_is_checked_once_and_nothing_else_is_written() {
 }
 
 #[tokio::test]
-async fn a_store_that_cannot_return_a_write_is_refused_by_name() {
+async fn failed_read_back_is_reported_with_its_cause() {
     let cases: [(Rewrite, &str); 7] = [
         (
             |request, response| {

@@ -91,7 +91,7 @@ fn the_lock_of_a_killed_writer_expires() {
 }
 
 #[test]
-fn a_share_that_forbids_deletion_is_a_warning() {
+fn a_share_that_forbids_deletion_raises_a_warning() {
     let mut calls = vec![(libc::SYS_unlinkat, libc::EPERM)];
     #[cfg(target_arch = "x86_64")]
     calls.push((libc::SYS_unlink, libc::EPERM));
@@ -104,7 +104,7 @@ fn a_share_that_forbids_deletion_is_a_warning() {
 }
 
 #[tokio::test]
-async fn old_leftovers_are_swept_from_the_clusters_own_folder() {
+async fn stale_temporary_files_are_removed_only_from_the_clusters_directory() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let swept = ["main/7/pack/a#1", "main/7/wal/1/2/", "main/7/wal/1/"];

@@ -39,7 +39,7 @@ impl Port {
 /// A SCRAM verifier of [`PASSWORD`] with one iteration, which keeps thousands of logins cheap.
 fn verifier(salt: usize) -> String {
     let hmac = |key: &[u8], text: &[u8]| {
-        let mac = Hmac::<Sha256>::new_from_slice(key).expect("any key length");
+        let mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts any key length");
         mac.chain_update(text).finalize().into_bytes()
     };
     let salt = format!("{salt:016}");
@@ -174,7 +174,7 @@ impl Cluster {
         let (routes, receiver) = watch::channel(Arc::new(Routes { clusters }));
         let trust =
             TlsSources { certificate: watch::channel(None).1, authority: watch::channel(None).1 };
-        let proxy = Proxy::start(&settings, receiver, trust, false).expect("a proxy");
+        let proxy = Proxy::start(&settings, receiver, trust, false).expect("start the proxy");
         Endpoint { address, proxy: Some(proxy), _routes: Some(routes) }
     }
 }
@@ -183,7 +183,7 @@ impl Drop for Endpoint {
     fn drop(&mut self) {
         if let Some(proxy) = self.proxy.take() {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime").block_on(proxy.shutdown());
+            runtime.expect("create a runtime").block_on(proxy.shutdown());
         }
     }
 }

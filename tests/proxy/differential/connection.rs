@@ -39,10 +39,11 @@ pub struct Connection {
 
 /// Connects and sends a packet that has no message type.
 fn open(address: SocketAddr, code: u32, body: &[u8]) -> TcpStream {
-    let mut stream = TcpStream::connect_timeout(&address, timeout()).expect("a TCP connection");
+    let mut stream =
+        TcpStream::connect_timeout(&address, timeout()).expect("open a TCP connection");
     stream.set_nodelay(true).expect("TCP_NODELAY");
-    stream.set_read_timeout(Some(timeout())).expect("a read timeout");
-    stream.set_write_timeout(Some(timeout())).expect("a write timeout");
+    stream.set_read_timeout(Some(timeout())).expect("set the read timeout");
+    stream.set_write_timeout(Some(timeout())).expect("set the write timeout");
     let packet = frame(0, &[&code.to_be_bytes(), body].concat());
     stream.write_all(&packet[1..]).expect("the first packet is sent");
     stream
@@ -86,10 +87,12 @@ impl Connection {
                     self.send(&frame(frontend::PASSWORD, &first));
                 }
                 authentication::SASL_CONTINUE => {
-                    scram.update(body).expect("a SCRAM challenge");
+                    scram.update(body).expect("process the SCRAM challenge");
                     self.send(&frame(frontend::PASSWORD, scram.message()));
                 }
-                authentication::SASL_FINAL => scram.finish(body).expect("the server's signature"),
+                authentication::SASL_FINAL => {
+                    scram.finish(body).expect("verify the server's SCRAM signature")
+                }
                 method => panic!("unexpected authentication method {method}"),
             }
         }

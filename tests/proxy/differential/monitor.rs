@@ -70,7 +70,9 @@ impl Monitor {
         let open = self.queries_where("state <> 'idle'");
         match open.len() <= busy {
             true => Ok(()),
-            false => Err(format!("{busy} clients are busy, but these backends are: {open:?}")),
+            false => {
+                Err(format!("{busy} clients are busy, but the non-idle backends are: {open:?}"))
+            }
         }
     }
 

@@ -23,7 +23,8 @@ impl Random {
     pub fn expand(&mut self, template: &str) -> String {
         let (mut text, mut rest) = (String::new(), template);
         while let Some((before, after)) = rest.split_once('{') {
-            let (alternatives, after) = after.split_once('}').expect("a closing brace");
+            let (alternatives, after) =
+                after.split_once('}').expect("the template has a closing brace");
             text += before;
             text += self.pick(&alternatives.split('|').collect::<Vec<_>>());
             rest = after;

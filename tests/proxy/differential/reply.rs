@@ -38,7 +38,7 @@ fn escaped(bytes: &[u8]) -> String {
 }
 
 fn take_string(body: &mut &[u8]) -> String {
-    let length = body.iter().position(|byte| *byte == 0).expect("a terminated string");
+    let length = body.iter().position(|byte| *byte == 0).expect("the string is NUL-terminated");
     let text = String::from_utf8_lossy(&body[..length]).into_owned();
     body.advance(length + 1);
     text

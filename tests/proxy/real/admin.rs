@@ -39,7 +39,7 @@ impl Setup {
             found.is_some()
         })
         .await;
-        found.expect("a client")
+        found.expect("the client is listed")
     }
 
     /// Waits until this many backends of the test user meet a condition in `pg_stat_activity`.
@@ -66,16 +66,16 @@ impl Setup {
 type Connected = (Client, SocketAddr, tokio::task::JoinHandle<Result<(), tokio_postgres::Error>>);
 
 async fn connect(port: SocketAddr, database: &str, name: &str) -> Connected {
-    let stream = TcpStream::connect(port).await.expect("a connection");
-    let local = stream.local_addr().expect("an address");
+    let stream = TcpStream::connect(port).await.expect("open a TCP connection");
+    let local = stream.local_addr().expect("get the local address");
     let mut config = config(port, USER);
     config.dbname(database).application_name(name);
-    let (client, connection) = config.connect_raw(stream, NoTls).await.expect("a login");
+    let (client, connection) = config.connect_raw(stream, NoTls).await.expect("log in");
     (client, local, tokio::spawn(connection))
 }
 
 async fn backend_pid(client: &Client) -> u32 {
-    query_value(client, "SELECT pg_backend_pid()::text").await.parse().expect("a number")
+    query_value(client, "SELECT pg_backend_pid()::text").await.parse().expect("parse the number")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +84,7 @@ async fn backend_pid_identifies_its_client_on_every_port() {
     let mut connected = Vec::new();
     for (name, port) in [("rw", setup.proxy.rw), ("ro", setup.proxy.ro), ("pool", setup.pool)] {
         let (client, local, _) = connect(port, "postgres", name).await;
-        client.batch_execute("BEGIN").await.expect("a transaction");
+        client.batch_execute("BEGIN").await.expect("begin a transaction");
         let pid = backend_pid(&client).await;
         setup.client(name, |c| c.state == ClientState::Active).await;
         let filter = ClientFilter { backend_pid: Some(pid), ..ClientFilter::default() };
@@ -101,22 +101,23 @@ async fn backend_pid_identifies_its_client_on_every_port() {
     }
 
     // The backend passes to a waiting client, and then maps only to that one.
-    let (holder, pid) = connected.pop().expect("the pooled client");
-    holder.batch_execute("COMMIT").await.expect("a commit");
+    let (holder, pid) = connected.pop().expect("the pooled client is connected");
+    holder.batch_execute("COMMIT").await.expect("commit the transaction");
     let (next, ..) = connect(setup.pool, "postgres", "next").await;
-    holder.batch_execute("BEGIN").await.expect("a transaction");
+    holder.batch_execute("BEGIN").await.expect("begin a transaction");
     let release = async {
         setup.client("next", |c| c.state == ClientState::Waiting).await;
         let mut tracker = UsageTracker::new(10);
         let all = &ClientFilter::default();
         tracker.sample(&setup.stats.clients(CLUSTER, all), &setup.stats.pools(CLUSTER, all));
-        let (user, database, usage) = tracker.entries().next().expect("an entry");
+        let (user, database, usage) =
+            tracker.entries().next().expect("the usage tracker has an entry");
         assert_eq!((user, database), (USER, "postgres"));
         assert_eq!((usage.clients, usage.waiting, usage.active), (4, 1, 1));
         assert!(usage.totals.transactions >= 1 && usage.totals.connects >= 1, "{usage:?}");
-        holder.batch_execute("COMMIT").await.expect("a commit");
+        holder.batch_execute("COMMIT").await.expect("commit the transaction");
     };
-    tokio::join!(next.batch_execute("BEGIN"), release).0.expect("a transaction");
+    tokio::join!(next.batch_execute("BEGIN"), release).0.expect("begin a transaction");
     assert_eq!(backend_pid(&next).await, pid);
     let found = setup
         .stats
@@ -125,7 +126,9 @@ async fn backend_pid_identifies_its_client_on_every_port() {
     assert!(setup.client("pool", |c| c.state == ClientState::Idle).await.pooled);
 
     // A temporary table pins the connection at the latest when another client wants it.
-    next.batch_execute("CREATE TEMP TABLE mine (n int); COMMIT").await.expect("a table");
+    next.batch_execute("CREATE TEMP TABLE mine (n int); COMMIT")
+        .await
+        .expect("create a temporary table");
     assert_ne!(backend_pid(&holder).await, pid);
     let pinned = setup.client("next", |c| c.pinned && c.unmovable_reason.is_some()).await;
     assert!(
@@ -139,7 +142,7 @@ async fn backend_pid_identifies_its_client_on_every_port() {
 async fn kill_terminates_a_client_in_every_state() {
     let setup = Setup::new(1).await;
     let (bystander, ..) = connect(setup.pool, "postgres", "bystander").await;
-    bystander.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
+    bystander.batch_execute("CREATE TABLE t (n int)").await.expect("create the table");
     let terminated = |error: tokio_postgres::Error| {
         let (code, message) = db_error(&error);
         assert!(code == "57P01" && message.contains("administrator"), "{code} {message}");
@@ -149,9 +152,11 @@ async fn kill_terminates_a_client_in_every_state() {
             let (client, _, end) = connect(port, "postgres", name).await;
             client.batch_execute(sql).await.expect(sql);
             setup.kill(&setup.client(name, |_| true).await);
-            let end = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("a disconnect");
-            terminated(end.expect("no panic").unwrap_err());
-            until("it is not listed", async || {
+            let end = tokio::time::timeout(TEST_TIMEOUT, end)
+                .await
+                .expect("the client is disconnected in time");
+            terminated(end.expect("the task does not panic").unwrap_err());
+            until("the killed client is no longer listed", async || {
                 setup.stats.clients(CLUSTER, &ClientFilter::default()).len() == 1
             })
             .await;
@@ -165,14 +170,14 @@ async fn kill_terminates_a_client_in_every_state() {
         let sql = "INSERT INTO t SELECT 2 FROM pg_sleep(600)";
         terminated(tokio::join!(client.batch_execute(sql), kill).0.unwrap_err());
         setup.backends("wait_event = 'PgSleep'", 0).await;
-        until("it is not listed", async || {
+        until("the killed client is no longer listed", async || {
             setup.stats.clients(CLUSTER, &ClientFilter::default()).len() == 1
         })
         .await;
     }
 
     let (waiter, ..) = connect(setup.pool, "postgres", "waiter").await;
-    bystander.batch_execute("BEGIN").await.expect("a transaction");
+    bystander.batch_execute("BEGIN").await.expect("begin a transaction");
     let kill =
         async { setup.kill(&setup.client("waiter", |c| c.state == ClientState::Waiting).await) };
     terminated(tokio::join!(waiter.batch_execute("INSERT INTO t VALUES (3)"), kill).0.unwrap_err());
@@ -184,7 +189,8 @@ async fn kill_terminates_a_client_in_every_state() {
     assert!(setup.stats.kill(CLUSTER, &by_user("other")).is_empty());
     assert!(setup.stats.kill("other", &by_user(USER)).is_empty());
     setup.stats.kill(CLUSTER, &by_user(USER));
-    until("all are disconnected", async || bystander.is_closed() && dedicated.is_closed()).await;
+    until("all clients are disconnected", async || bystander.is_closed() && dedicated.is_closed())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -192,8 +198,8 @@ async fn reconnect_replaces_connections_and_keeps_sessions() {
     let setup = Setup::new(2).await;
     let (busy, idle) = (connect_app(setup.pool).await, connect_app(setup.pool).await);
     let (elsewhere, ..) = connect(setup.pool, "template1", "elsewhere").await;
-    busy.batch_execute("BEGIN").await.expect("a transaction");
-    idle.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
+    busy.batch_execute("BEGIN").await.expect("begin a transaction");
+    idle.batch_execute("SET work_mem = '3MB'").await.expect("change the setting");
     let before =
         [backend_pid(&busy).await, backend_pid(&idle).await, backend_pid(&elsewhere).await];
 
@@ -201,7 +207,7 @@ async fn reconnect_replaces_connections_and_keeps_sessions() {
     setup.backends(&format!("pid = {}", before[1]), 0).await;
     assert_eq!(query_value(&idle, "SHOW work_mem").await, "3MB");
     assert_eq!(backend_pid(&busy).await, before[0]);
-    busy.batch_execute("COMMIT").await.expect("a commit");
+    busy.batch_execute("COMMIT").await.expect("commit the transaction");
     setup.backends(&format!("pid = {}", before[0]), 0).await;
     assert!(!before.contains(&backend_pid(&busy).await));
     assert_eq!(backend_pid(&elsewhere).await, before[2]);
@@ -210,11 +216,11 @@ async fn reconnect_replaces_connections_and_keeps_sessions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pause_closes_the_connections_of_one_database_and_holds_its_clients() {
     let setup = Setup::new(2).await;
-    setup.superuser.batch_execute("CREATE DATABASE shop").await.expect("a database");
+    setup.superuser.batch_execute("CREATE DATABASE shop").await.expect("create the database");
     let (busy, ..) = connect(setup.pool, "shop", "busy").await;
     let (held, ..) = connect(setup.pool, "shop", "held").await;
-    busy.batch_execute("BEGIN").await.expect("a transaction");
-    held.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
+    busy.batch_execute("BEGIN").await.expect("begin a transaction");
+    held.batch_execute("SET work_mem = '3MB'").await.expect("change the setting");
     let pid = backend_pid(&busy).await;
 
     setup.stats.pause(CLUSTER, "shop");

@@ -45,7 +45,7 @@ impl StalledPrimary {
             "",
             "CREATE TABLE t (k int PRIMARY KEY)",
         )
-        .expect("a table");
+        .expect("create the table");
         let proxy = TestProxy::start(|settings| {
             settings.wait_timeout = 10 * TEST_TIMEOUT;
             let source = (credentials == Credentials::Known).then(|| primary.verifier_source());
@@ -54,7 +54,7 @@ impl StalledPrimary {
         });
         proxy.set_routes(routes_with_primary(1, &primary.endpoint()));
         let admin = primary.superuser().await;
-        admin.batch_execute("SET synchronous_commit = local").await.expect("a setting");
+        admin.batch_execute("SET synchronous_commit = local").await.expect("change the setting");
         let stalled = StalledPrimary { primary, admin, port: proxy.rw, proxy };
         stalled.stall().await;
         stalled
@@ -62,8 +62,11 @@ impl StalledPrimary {
 
     async fn set_standbys(&self, names: &str) {
         let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'");
-        self.admin.batch_execute(&set).await.expect("a setting");
-        self.admin.batch_execute("SELECT pg_reload_conf()").await.expect("a reload");
+        self.admin.batch_execute(&set).await.expect("change the setting");
+        self.admin
+            .batch_execute("SELECT pg_reload_conf()")
+            .await
+            .expect("reload the configuration");
     }
 
     /// Returns once commits wait. The checkpointer turns that on, some time after the reload.
@@ -76,7 +79,7 @@ impl StalledPrimary {
         });
         self.until_backends(1, "wait_event = 'SyncRep' AND usename = 'postgres'").await;
         self.signal("pg_terminate_backend", "wait_event = 'SyncRep'").await;
-        commits.await.expect("the probe ends");
+        commits.await.expect("the probe commit returns");
     }
 
     /// Ends all waits, as a standby does that has caught up.
@@ -91,7 +94,7 @@ impl StalledPrimary {
 
     async fn signal(&self, function: &str, condition: &str) {
         let sql = format!("SELECT {function}(pid) FROM pg_stat_activity WHERE {condition}");
-        self.admin.batch_execute(&sql).await.expect("a signal");
+        self.admin.batch_execute(&sql).await.expect("signal the backends");
     }
 
     async fn client(&self, setup: &str) -> Arc<Client> {
@@ -125,7 +128,11 @@ fn run(client: &Arc<Client>, sql: &str) -> JoinHandle<Outcome> {
 }
 
 async fn outcome(statement: JoinHandle<Outcome>) -> String {
-    match timeout(TEST_TIMEOUT, statement).await.expect("an outcome").expect("a task") {
+    match timeout(TEST_TIMEOUT, statement)
+        .await
+        .expect("the statement finishes in time")
+        .expect("the task does not panic")
+    {
         Ok(()) => "success".to_owned(),
         Err(error) => db_error(&error).0,
     }
@@ -202,7 +209,7 @@ async fn replies_are_held_after_a_cancel_has_interrupted_a_commit() {
     let mut commit = run(&writer, INSERT);
     stalled.until_commits_wait(1).await;
     // The barrier runs on the only idle session.
-    other.batch_execute("BEGIN").await.expect("a transaction");
+    other.batch_execute("BEGIN").await.expect("begin a transaction");
     send_cancel(stalled.proxy.rw, &writer.cancel_token()).await;
     stalled.until_barrier_waits().await;
     let repetition = stalled.held_repetition(&other).await;
@@ -249,7 +256,7 @@ async fn pooled_replies_that_are_held_when_the_epoch_ends_are_never_delivered() 
 async fn end_epoch_with_held_replies(stalled: StalledPrimary) {
     let (writer, other) = (stalled.client("").await, stalled.client("").await);
     let idle = stalled.client("").await;
-    writer.batch_execute("SET statement_timeout = '1s'").await.expect("a setting");
+    writer.batch_execute("SET statement_timeout = '1s'").await.expect("change the setting");
     let commit = run(&writer, &format!("DO $$BEGIN {INSERT}; COMMIT; END$$"));
     stalled.until_barrier_waits().await;
     let repetition = stalled.held_repetition(&other).await;
@@ -279,7 +286,7 @@ async fn backend_that_ignores_a_cancel_stalls_no_client() {
     let revoke = "DO $$DECLARE f regprocedure; BEGIN \
                   FOR f IN SELECT oid FROM pg_proc WHERE proname = 'pg_logical_emit_message' LOOP \
                   EXECUTE 'REVOKE EXECUTE ON FUNCTION ' || f || ' FROM PUBLIC'; END LOOP; END$$";
-    stalled.admin.batch_execute(revoke).await.expect("a revocation");
+    stalled.admin.batch_execute(revoke).await.expect("revoke the privilege");
     let (ignoring, other) = (stalled.client("").await, stalled.client("").await);
     let ignores = "DO $$BEGIN LOOP BEGIN PERFORM pg_sleep(600); \
                    EXCEPTION WHEN query_canceled THEN NULL; END; END LOOP; END$$";
@@ -339,8 +346,11 @@ async fn a_terminated_backend_is_reported_as_postgresql_does() {
         let sleep = run(&stalled.client(setup).await, "SELECT pg_sleep(600)");
         stalled.until_backends(1, "wait_event = 'PgSleep'").await;
         stalled.signal("pg_terminate_backend", "wait_event = 'PgSleep'").await;
-        let error =
-            timeout(TEST_TIMEOUT, sleep).await.expect("an end").expect("a task").unwrap_err();
+        let error = timeout(TEST_TIMEOUT, sleep)
+            .await
+            .expect("the statement finishes in time")
+            .expect("the task does not panic")
+            .unwrap_err();
         let (code, text) = db_error(&error);
         assert!(code == "57P01" && text.contains("administrator command"), "{code} {text}");
     }
@@ -353,17 +363,20 @@ async fn client_receives_its_backend_pid() {
     let primary = Postgres::primary();
     let proxy = TestProxy::start(|_| {});
     proxy.set_routes(routes_with_primary(1, &primary.endpoint()));
-    let mut stream = TcpStream::connect(proxy.rw).await.expect("a connection");
+    let mut stream = TcpStream::connect(proxy.rw).await.expect("open a TCP connection");
     stream
         .write_all(&startup_packet(b"user\0postgres\0application_name\0me\0\0"))
         .await
-        .expect("a login");
+        .expect("log in");
     let pid = loop {
-        let tag = stream.read_u8().await.expect("a message");
-        let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
-        stream.read_exact(&mut body).await.expect("a body");
+        let tag = stream.read_u8().await.expect("read a protocol message");
+        let mut body =
+            vec![0; stream.read_u32().await.expect("read the message length") as usize - 4];
+        stream.read_exact(&mut body).await.expect("read the message body");
         if tag == backend::BACKEND_KEY_DATA {
-            break u32::from_be_bytes(*body.first_chunk().expect("a process ID"));
+            break u32::from_be_bytes(
+                *body.first_chunk().expect("BackendKeyData has a process ID"),
+            );
         }
     };
     let real = "SELECT pid::text FROM pg_stat_activity WHERE application_name = 'me'";
@@ -376,15 +389,15 @@ async fn a_state_query_that_hangs_does_not_end_the_session() {
     let client = stalled.client("").await;
     let locker = stalled.primary.superuser().await;
     let lock = "BEGIN; LOCK pg_catalog.pg_prepared_statements IN ACCESS EXCLUSIVE MODE";
-    locker.batch_execute(lock).await.expect("a lock");
-    client.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
+    locker.batch_execute(lock).await.expect("take the lock");
+    client.batch_execute("SET work_mem = '3MB'").await.expect("change the setting");
     stalled.until_backends(1, "wait_event_type = 'Lock'").await;
     assert_eq!(outcome(run(&client, "SELECT 1")).await, "success");
     let bound = || stalled.proxy.inner.stats().cluster_stats()[0].unmovable;
     assert_eq!(bound(), 1);
-    locker.batch_execute("ROLLBACK").await.expect("a rollback");
-    client.batch_execute("SET work_mem = '4MB'").await.expect("a setting");
-    until("the session can move again", async || bound() == 0).await;
+    locker.batch_execute("ROLLBACK").await.expect("roll back the transaction");
+    client.batch_execute("SET work_mem = '4MB'").await.expect("change the setting");
+    until("the session can migrate again", async || bound() == 0).await;
     assert_eq!(query_value(&client, "SHOW work_mem").await, "4MB");
 }
 
@@ -394,12 +407,13 @@ async fn exchange(stream: &mut TcpStream, messages: &[(u8, &str)], last: u8) -> 
         [&[*tag][..], &(body.len() as u32 + 4).to_be_bytes(), body.as_bytes()].concat()
     };
     let messages: Vec<u8> = messages.iter().flat_map(encode).collect();
-    stream.write_all(&messages).await.expect("a connection");
+    stream.write_all(&messages).await.expect("write to the socket");
     let mut tags = String::new();
     while !tags.ends_with(char::from(last)) {
         tags.push(timeout(TEST_TIMEOUT, stream.read_u8()).await.expect(&tags).expect(&tags).into());
-        let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
-        stream.read_exact(&mut body).await.expect("a body");
+        let mut body =
+            vec![0; stream.read_u32().await.expect("read the message length") as usize - 4];
+        stream.read_exact(&mut body).await.expect("read the message body");
     }
     tags
 }
@@ -415,8 +429,8 @@ async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
     let proxy = &stalled.proxy;
     // An error before the first row has both Syncs answered, an error in a row only the second.
     for (epoch, table, replies) in [(1, "early", "12GEZZ"), (2, "t", "12GEZ")] {
-        let mut stream = TcpStream::connect(proxy.rw).await.expect("a connection");
-        drop(config(proxy.rw, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
+        let mut stream = TcpStream::connect(proxy.rw).await.expect("open a TCP connection");
+        drop(config(proxy.rw, USER).connect_raw(&mut stream, NoTls).await.expect("log in"));
         // The name makes the proxy query the session's state as soon as it believes it idle.
         let parse = format!("load\0COPY {table} FROM STDIN\0\0\0");
         let copy = [
@@ -449,23 +463,27 @@ async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn canceling_a_read_and_disconnecting_stalls_no_client() {
     let stalled = StalledPrimary::start(Credentials::Known).await;
-    let (client, connection) = config(stalled.port, USER).connect(NoTls).await.expect("a session");
+    let (client, connection) = config(stalled.port, USER).connect(NoTls).await.expect("log in");
     let (client, connection) = (Arc::new(client), tokio::spawn(connection));
     // The statement reports the cancellation only after the client has left.
     let slow = "DO $$BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN \
                 PERFORM pg_advisory_xact_lock(1); RAISE; END$$";
-    stalled.admin.batch_execute("SELECT pg_advisory_lock(1)").await.expect("a lock");
+    stalled.admin.batch_execute("SELECT pg_advisory_lock(1)").await.expect("take the lock");
     run(&client, slow);
     stalled.until_backends(1, "wait_event = 'PgSleep'").await;
     send_cancel(stalled.port, &client.cancel_token()).await;
     connection.abort();
     let _ = connection.await;
-    stalled.admin.batch_execute("SELECT pg_advisory_unlock(1)").await.expect("an unlock");
+    stalled
+        .admin
+        .batch_execute("SELECT pg_advisory_unlock(1)")
+        .await
+        .expect("release the advisory lock");
     assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_created_again_starts_with_an_open_gate() {
+async fn a_recreated_cluster_does_not_inherit_held_replies() {
     let stalled = StalledPrimary::start(Credentials::Known).await;
     let commit = run(&stalled.client("").await, INSERT);
     stalled.until_commits_wait(1).await;

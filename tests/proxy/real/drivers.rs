@@ -33,7 +33,8 @@ impl DriverProgram {
         command.env("PGHOST", "127.0.0.1").envs(user).env("PGCONNECT_TIMEOUT", "20");
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = spawned.unwrap_or_else(|error| panic!("{name}: {error}"));
-        let output = BufReader::new(child.stdout.take().expect("its output")).lines();
+        let output =
+            BufReader::new(child.stdout.take().expect("the driver's stdout is piped")).lines();
         DriverProgram { name, child, output }
     }
 
@@ -47,7 +48,11 @@ impl DriverProgram {
     fn finish(mut self) -> Vec<String> {
         drop(self.child.stdin.take());
         let lines: Vec<String> = self.output.by_ref().map_while(Result::ok).collect();
-        assert!(self.child.wait().expect("an end").success(), "{}: {lines:?}", self.name);
+        assert!(
+            self.child.wait().expect("wait for the driver program").success(),
+            "{}: {lines:?}",
+            self.name
+        );
         lines
     }
 }
@@ -92,7 +97,7 @@ async fn drivers_work_and_do_not_notice_a_switchover() {
     let many = async {
         while query_value(&client, rows).await.parse::<u32>().unwrap_or_default() < 1000 {}
     };
-    tokio::time::timeout(TEST_TIMEOUT, many).await.expect("they write at the next primary");
+    tokio::time::timeout(TEST_TIMEOUT, many).await.expect("the drivers write to the new primary");
     for program in programs {
         assert_eq!(program.finish().len(), 3);
     }

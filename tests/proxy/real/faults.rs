@@ -7,9 +7,9 @@ use tokio::net::TcpSocket;
 use super::*;
 
 async fn connect_from(host: u8, port: SocketAddr) -> TcpStream {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind(([127, 0, 0, host], 0).into()).expect("an address");
-    socket.connect(port).await.expect("a way")
+    let socket = TcpSocket::new_v4().expect("create a socket");
+    socket.bind(([127, 0, 0, host], 0).into()).expect("bind the source address");
+    socket.connect(port).await.expect("open a TCP connection")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,18 +25,22 @@ async fn flood_from_one_host_does_not_block_others() {
     for _ in 0..10 {
         flood.push(connect_from(2, proxy.rw).await);
     }
-    until("they are there", async || proxy.inner.client_count() == 11).await;
+    until("the proxy has accepted the flood's connections", async || {
+        proxy.inner.client_count() == 11
+    })
+    .await;
     for _ in 0..300 {
         let mut more = connect_from(2, proxy.rw).await;
         let end = tokio::time::timeout(TEST_TIMEOUT, more.read_u8()).await;
-        assert!(end.expect("it is closed at once").is_err());
+        assert!(end.expect("the excess connection is closed immediately").is_err());
     }
     let after = connect_app(proxy.rw).await;
     assert_eq!(query_value(&before, PORT_QUERY).await, query_value(&after, PORT_QUERY).await);
     let (code, text) = login_error(proxy.rw, USER).await;
     assert!(code == "53300" && text.contains("from 127.0.0.1"), "{code} {text}");
     drop((flood, after));
-    until("who has left is forgotten", async || proxy.inner.client_count() == 1).await;
+    until("the proxy removes the disconnected clients", async || proxy.inner.client_count() == 1)
+        .await;
     connect_app(proxy.rw).await;
 }
 
@@ -45,24 +49,27 @@ async fn client_that_does_not_read_blocks_only_its_backend() {
     let a = Postgres::primary();
     let proxy = TestProxy::start(|settings| settings.threads = 1);
     proxy.set_routes(routes_with_primary(1, &a.endpoint()));
-    let other = try_connect(proxy.rw, "postgres").await.expect("a session");
-    let mut not_reading = TcpStream::connect(proxy.rw).await.expect("a way");
+    let other = try_connect(proxy.rw, "postgres").await.expect("log in");
+    let mut not_reading = TcpStream::connect(proxy.rw).await.expect("open a TCP connection");
     not_reading
         .write_all(&startup_packet(b"user\0postgres\0application_name\0deaf\0\0"))
         .await
-        .expect("room");
-    not_reading.read_u8().await.expect("it is in");
+        .expect("write to the socket");
+    not_reading.read_u8().await.expect("read the login response");
     let sql = b"SELECT repeat('x', 100000) FROM generate_series(1, 100000)\0";
     let query = [&[frontend::QUERY][..], &(sql.len() as u32 + 4).to_be_bytes(), sql].concat();
-    not_reading.write_all(&query).await.expect("room");
+    not_reading.write_all(&query).await.expect("write to the socket");
     let wait_query = "SELECT count(*) || coalesce(min(wait_event), '') FROM pg_stat_activity \
                  WHERE application_name = 'deaf'";
-    until("its server waits", async || query_value(&other, wait_query).await == "1ClientWrite")
-        .await;
+    until("the client's backend blocks on writing", async || {
+        query_value(&other, wait_query).await == "1ClientWrite"
+    })
+    .await;
     // The client half-closes its connection.
-    not_reading.shutdown().await.expect("an end");
-    until("its server is left", async || query_value(&other, wait_query).await == "0").await;
-    until("its session has ended", async || proxy.inner.client_count() == 1).await;
+    not_reading.shutdown().await.expect("shut down the socket");
+    until("the client's backend exits", async || query_value(&other, wait_query).await == "0")
+        .await;
+    until("the proxy closes the client's session", async || proxy.inner.client_count() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,7 +81,7 @@ async fn cancel_works_after_port_handover() {
     let new = TestProxy::start_on((old.rw, free_address()), true, |_| {});
     old.inner.stop_accepting();
     new.set_routes(routes_with_primary(1, &a.endpoint()));
-    until("the new one has the port alone", async || {
+    until("only the new proxy accepts connections", async || {
         let all = futures_util::future::join_all((0..16).map(|_| connect_app(old.rw))).await;
         new.inner.client_count() == all.len() && old.inner.client_count() == 1
     })
@@ -116,15 +123,18 @@ async fn port_handover_resets_no_connection() {
     };
     let outcome = tokio::time::timeout(TEST_TIMEOUT, handovers).await;
     done.get_or_init(|| ());
-    outcome.expect("each has let go");
+    outcome.expect("every port handover completes");
     for client in clients {
-        client.await.expect("a thread").expect("an answer");
+        client
+            .await
+            .expect("the client thread does not panic")
+            .expect("every connection gets a response");
     }
 }
 
 pub(super) async fn until_clients_wait(proxy: &TestProxy) {
     let newcomer = async || tokio::time::timeout(TEST_TIMEOUT / 50, connect_app(proxy.rw)).await;
-    until("clients wait", async || newcomer().await.is_err()).await;
+    until("the proxy holds new clients", async || newcomer().await.is_err()).await;
 }
 
 /// Otherwise, applications that time out and reconnect would fill the proxy and have their
@@ -139,8 +149,7 @@ async fn disconnect_during_switchover_frees_its_slot() {
     for (epoch, ended) in [(1, false), (2, true)] {
         proxy.set_routes(routes_with_primary(epoch, &a.endpoint()));
         let idle = connect_app(proxy.rw).await;
-        let (aborting, connection) =
-            config(proxy.rw, USER).connect(NoTls).await.expect("a session");
+        let (aborting, connection) = config(proxy.rw, USER).connect(NoTls).await.expect("log in");
         let connection = tokio::spawn(connection);
         proxy.set_routes(ClusterRoutes {
             switchover_pending: true,
@@ -149,10 +158,12 @@ async fn disconnect_during_switchover_frees_its_slot() {
         });
         until_clients_wait(&proxy).await;
         let query = aborting.batch_execute("CREATE TABLE t (n int)");
-        tokio::time::timeout(TEST_TIMEOUT / 50, query).await.expect_err("it waits");
+        tokio::time::timeout(TEST_TIMEOUT / 50, query)
+            .await
+            .expect_err("the query waits for the switchover");
         connection.abort();
         drop(idle);
-        until("both are forgotten", async || proxy.inner.client_count() == 0).await;
+        until("the proxy removes both clients", async || proxy.inner.client_count() == 0).await;
     }
     proxy.set_routes(routes_with_primary(3, &a.endpoint()));
     assert_eq!(
@@ -190,7 +201,7 @@ async fn query_waiting_for_switchover_can_be_canceled() {
                 "true"
             );
             drop(client);
-            until("it has left", async || proxy.inner.client_count() == 0).await;
+            until("the proxy removes the client", async || proxy.inner.client_count() == 0).await;
         }
     }
 }

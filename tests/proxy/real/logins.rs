@@ -69,8 +69,11 @@ struct ObservedLogin {
 impl ObservedLogin {
     async fn send(&mut self, tag: u8, body: &[u8]) {
         let length = (body.len() as u32 + 4).to_be_bytes();
-        self.stream.write_all(&[&[tag], &length[..], body].concat()).await.expect("a write");
-        self.stream.flush().await.expect("a flush");
+        self.stream
+            .write_all(&[&[tag], &length[..], body].concat())
+            .await
+            .expect("write to the socket");
+        self.stream.flush().await.expect("flush the socket");
     }
 
     async fn receive(&mut self) -> (u8, Vec<u8>) {
@@ -81,8 +84,8 @@ impl ObservedLogin {
         };
         tokio::time::timeout(TEST_TIMEOUT, read)
             .await
-            .expect("a message in time")
-            .expect("a message")
+            .expect("a message arrives in time")
+            .expect("read a protocol message")
     }
 
     fn was_asked_for_password(&self) -> bool {
@@ -99,20 +102,20 @@ fn error(body: &[u8]) -> Error {
 }
 
 async fn connect_from(host: u8, to: SocketAddr) -> TcpStream {
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind((IpAddr::from([127, 0, 0, host]), 0).into()).expect("an address");
-    socket.connect(to).await.expect("a connection")
+    let socket = TcpSocket::new_v4().expect("create a socket");
+    socket.bind((IpAddr::from([127, 0, 0, host]), 0).into()).expect("bind the source address");
+    socket.connect(to).await.expect("open a TCP connection")
 }
 
 impl Login<'_> {
     async fn attempt(&self, to: SocketAddr) -> ObservedLogin {
         let mut tcp = connect_from(self.host, to).await;
-        tcp.write_all(self.proxy_header.as_bytes()).await.expect("a write");
+        tcp.write_all(self.proxy_header.as_bytes()).await.expect("write to the socket");
         let mut stream: Box<dyn Duplex> = match self.tls {
             Some(certificate) => {
-                tcp.write_all(SSL_REQUEST).await.expect("a write");
-                assert_eq!(tcp.read_u8().await.expect("an answer"), ssl_response::ACCEPTED);
-                Box::new(certificate.handshake(tcp, &[]).await.expect("TLS"))
+                tcp.write_all(SSL_REQUEST).await.expect("write to the socket");
+                assert_eq!(tcp.read_u8().await.expect("read the response"), ssl_response::ACCEPTED);
+                Box::new(certificate.handshake(tcp, &[]).await.expect("complete the TLS handshake"))
             }
             None => Box::new(tcp),
         };
@@ -121,8 +124,8 @@ impl Login<'_> {
             pairs.iter().map(|(name, value)| format!("{name}\0{value}\0")).collect();
         let mut packet = crate::startup_packet(format!("{pairs}\0").as_bytes());
         packet[7] = self.minor_version;
-        stream.write_all(&packet).await.expect("a write");
-        stream.flush().await.expect("a flush");
+        stream.write_all(&packet).await.expect("write to the socket");
+        stream.flush().await.expect("flush the socket");
         let mut outcome = ObservedLogin {
             stream,
             negotiations: Vec::new(),
@@ -136,7 +139,10 @@ impl Login<'_> {
         loop {
             match outcome.receive().await {
                 (backend::NEGOTIATE_PROTOCOL_VERSION, body) => {
-                    assert!(outcome.request.is_empty(), "the negotiation comes first");
+                    assert!(
+                        outcome.request.is_empty(),
+                        "protocol negotiation must precede authentication"
+                    );
                     outcome.negotiations.push(body);
                 }
                 (backend::AUTHENTICATION, body) => {
@@ -165,7 +171,7 @@ impl Login<'_> {
             authentication::OK => return,
             authentication::CLEARTEXT_PASSWORD => [self.password, b"\0"].concat(),
             authentication::MD5_PASSWORD => {
-                let salt = data.try_into().expect("a salt");
+                let salt = data.try_into().expect("the MD5 request has a 4-byte salt");
                 (md5_hash(self.user.as_bytes(), self.password, salt) + "\0").into_bytes()
             }
             authentication::SASL => {
@@ -176,14 +182,15 @@ impl Login<'_> {
             }
             authentication::SASL_CONTINUE => {
                 let text = String::from_utf8_lossy(data);
-                outcome.salt = text.split_once(',').expect("a salt").1.to_owned();
-                scram.update(data).expect("a server-first-message");
+                outcome.salt =
+                    text.split_once(',').expect("the server-first-message has a salt").1.to_owned();
+                scram.update(data).expect("process the server-first-message");
                 scram.message().to_vec()
             }
             authentication::SASL_FINAL => {
-                return scram.finish(data).expect("the server's signature");
+                return scram.finish(data).expect("verify the server's SCRAM signature");
             }
-            other => panic!("authentication request {other}"),
+            other => panic!("unexpected authentication request {other}"),
         };
         outcome.send(frontend::PASSWORD, &answer).await;
     }
@@ -236,12 +243,18 @@ impl Fixture {
         const LOADED: &str = "SELECT pg_conf_load_time()::text";
         self.write_rules(rules).await;
         let before = query_value(&self.admin, LOADED).await;
-        self.admin.batch_execute("SELECT pg_reload_conf()").await.expect("a reload");
-        until("the reload", async || query_value(&self.admin, LOADED).await != before).await;
+        self.admin
+            .batch_execute("SELECT pg_reload_conf()")
+            .await
+            .expect("reload the configuration");
+        until("PostgreSQL has reloaded its configuration", async || {
+            query_value(&self.admin, LOADED).await != before
+        })
+        .await;
         // The postmaster accepts a connection only after it has signaled every backend.
         let mut probe = connect_from(1, self.direct).await;
-        probe.write_all(SSL_REQUEST).await.expect("a write");
-        probe.read_u8().await.expect("an answer");
+        probe.write_all(SSL_REQUEST).await.expect("write to the socket");
+        probe.read_u8().await.expect("read the response");
     }
 
     /// A proxy on the host of the member.
@@ -281,7 +294,7 @@ fn balanced(proxy_header: &str) -> Login<'_> {
 const REMOTE: &str = "PROXY TCP4 10.1.2.3 10.0.0.1 40000 6432\r\n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_match_as_in_postgresql() {
+async fn hba_rules_match_as_in_postgresql() {
     let long = "l".repeat(63);
     let fixture = Fixture::new(&format!(
         "CREATE ROLE staff; CREATE ROLE team NOINHERIT IN ROLE staff; \
@@ -353,7 +366,7 @@ async fn rules_match_as_in_postgresql() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_change_when_postgresql_reloads_them() {
+async fn hba_rules_change_when_postgresql_reloads_them() {
     const PROXY: &str = "host all all 127.0.0.1/32 scram-sha-256";
     let fixture = Fixture::new("").await;
     let (node, lax) = (fixture.node(|_| {}), fixture.node(|s| s.clusters[0].enforce_hba = false));
@@ -373,7 +386,7 @@ async fn rules_change_when_postgresql_reloads_them() {
     // has.
     let disturb = "ALTER ROLE postgres SET search_path = none; ALTER ROLE postgres SET role = app; \
                    SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'hanode proxy'";
-    fixture.admin.batch_execute(disturb).await.expect("the changes");
+    fixture.admin.batch_execute(disturb).await.expect("alter the roles");
     fixture.set_rules("host all all all scram-sha-256").await;
     agree(&other, true).await;
     fixture.set_rules(PROXY).await;
@@ -383,7 +396,7 @@ async fn rules_change_when_postgresql_reloads_them() {
     agree(&other, false).await;
 
     let names = std::path::PathBuf::from(query_value(&fixture.admin, "SHOW data_directory").await);
-    std::fs::write(names.join("names"), "app\n").expect("a file");
+    std::fs::write(names.join("names"), "app\n").expect("write the file");
     fixture.set_rules(&format!("{PROXY}\nhost all @names 127.0.0.2/32 scram-sha-256")).await;
     agree(&other, true).await;
     agree(&Login { user: "postgres", ..other }, false).await;
@@ -394,9 +407,10 @@ async fn rules_change_when_postgresql_reloads_them() {
     let hosts = std::fs::read_to_string("/etc/hosts").expect("/etc/hosts");
     let name =
         hosts.lines().find_map(|line| line.strip_prefix("127.0.0.1")?.split_whitespace().next());
-    let named = named.replace("LocalHost", &name.expect("a name").to_uppercase());
+    let named = named
+        .replace("LocalHost", &name.expect("/etc/hosts has a name for the address").to_uppercase());
     fixture.set_rules(&named).await;
-    let sqlstate = |result: Result<(), Error>| result.expect_err("a refusal").0;
+    let sqlstate = |result: Result<(), Error>| result.expect_err("the login is refused").0;
     assert_eq!(sqlstate(LOGIN.result(fixture.direct).await), "28000");
     // The server admits the proxy, so the refusal is the proxy's own.
     fixture.set_rules(&format!("hostssl all all all scram-sha-256\n{named}")).await;
@@ -446,10 +460,10 @@ async fn no_client_authenticates_more_weakly_than_its_rule_demands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_external_method_is_used_if_the_server_applies_the_same() {
+async fn external_authentication_is_used_if_the_server_applies_the_same_method() {
     let fixture = Fixture::new("").await;
-    let service = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
-    let port = service.local_addr().expect("an address").port();
+    let service = UdpSocket::bind("127.0.0.1:0").await.expect("create a socket");
+    let port = service.local_addr().expect("get the local address").port();
     let radius = format!("radius radiusservers=127.0.0.1 radiusports={port} radiussecrets");
     fixture
         .set_rules(&format!(
@@ -464,7 +478,7 @@ async fn an_external_method_is_used_if_the_server_applies_the_same() {
     tokio::select! {
         biased;
         received = service.recv(&mut request) => assert!(received.expect("a RADIUS request") > 0),
-        result = login.result(node.proxy.rw) => panic!("the service was not asked: {result:?}"),
+        result = login.result(node.proxy.rw) => panic!("no RADIUS request was sent: {result:?}"),
     }
 }
 
@@ -524,8 +538,8 @@ async fn passed_through_tls_is_checked_by_address() {
     let node = fixture.node(|settings| settings.clusters[0].encryption = Encryption::Passthrough);
     let answer = async |host| {
         let mut stream = connect_from(host, node.proxy.rw).await;
-        stream.write_all(SSL_REQUEST).await.expect("a write");
-        stream.read_u8().await.expect("an answer")
+        stream.write_all(SSL_REQUEST).await.expect("write to the socket");
+        stream.read_u8().await.expect("read the response")
     };
     assert_eq!(
         [answer(2).await, answer(3).await, answer(4).await],
@@ -617,9 +631,9 @@ async fn a_role_that_the_local_standby_has_not_replayed_can_log_in() {
         .await;
     let standby = fixture.postgres.standby();
     let paused = standby.superuser().await;
-    paused.batch_execute("SELECT pg_wal_replay_pause()").await.expect("a pause");
+    paused.batch_execute("SELECT pg_wal_replay_pause()").await.expect("pause WAL replay");
     let create = format!("CREATE ROLE late LOGIN PASSWORD '{PASSWORD}'");
-    fixture.admin.batch_execute(&create).await.expect("a role");
+    fixture.admin.batch_execute(&create).await.expect("create the role");
     let node = fixture.proxy(None, |s| s.clusters[0].verifiers = Some(standby.verifier_source()));
     for tls in [None, Some(&fixture.certificate)] {
         assert_eq!(Login { user: "late", tls, ..LOGIN }.result(node.proxy.rw).await, Ok(()));
@@ -655,7 +669,7 @@ impl tracing::Subscriber for WarningRecorder {
 
     fn event(&self, event: &tracing::Event<'_>) {
         event.record(&mut |_: &tracing::field::Field, value: &dyn std::fmt::Debug| {
-            WARNINGS.lock().expect("the warnings").push(format!("{value:?}"));
+            WARNINGS.lock().expect("lock the recorded warnings").push(format!("{value:?}"));
         });
     }
 
@@ -671,7 +685,8 @@ impl tracing::Subscriber for WarningRecorder {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_logins_are_logged_with_the_address_of_the_client() {
-    tracing::subscriber::set_global_default(WarningRecorder).expect("the only subscriber");
+    tracing::subscriber::set_global_default(WarningRecorder)
+        .expect("install the tracing subscriber");
     let fixture = Fixture::new("").await;
     fixture.set_rules("host all app all scram-sha-256").await;
     let node = fixture.node(behind_balancer);
@@ -689,7 +704,7 @@ async fn refused_logins_are_logged_with_the_address_of_the_client() {
     expected.push(r#"3D000 cluster=main port=rw user="app" database="none" reason="#.to_owned());
     assert!(Login { user: "x\nclient=10.0.0.1", ..client }.result(node.proxy.rw).await.is_err());
     expected.push(r#"28000 cluster=main port=rw user="x\nclient\x3d10.0.0.1" "#.to_owned());
-    let warnings = WARNINGS.lock().expect("the warnings").clone();
+    let warnings = WARNINGS.lock().expect("lock the recorded warnings").clone();
     let prefix = "login refused: client=10.7.7.7 sqlstate=";
     let lines: Vec<&str> = warnings.iter().filter_map(|line| line.strip_prefix(prefix)).collect();
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
@@ -713,20 +728,24 @@ async fn sessions_are_reported_while_their_credentials_are_outdated() {
     };
     assert!(reported().is_empty());
     let changes = "ALTER ROLE app PASSWORD 'new'; ALTER ROLE anna VALID UNTIL '2001-01-01'";
-    fixture.admin.batch_execute(changes).await.expect("the changes");
-    until("both are reported", async || reported().len() == 2).await;
+    fixture.admin.batch_execute(changes).await.expect("alter the roles");
+    until("both roles are reported as outdated", async || reported().len() == 2).await;
     let _newer = connect_with_password(proxy.rw, USER, "new").await;
     until("the new login renews the keys", async || reported() == ["anna"]).await;
-    fixture.admin.batch_execute("ALTER ROLE anna VALID UNTIL 'infinity'").await.expect("a change");
+    fixture
+        .admin
+        .batch_execute("ALTER ROLE anna VALID UNTIL 'infinity'")
+        .await
+        .expect("change the role's access");
     until("the password is valid again", async || reported().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_are_served_while_the_local_member_hangs() {
     let fixture = Fixture::new("").await;
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let socket = directory.path().join("socket");
-    let _never_accepts = tokio::net::UnixListener::bind(&socket).expect("a socket");
+    let _never_accepts = tokio::net::UnixListener::bind(&socket).expect("create a socket");
     let source = quorate_proxy::VerifierSource { socket, ..fixture.postgres.verifier_source() };
     let rules = "host all all 127.0.0.1/32 scram-sha-256";
     let node = fixture.proxy(Some(rules), |s| s.clusters[0].verifiers = Some(source));
@@ -738,7 +757,7 @@ async fn clients_are_served_while_the_local_member_hangs() {
 
 async fn connect_with_password(port: SocketAddr, user: &str, password: &str) -> Client {
     let connected = config(port, user).password(password).connect(tokio_postgres::NoTls).await;
-    let (client, connection) = connected.expect("a session");
+    let (client, connection) = connected.expect("log in");
     tokio::spawn(connection);
     client
 }
@@ -766,7 +785,7 @@ async fn sessions_migrate_with_the_newest_keys_of_their_role() {
          ALTER ROLE anna RENAME TO anna_old; CREATE ROLE anna LOGIN PASSWORD 'other'; \
          ALTER ROLE bert RENAME TO bert_old; CREATE ROLE bert LOGIN PASSWORD '{hash}'"
     );
-    fixture.admin.batch_execute(&changes).await.expect("the changes");
+    fixture.admin.batch_execute(&changes).await.expect("alter the roles");
     let _newer = (
         connect_with_password(proxy.rw, USER, "new").await,
         connect_with_password(proxy.rw, "anna", "other").await,

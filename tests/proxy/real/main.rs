@@ -98,7 +98,7 @@ impl TestProxy {
         let (certificate, certificate_rx) = watch::channel(None);
         let (authority, authority_rx) = watch::channel(None);
         let tls = TlsSources { certificate: certificate_rx, authority: authority_rx };
-        let proxy = Proxy::start(&settings, routes_rx, tls, shared).expect("a proxy");
+        let proxy = Proxy::start(&settings, routes_rx, tls, shared).expect("start the proxy");
         TestProxy { inner: proxy, routes, certificate, authority, rw, ro }
     }
 
@@ -166,13 +166,13 @@ async fn query_value(client: &Client, sql: &str) -> String {
 
 /// Returns the SQLSTATE and message of a server error.
 fn db_error(error: &tokio_postgres::Error) -> (String, String) {
-    let error = error.as_db_error().unwrap_or_else(|| panic!("no word of a server: {error:?}"));
+    let error = error.as_db_error().unwrap_or_else(|| panic!("not a database error: {error:?}"));
     (error.code().code().to_owned(), error.message().to_owned())
 }
 
 async fn login_error(port: SocketAddr, user: &str) -> (String, String) {
     match try_connect(port, user).await {
-        Ok(_) => panic!("{user} was let in"),
+        Ok(_) => panic!("the login of {user} was not refused"),
         Err(error) => db_error(&error),
     }
 }
@@ -192,7 +192,7 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 async fn flush_wal(superuser: &Client) {
     let commit = "SELECT pg_logical_emit_message(true, 'test', '') \
                   WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()";
-    superuser.batch_execute(commit).await.expect("a commit");
+    superuser.batch_execute(commit).await.expect("commit the transaction");
 }
 
 /// Waits until an asynchronous standby has replayed every commit, so that a crash loses none.
@@ -220,7 +220,7 @@ async fn clients_are_routed_and_relayed() {
     let early = tokio::spawn(connect_app(proxy.rw));
     let standbys = vec![standby_route(b.endpoint())];
     proxy.set_routes(ClusterRoutes { standbys, ..routes_with_primary(1, &a.endpoint()) });
-    let early = early.await.expect("a client");
+    let early = early.await.expect("the client task does not panic");
     assert_eq!(query_value(&early, PORT_QUERY).await, a.port.to_string());
     let reader = connect_app(proxy.ro).await;
     assert_eq!(query_value(&reader, PORT_QUERY).await, b.port.to_string());
@@ -229,46 +229,49 @@ async fn clients_are_routed_and_relayed() {
 
     // Large values and COPY in both directions, and pipelined statements.
     let large = "x".repeat(3_000_000);
-    let echo = early.query_one("SELECT $1::text || 'y'", &[&large]).await.expect("an answer");
+    let echo = early.query_one("SELECT $1::text || 'y'", &[&large]).await.expect("run the query");
     assert_eq!(echo.get::<_, String>(0).len(), large.len() + 1);
-    early.batch_execute("CREATE TABLE t (n int, s text)").await.expect("a table");
+    early.batch_execute("CREATE TABLE t (n int, s text)").await.expect("create the table");
     check_copy(&early).await;
-    let statement = early.prepare("SELECT $1::int + 1").await.expect("a statement");
-    let queries = (0..500).map(|i| {
-        let (client, statement) = (&early, &statement);
-        async move { client.query_one(statement, &[&i]).await.expect("an answer").get::<_, i32>(0) }
-    });
+    let statement = early.prepare("SELECT $1::int + 1").await.expect("prepare the statement");
+    let queries =
+        (0..500).map(|i| {
+            let (client, statement) = (&early, &statement);
+            async move {
+                client.query_one(statement, &[&i]).await.expect("run the query").get::<_, i32>(0)
+            }
+        });
     let sums = futures_util::future::join_all(queries).await;
     assert_eq!(sums, (1..=500).collect::<Vec<_>>());
 
     check_cancel(proxy.rw, &early).await;
     // Connections for cancel requests may still be closing.
-    until("two clients are left", async || proxy.inner.client_count() == 2).await;
+    until("only two clients remain connected", async || proxy.inner.client_count() == 2).await;
     drop((early, reader));
     tokio::time::timeout(TEST_TIMEOUT, proxy.inner.wait_until_empty())
         .await
-        .expect("nobody is left");
+        .expect("all clients have disconnected");
 }
 
 async fn check_copy(client: &Client) {
     use futures_util::{SinkExt as _, StreamExt as _};
-    let sink = client.copy_in("COPY t FROM STDIN").await.expect("a copy");
+    let sink = client.copy_in("COPY t FROM STDIN").await.expect("start COPY");
     let mut sink = std::pin::pin!(sink);
     for chunk in 0..200 {
         let rows: String = (0..100).map(|i| format!("{}\tsome text\n", chunk * 100 + i)).collect();
-        sink.send(bytes::Bytes::from(rows)).await.expect("room");
+        sink.send(bytes::Bytes::from(rows)).await.expect("send COPY data");
     }
-    assert_eq!(sink.finish().await.expect("an end"), 20_000);
-    let rows = client.copy_out("COPY t TO STDOUT").await.expect("a copy");
-    let read = rows.map(|chunk| chunk.expect("rows").len()).collect::<Vec<_>>().await;
+    assert_eq!(sink.finish().await.expect("finish COPY"), 20_000);
+    let rows = client.copy_out("COPY t TO STDOUT").await.expect("start COPY");
+    let read = rows.map(|chunk| chunk.expect("read COPY data").len()).collect::<Vec<_>>().await;
     assert_eq!(read.len(), 20_000);
 }
 
 /// Sends a cancel request. The proxy closes the connection once it has handled it.
 async fn send_cancel(port: SocketAddr, token: &tokio_postgres::CancelToken) {
-    let mut stream = TcpStream::connect(port).await.expect("a way");
-    token.cancel_query_raw(&mut stream, NoTls).await.expect("a way");
-    stream.read_to_end(&mut Vec::new()).await.expect("an end");
+    let mut stream = TcpStream::connect(port).await.expect("open a TCP connection");
+    token.cancel_query_raw(&mut stream, NoTls).await.expect("send the cancel request");
+    stream.read_to_end(&mut Vec::new()).await.expect("read until the connection closes");
 }
 
 /// Runs a query and cancels it. No cancel request is in flight afterward.
@@ -279,7 +282,7 @@ async fn run_and_cancel(port: SocketAddr, client: &Client, sql: &str) {
         ended.get_or_init(|| end)
     };
     // The request may arrive too early, so repeat it until it works.
-    let cancels = until("it is cancelled", async || {
+    let cancels = until("the query is canceled", async || {
         send_cancel(port, &token).await;
         ended.get().is_some()
     });
@@ -293,7 +296,7 @@ async fn check_cancel(port: SocketAddr, client: &Client) {
     for _ in 0..20 {
         // A late cancel request must not hit the next query.
         send_cancel(port, &client.cancel_token()).await;
-        client.batch_execute("SELECT 1").await.expect("it is not cancelled");
+        client.batch_execute("SELECT 1").await.expect("the next query is not canceled");
     }
 }
 
@@ -316,7 +319,7 @@ async fn sessions_end_when_primary_is_deposed() {
             }
         }
     });
-    let error = ended.await.expect("it is told");
+    let error = ended.await.expect("the client gets an error in time");
     // The query may have raced with the termination.
     if error.as_db_error().is_some() {
         assert_eq!(db_error(&error).0, "57P01");
@@ -342,7 +345,7 @@ async fn sessions_end_when_primary_is_deposed() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("both are closed");
+    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("both sessions are closed");
 
     // A promoted server is not used as a standby.
     proxy.set_routes(ClusterRoutes {
@@ -365,12 +368,12 @@ async fn new_transactions_wait_during_switchover() {
     let old = a.endpoint();
     proxy.set_routes(routes_with_primary(1, &old));
     let (idle, busy) = (connect_app(proxy.rw).await, connect_app(proxy.rw).await);
-    idle.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
-    busy.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.expect("a transaction");
+    idle.batch_execute("CREATE TABLE t (n int)").await.expect("create the table");
+    busy.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.expect("begin a transaction");
     proxy.set_routes(ClusterRoutes { switchover_pending: true, ..routes_with_primary(1, &old) });
     let waiting = tokio::spawn(async move {
         for n in 2.. {
-            idle.execute("INSERT INTO t VALUES ($1)", &[&n]).await.expect("it goes on");
+            idle.execute("INSERT INTO t VALUES ($1)", &[&n]).await.expect("the insert succeeds");
         }
     });
     // An open transaction continues, and eventually sees that all other writes have stopped.
@@ -385,15 +388,17 @@ async fn new_transactions_wait_during_switchover() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, quiet).await.expect("others wait");
-    busy.batch_execute("COMMIT").await.expect("it ends in peace");
+    tokio::time::timeout(TEST_TIMEOUT, quiet)
+        .await
+        .expect("the proxy holds the other clients' writes");
+    busy.batch_execute("COMMIT").await.expect("the open transaction commits");
     assert!(!waiting.is_finished());
     // A new client waits as well. Then the switchover is aborted.
     let late = tokio::spawn(connect_app(proxy.rw));
     proxy.set_routes(routes_with_primary(1, &old));
-    let late = late.await.expect("a client");
+    let late = late.await.expect("the client task does not panic");
     let more = async { while query_value(&late, rows).await == before {} };
-    tokio::time::timeout(TEST_TIMEOUT, more).await.expect("those who waited go on");
+    tokio::time::timeout(TEST_TIMEOUT, more).await.expect("the held clients resume writing");
     waiting.abort();
     // The server's shutdown reaches the client.
     a.stop();
@@ -411,25 +416,28 @@ async fn drain_completes_when_idle_or_timed_out() {
     let routes = || routes_with_primary(1, &a.endpoint());
     proxy.set_routes(routes());
     let (_idle, listener) = (connect_app(proxy.rw).await, connect_app(pool).await);
-    listener.batch_execute("LISTEN news").await.expect("a channel");
+    listener.batch_execute("LISTEN news").await.expect("run LISTEN");
     for port in [proxy.rw, pool] {
         let busy = connect_app(port).await;
-        busy.batch_execute("BEGIN").await.expect("a transaction");
+        busy.batch_execute("BEGIN").await.expect("begin a transaction");
         proxy.set_routes(ClusterRoutes { switchover_pending: true, ..routes() });
         faults::until_clients_wait(&proxy).await;
-        busy.batch_execute("SET work_mem = '3MB'").await.expect("it goes on");
+        busy.batch_execute("SET work_mem = '3MB'").await.expect("the open transaction continues");
         assert_eq!(proxy.drained_epoch(), None);
-        busy.batch_execute("COMMIT").await.expect("it ends in peace");
+        busy.batch_execute("COMMIT").await.expect("the open transaction commits");
         proxy.drain(routes()).await;
         // The switchover is aborted, so the next one has to wait again.
         proxy.set_routes(routes());
-        until("the word is taken back", async || proxy.drained_epoch().is_none()).await;
+        until("the proxy no longer reports the epoch as drained", async || {
+            proxy.drained_epoch().is_none()
+        })
+        .await;
     }
     let short_drain =
         TestProxy::start(|settings| settings.drain_timeout = Duration::from_millis(50));
     short_drain.set_routes(routes());
     let endless = connect_app(short_drain.rw).await;
-    endless.batch_execute("BEGIN").await.expect("a transaction");
+    endless.batch_execute("BEGIN").await.expect("begin a transaction");
     short_drain.drain(routes()).await;
     // A primary that does not stop serves clients again.
     connect_app(short_drain.rw).await;
@@ -449,18 +457,21 @@ async fn sessions_migrate_to_the_next_primary() {
     assert_eq!(login_error_with_password(proxy.rw, USER, "wrong").await.0, "28P01");
     let (plain, rich, pinned) =
         (connect_app(proxy.rw).await, connect_app(proxy.rw).await, connect_app(proxy.rw).await);
-    plain.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
-    let insert = plain.prepare("INSERT INTO t VALUES ($1)").await.expect("a statement");
-    plain.execute(&insert, &[&1]).await.expect("a row");
+    plain.batch_execute("CREATE TABLE t (n int)").await.expect("create the table");
+    let insert = plain.prepare("INSERT INTO t VALUES ($1)").await.expect("prepare the statement");
+    plain.execute(&insert, &[&1]).await.expect("insert a row");
     let enrich = "SET work_mem = '3MB'; SET app.tenant = '7'; LISTEN news; SET ROLE app; PREPARE x AS SELECT 5";
-    rich.batch_execute(enrich).await.expect("a state");
-    pinned.batch_execute("CREATE TEMP TABLE x (n int)").await.expect("a table");
+    rich.batch_execute(enrich).await.expect("set up the session state");
+    pinned.batch_execute("CREATE TEMP TABLE x (n int)").await.expect("create a temporary table");
 
     proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     a.stop();
     // A query sent now is answered by the next primary.
     let waiting = tokio::spawn(async move {
-        plain.execute(&insert, &[&2]).await.expect("it is taken along");
+        plain
+            .execute(&insert, &[&2])
+            .await
+            .expect("the prepared statement migrates with the session");
         plain
     });
     proxy.set_routes(ClusterRoutes { ended: true, ..routes_with_primary(1, &a.endpoint()) });
@@ -468,12 +479,15 @@ async fn sessions_migrate_to_the_next_primary() {
     proxy.set_routes(routes_with_primary(2, &b.endpoint()));
     let late = tokio::spawn(connect_app(proxy.rw));
     b.promote();
-    assert_eq!(query_value(&late.await.expect("a client"), PORT_QUERY).await, b.port.to_string());
-    let plain = waiting.await.expect("a client");
+    assert_eq!(
+        query_value(&late.await.expect("the client task does not panic"), PORT_QUERY).await,
+        b.port.to_string()
+    );
+    let plain = waiting.await.expect("the client task does not panic");
     assert_eq!(query_value(&plain, "SELECT count(*)::text FROM t").await, "2");
     assert_eq!(query_value(&plain, PORT_QUERY).await, b.port.to_string());
     assert_eq!(query_value(&rich, SESSION_STATE_QUERY).await, format!("{} 3MB 7 app", b.port));
-    let five = rich.simple_query("EXECUTE x").await.expect("a statement");
+    let five = rich.simple_query("EXECUTE x").await.expect("execute the prepared statement");
     assert!(five.len() > 1);
     assert_eq!(query_value(&rich, "SELECT pg_listening_channels()").await, "news");
     let gone = async {
@@ -481,14 +495,16 @@ async fn sessions_migrate_to_the_next_primary() {
             tokio::time::sleep(Duration::from_millis(5)).await
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("a temporary table stays where it was");
+    tokio::time::timeout(TEST_TIMEOUT, gone)
+        .await
+        .expect("the session with a temporary table is closed");
     // The client's cancel key is still valid.
     check_cancel(proxy.rw, &plain).await;
 }
 
 /// An open transaction is lost with its primary, but the session survives.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_transaction_is_repeated_in_the_same_session() {
+async fn a_lost_transaction_can_be_retried_in_the_same_session() {
     let a = Postgres::primary();
     let b = a.standby();
     let proxy =
@@ -496,18 +512,20 @@ async fn a_lost_transaction_is_repeated_in_the_same_session() {
     proxy.set_routes(routes_with_primary(1, &a.endpoint()));
     let (idle, busy, commits) =
         (connect_app(proxy.rw).await, connect_app(proxy.rw).await, connect_app(proxy.rw).await);
-    idle.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
-    let insert = idle.prepare("INSERT INTO t VALUES ($1)").await.expect("a statement");
+    idle.batch_execute("CREATE TABLE t (n int)").await.expect("create the table");
+    let insert = idle.prepare("INSERT INTO t VALUES ($1)").await.expect("prepare the statement");
     // Draining makes the proxy capture the state of all sessions.
     proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     proxy.set_routes(routes_with_primary(1, &a.endpoint()));
-    idle.batch_execute("BEGIN").await.expect("a transaction");
-    idle.execute(&insert, &[&1]).await.expect("a row");
-    busy.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a row");
+    idle.batch_execute("BEGIN").await.expect("begin a transaction");
+    idle.execute(&insert, &[&1]).await.expect("insert a row");
+    busy.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("insert a row");
     let waiting = async {
         let error = busy.batch_execute("SELECT pg_sleep(60)").await.unwrap_err();
         assert_eq!(db_error(&error).0, "40001", "{error:?}");
-        busy.batch_execute("ROLLBACK; INSERT INTO t VALUES (3)").await.expect("it goes on");
+        busy.batch_execute("ROLLBACK; INSERT INTO t VALUES (3)")
+            .await
+            .expect("the session continues after the failover");
     };
     let unknown = async {
         let error = commits.batch_execute("SELECT pg_sleep(60)").await.unwrap_err();
@@ -524,8 +542,8 @@ async fn a_lost_transaction_is_repeated_in_the_same_session() {
         assert_eq!(db_error(&error).0, "40001", "{error:?}");
         let error = idle.execute(&insert, &[&4]).await.unwrap_err();
         assert_eq!(db_error(&error).0, "25P02", "{error:?}");
-        idle.batch_execute("ROLLBACK").await.expect("an end");
-        idle.execute(&insert, &[&5]).await.expect("the same session");
+        idle.batch_execute("ROLLBACK").await.expect("roll back the transaction");
+        idle.execute(&insert, &[&5]).await.expect("the prepared statement still exists");
     };
     tokio::join!(waiting, unknown, changes);
     let rows = query_value(&idle, "SELECT string_agg(n::text, ' ' ORDER BY n) FROM t").await;
@@ -540,17 +558,17 @@ async fn login_error_with_password(
     let mut config = Config::new();
     config.host(port.ip().to_string()).port(port.port()).user(user).password(password);
     match config.connect(NoTls).await {
-        Ok(_) => panic!("{user} was let in"),
+        Ok(_) => panic!("the login of {user} was not refused"),
         Err(error) => db_error(&error),
     }
 }
 
 async fn send_raw(port: SocketAddr, bytes: &[u8]) -> Vec<u8> {
-    let mut stream = TcpStream::connect(port).await.expect("a way");
-    stream.write_all(bytes).await.expect("room");
+    let mut stream = TcpStream::connect(port).await.expect("open a TCP connection");
+    stream.write_all(bytes).await.expect("write to the socket");
     let mut answer = Vec::new();
     let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await;
-    read.expect("an end").expect("an answer");
+    read.expect("the connection closes in time").expect("read the response");
     answer
 }
 
@@ -611,6 +629,6 @@ async fn client_over_the_limit_gets_an_error() {
     assert_eq!(first_sqlstate(proxy.rw, &["a", "a", "a"]).await, "53300");
     tokio::time::timeout(TEST_TIMEOUT, proxy.inner.wait_until_empty())
         .await
-        .expect("who leaves is forgotten");
+        .expect("the proxy removes disconnected clients");
     assert_eq!(first_sqlstate(proxy.rw, &["a", "b", "c", "d"]).await, "53300");
 }

@@ -21,20 +21,20 @@ impl Drop for PgBouncer {
 /// Returns the manual's code block that contains this text.
 fn manual_block(with: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/routing.md");
-    let page = std::fs::read_to_string(page).expect("the manual");
+    let page = std::fs::read_to_string(page).expect("read the manual page");
     let block = page.split("\n```").find(|block| block.contains(with)).expect(with);
-    block.split_once('\n').expect("lines").1.to_owned()
+    block.split_once('\n').expect("the code block has several lines").1.to_owned()
 }
 
 fn write_script(path: &Path, text: &str) {
-    std::fs::write(path, text).expect("a file");
+    std::fs::write(path, text).expect("write the file");
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("chmod");
 }
 
 /// Starts PgBouncer with the manual's configuration, except for the ports and a local user list.
 fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     let users = dir.join("users");
-    std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("a file");
+    std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("write the file");
     let text = manual_block("[pgbouncer]")
         .replace("port=6432", &format!("port={}", to.port()))
         .replace("listen_port = 6431", &format!("listen_port = {}", port.port()))
@@ -42,9 +42,12 @@ fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
         .replace("admin_users = postgres", &format!("admin_users = {USER}"))
         + "\nunix_socket_dir =\n";
     let file = dir.join("pgbouncer.ini");
-    std::fs::write(&file, text).expect("a file");
+    std::fs::write(&file, text).expect("write the file");
     let path = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"].map(Path::new);
-    let path = path.into_iter().find(|path| path.exists()).expect("PgBouncer: make setup");
+    let path = path
+        .into_iter()
+        .find(|path| path.exists())
+        .expect("PgBouncer is installed: run `make setup`");
     let mut command = match quorate_servers::proxied_postgres::server_uid() {
         // PgBouncer refuses to run as root.
         Some(user) => {
@@ -56,7 +59,7 @@ fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
         None => Command::new(path),
     };
     command.arg(&file).current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
-    PgBouncer(command.spawn().expect("PgBouncer"))
+    PgBouncer(command.spawn().expect("start PgBouncer"))
 }
 
 /// The manual's script pauses new transactions, so that no client notices the switchover. A client
@@ -70,14 +73,21 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
         settings.clusters[0].verifiers = Some(a.verifier_source());
     });
     proxy.set_routes(routes_with_primary(1, &a.endpoint()));
-    let dir = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("a directory");
+    let dir = tempfile::Builder::new()
+        .prefix("quo-")
+        .tempdir_in("/tmp")
+        .expect("create a temporary directory");
     std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).expect("chmod");
     let port = free_address();
     let _pgbouncer = start_pgbouncer(dir.path(), port, proxy.rw);
     let listening = async { while TcpStream::connect(port).await.is_err() {} };
     tokio::time::timeout(TEST_TIMEOUT, listening).await.expect("PgBouncer listens");
 
-    connect_app(port).await.batch_execute("CREATE TABLE t (n int)").await.expect("a table");
+    connect_app(port)
+        .await
+        .batch_execute("CREATE TABLE t (n int)")
+        .await
+        .expect("create the table");
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let workers = (0..4).map(|_| {
         let stop = stop.clone();
@@ -87,7 +97,7 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
                 client
                     .simple_query("BEGIN; INSERT INTO t VALUES (1); COMMIT")
                     .await
-                    .expect("a row");
+                    .expect("insert a row");
                 done += 1;
             }
             done
@@ -95,7 +105,7 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
     });
     let workers: Vec<_> = workers.collect();
     let slow = connect_app(port).await;
-    slow.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a transaction");
+    slow.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("begin a transaction");
 
     // The test performs the switchover. The fake `hactl` only waits for it to finish.
     let (started, finished) = (dir.path().join("begun"), dir.path().join("over"));
@@ -112,7 +122,7 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
     let path = format!("{}:{}", dir.path().display(), std::env::var("PATH").expect("PATH"));
     let mut command = Command::new(&script);
     command.env("PATH", path).env("PGPASSWORD", PASSWORD);
-    let run = tokio::task::spawn_blocking(move || command.output().expect("the script"));
+    let run = tokio::task::spawn_blocking(move || command.output().expect("run the script"));
     let begins = async {
         while !started.exists() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -120,31 +130,34 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
     };
     tokio::time::timeout(TEST_TIMEOUT, begins)
         .await
-        .expect("the script goes on after its deadline");
+        .expect("the script continues after its timeout");
     proxy.drain(routes_with_primary(1, &a.endpoint())).await;
     a.stop();
     b.promote();
     proxy.set_routes(routes_with_primary(2, &b.endpoint()));
-    std::fs::write(&finished, "").expect("a file");
-    let output = run.await.expect("an end");
+    std::fs::write(&finished, "").expect("write the file");
+    let output = run.await.expect("the script's task does not panic");
     assert!(output.status.success(), "{output:?}");
-    assert!(slow.batch_execute("COMMIT").await.is_err(), "it was lost with its primary");
+    assert!(
+        slow.batch_execute("COMMIT").await.is_err(),
+        "the open transaction must be lost with the old primary"
+    );
 
     // Debian's PgBouncer has no prepared statements in this mode.
     let client = connect_app(port).await;
     let ask = async |sql| {
-        let messages = client.simple_query(sql).await.expect("an answer");
+        let messages = client.simple_query(sql).await.expect("run the query");
         let value = |message: &SimpleQueryMessage| match message {
             SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
         };
-        messages.iter().find_map(value).expect("a value")
+        messages.iter().find_map(value).expect("the query returns a value")
     };
     assert_eq!(ask(PORT_QUERY).await, b.port.to_string());
     stop.store(true, std::sync::atomic::Ordering::Relaxed);
     let mut done = 0;
     for work in workers {
-        done += work.await.expect("no error");
+        done += work.await.expect("the client's transactions succeed");
     }
     assert_eq!(ask("SELECT count(*) FROM t").await, done.to_string());
 }

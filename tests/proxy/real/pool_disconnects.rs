@@ -10,7 +10,7 @@ const UPDATE: (u8, &[u8]) = (frontend::QUERY, b"BEGIN; UPDATE t SET n = 1\0");
 const FLUSH: (u8, &[u8]) = (frontend::FLUSH, b"");
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_holds_no_lock_and_no_connection() {
+async fn a_disconnected_client_holds_no_lock_and_no_connection() {
     let pooled = PoolFixture::start("CREATE TABLE t AS SELECT 0 AS n", |_| {}).await;
     let parse = (frontend::PARSE, &b"\0UPDATE t SET n = 1\0\0\0"[..]);
     let copy = (frontend::PARSE, &b"\0COPY t FROM STDIN\0\0\0"[..]);
@@ -53,7 +53,10 @@ async fn a_client_that_leaves_holds_no_lock_and_no_connection() {
             .await;
             assert_eq!(rows, "0", "{messages:?}, with Terminate: {sends_terminate}");
             drop(next);
-            until("both have left", async || pooled.proxy.inner.client_count() == 0).await;
+            until("both clients have disconnected", async || {
+                pooled.proxy.inner.client_count() == 0
+            })
+            .await;
         }
     }
 }

@@ -17,7 +17,8 @@ impl PoolFixture {
     /// creates.
     pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> PoolFixture {
         let primary = Postgres::primary();
-        quorate_servers::proxied_postgres::psql(primary.port, "", schema).expect("a schema");
+        quorate_servers::proxied_postgres::psql(primary.port, "", schema)
+            .expect("create the schema");
         let (proxy, port) = pool::start_pool(&primary, |settings| {
             settings.pool_size = 1;
             change(settings);
@@ -45,7 +46,7 @@ impl PoolFixture {
         let sql = format!(
             "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {condition}"
         );
-        query_value(&self.admin, &sql).await.parse().expect("a number")
+        query_value(&self.admin, &sql).await.parse().expect("parse the number")
     }
 
     pub(super) async fn until_backends(&self, count: usize, condition: &str) {

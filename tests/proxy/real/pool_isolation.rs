@@ -88,7 +88,8 @@ async fn state_set_by_a_trigger_stays_with_its_client() {
             if let Some(first) = first {
                 assert_eq!(value_or_sqlstate(&first, query).await, own, "{command}");
             }
-            until("all have left", async || pooled.proxy.inner.client_count() == 0).await;
+            until("all clients have disconnected", async || pooled.proxy.inner.client_count() == 0)
+                .await;
         }
     }
     let mut numbers = Vec::new();
@@ -118,21 +119,21 @@ async fn a_client_never_gets_its_outdated_state_back() {
         (&long, "d"),
         (&hidden("RESET app.tenant"), ""),
     ] {
-        client.batch_execute(change).await.expect("a tenant");
+        client.batch_execute(change).await.expect("set the tenant");
         for kept in [0, 1] {
             // Both connections are taken from it, and it gets each of them in turn.
             for other in &others {
-                other.batch_execute("BEGIN").await.expect("a transaction");
+                other.batch_execute("BEGIN").await.expect("begin a transaction");
             }
-            others[1 - kept].batch_execute("COMMIT").await.expect("an end");
+            others[1 - kept].batch_execute("COMMIT").await.expect("commit the transaction");
             assert_eq!(value_or_sqlstate(&client, "SHOW app.tenant").await, tenant);
-            others[kept].batch_execute("COMMIT").await.expect("an end");
+            others[kept].batch_execute("COMMIT").await.expect("commit the transaction");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_is_not_passed_on_where_an_extension_may_keep_state() {
+async fn a_connection_is_not_reused_if_an_extension_may_keep_state() {
     // isn_weak() sets a variable of the library. Since PostgreSQL 18 that is a setting.
     for is_declared in [false, true] {
         let stateless = is_declared.then(|| "isn".to_owned());
@@ -161,15 +162,17 @@ async fn prepared_statement_keeps_its_parse_time_meaning() {
         pooled.client("SET timezone = UTC").await,
         pooled.client("SET timezone = 'Asia/Tokyo'").await,
     );
-    let (in_utc, in_tokyo) =
-        (utc.prepare(epoch).await.expect("it"), tokyo.prepare(epoch).await.expect("it"));
-    utc.batch_execute("SET timezone = 'America/New_York'").await.expect("a setting");
+    let (in_utc, in_tokyo) = (
+        utc.prepare(epoch).await.expect("prepare the statement"),
+        tokyo.prepare(epoch).await.expect("prepare the statement"),
+    );
+    utc.batch_execute("SET timezone = 'America/New_York'").await.expect("change the setting");
     // The previous client's settings say nothing about its own.
     pooled.client("SET timezone = UTC").await;
     for _ in 0..2 {
         for (client, statement, seconds) in [(&utc, &in_utc, "0"), (&tokyo, &in_tokyo, "-32400")] {
             assert_eq!(
-                client.query_one(statement, &[]).await.expect("a row").get::<_, &str>(0),
+                client.query_one(statement, &[]).await.expect("run the query").get::<_, &str>(0),
                 seconds
             );
         }
@@ -183,13 +186,18 @@ async fn prepared_statement_keeps_its_parse_time_meaning() {
     assert_eq!(value_or_sqlstate(&utc, "SELECT seconds()").await, "18000");
 
     let (old, insert) = (connect_app(pooled.port).await, "INSERT INTO m VALUES ($1)");
-    let (before, all) =
-        (old.prepare(insert).await.expect("it"), old.prepare("TABLE r").await.expect("it"));
+    let (before, all) = (
+        old.prepare(insert).await.expect("prepare the statement"),
+        old.prepare("TABLE r").await.expect("prepare the statement"),
+    );
     pooled
         .administer("ALTER TABLE m ALTER v TYPE timestamp; ALTER TABLE r ALTER a TYPE real")
         .await;
     let new = connect_app(pooled.port).await;
-    assert_eq!(new.prepare(insert).await.expect("it").params()[0].name(), "timestamp");
+    assert_eq!(
+        new.prepare(insert).await.expect("prepare the statement").params()[0].name(),
+        "timestamp"
+    );
     assert_eq!(before.params()[0].name(), "date");
     // The old statement's rows would be misread as integers.
     for _ in 0..2 {
@@ -207,7 +215,11 @@ async fn prepared_statement_keeps_its_parse_time_meaning() {
         ""
     );
     pooled.client("ALTER TABLE r ADD b int").await;
-    assert_eq!(bare.exchange(&run).await, "0A000", "the unnamed statement too");
+    assert_eq!(
+        bare.exchange(&run).await,
+        "0A000",
+        "the unnamed statement must also keep its result type"
+    );
 
     let listed = "SELECT string_agg(parameter_types::text, ' ') FROM pg_prepared_statements";
     drop(all);
@@ -239,7 +251,7 @@ async fn lastval_follows_an_insert_once_a_client_has_used_it() {
     assert_eq!(value_or_sqlstate(&client, "SELECT lastval()").await, "1");
     for _ in 0..3 {
         let id = value_or_sqlstate(&client, insert).await;
-        other.batch_execute(insert).await.expect("a row");
+        other.batch_execute(insert).await.expect("insert a row");
         assert_eq!(value_or_sqlstate(&client, "SELECT lastval()").await, id);
     }
 }
@@ -260,16 +272,16 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, "26000");
 
     // This cannot be set on a connection that has used a temporary table.
-    client.batch_execute("SET temp_buffers = '16MB'").await.expect("a setting");
+    client.batch_execute("SET temp_buffers = '16MB'").await.expect("change the setting");
     pooled.client("BEGIN; CREATE TEMP TABLE x ON COMMIT DROP AS SELECT 1; COMMIT").await;
     assert_eq!(value_or_sqlstate(&client, "SHOW temp_buffers").await, "16MB");
 
     pooled.client("BEGIN; CREATE TEMP TABLE x AS SELECT 1; ROLLBACK").await;
     pooled.client("SET temp_buffers = '2MB'").await;
 
-    client.batch_execute("SET statement_timeout = 1").await.expect("a setting");
+    client.batch_execute("SET statement_timeout = 1").await.expect("change the setting");
     pooled.interpose().await;
-    until("a statement is quick enough", async || {
+    until("a statement finishes within the 1 ms timeout", async || {
         value_or_sqlstate(&client, "SHOW statement_timeout").await == "1ms"
     })
     .await;
@@ -279,7 +291,7 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     assert_eq!(
         value_or_sqlstate(&client, "SELECT 1").await,
         "1",
-        "its inspection waits for the lock"
+        "the session must continue while the proxy's state query waits for the lock"
     );
     pooled.administer("COMMIT").await;
 
@@ -298,10 +310,10 @@ async fn a_reset_returns_to_the_application_name_of_the_login() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let mut config = config(pooled.port, USER);
     let (client, connection) =
-        config.application_name("shop").connect(NoTls).await.expect("a session");
+        config.application_name("shop").connect(NoTls).await.expect("log in");
     tokio::spawn(connection);
     for reset in ["DISCARD ALL", "RESET ALL", "RESET application_name"] {
-        client.batch_execute("SET application_name = other").await.expect("a name");
+        client.batch_execute("SET application_name = other").await.expect("set application_name");
         client.batch_execute(reset).await.expect(reset);
         assert_eq!(value_or_sqlstate(&client, "SHOW application_name").await, "shop", "{reset}");
         assert_eq!(

@@ -8,7 +8,7 @@ use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
 async fn connect_to_database(port: SocketAddr, database: &str) -> Client {
     let (client, connection) =
-        config(port, USER).dbname(database).connect(NoTls).await.expect("a session");
+        config(port, USER).dbname(database).connect(NoTls).await.expect("log in");
     tokio::spawn(connection);
     client
 }
@@ -22,7 +22,10 @@ async fn pinned_sessions_do_not_starve_the_pool() {
     let client = connect_app(pooled.port).await;
     let addresses: Vec<_> =
         (0..200).map(|i| format!("first{i}.last@mail{i}.example.org")).collect();
-    client.execute("CALL p($1)", &[&addresses.join(",")]).await.expect("data that pins nothing");
+    client
+        .execute("CALL p($1)", &[&addresses.join(",")])
+        .await
+        .expect("call the procedure with data that must not pin the session");
     let mut listeners = Vec::new();
     for _ in 0..3 {
         listeners.push(pooled.client("LISTEN jobs").await);
@@ -33,7 +36,7 @@ async fn pinned_sessions_do_not_starve_the_pool() {
     listeners.push(pooled.client("LISTEN jobs").await);
     assert_eq!(value_or_sqlstate(&client, "SELECT 1").await, "53300");
     for listener in &listeners {
-        listener.batch_execute("UNLISTEN *").await.expect("no channel");
+        listener.batch_execute("UNLISTEN *").await.expect("run UNLISTEN");
     }
     pooled.until_backends(1, "true").await;
 }
@@ -57,13 +60,15 @@ async fn pools_take_connections_from_each_other_under_a_common_limit() {
         connect_to_database(pooled.port, "other").await,
     ];
     for client in &there {
-        client.batch_execute("BEGIN").await.expect("a transaction");
+        client.batch_execute("BEGIN").await.expect("begin a transaction");
     }
     assert_eq!((pooled.backends("datname = 'other'").await, pooled.backends("true").await), (2, 2));
     let commits = async {
-        until("it waits", async || pooled.proxy.inner.stats().cluster_stats()[0].waiting == 1)
-            .await;
-        there[0].batch_execute("COMMIT").await.expect("an end");
+        until("the client waits for a server connection", async || {
+            pooled.proxy.inner.stats().cluster_stats()[0].waiting == 1
+        })
+        .await;
+        there[0].batch_execute("COMMIT").await.expect("commit the transaction");
     };
     assert_eq!(tokio::join!(value_or_sqlstate(&here, "SHOW work_mem"), commits).0, "3MB");
     assert_eq!(pooled.backends("true").await, 2);
@@ -76,12 +81,12 @@ async fn pools_take_connections_from_each_other_under_a_common_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_never_pauses_takes_turns() {
+async fn a_busy_client_does_not_starve_other_clients() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let busy = connect_app(pooled.port).await;
     let pipeline = futures_util::future::join_all((0..4).map(|_| async {
         loop {
-            busy.batch_execute("SELECT pg_sleep(0.001)").await.expect("an answer");
+            busy.batch_execute("SELECT pg_sleep(0.001)").await.expect("run the query");
         }
     }));
     let others = async {
@@ -107,9 +112,9 @@ async fn connections_expire_and_their_sessions_continue() {
     let (_proxy, port) =
         pool::start_pool(&pooled.primary, |settings| settings.pool.server_lifetime = short);
     let client = connect_app(port).await;
-    client.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
+    client.batch_execute("SET work_mem = '3MB'").await.expect("change the setting");
     let first = value_or_sqlstate(&client, "SELECT pg_backend_pid()").await;
-    until("a busy one is replaced", async || {
+    until("the busy server connection is replaced", async || {
         value_or_sqlstate(&client, "SELECT pg_backend_pid()").await != first
     })
     .await;
@@ -128,7 +133,7 @@ async fn idle_clients_are_disconnected() {
         assert_eq!(
             client.exchange(&[(frontend::QUERY, format!("{sql}\0").as_bytes())]).await,
             "",
-            "running is not idle"
+            "a running query must not trigger the idle timeout"
         );
         assert_eq!(client.outcome().await, code);
     };

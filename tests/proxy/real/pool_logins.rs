@@ -15,7 +15,7 @@ async fn query_after_login(port: SocketAddr, sql: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_login_gets_what_a_direct_login_gets() {
+async fn a_pooled_login_matches_a_direct_login() {
     let pooled = PoolFixture::start("CREATE TABLE own AS SELECT 7", |_| {}).await;
     let direct = SocketAddr::from(([127, 0, 0, 1], pooled.primary.port));
     let replace =
@@ -53,7 +53,7 @@ async fn a_new_login_gets_what_a_direct_login_gets() {
     assert_ne!(
         value_or_sqlstate(&established, "SELECT current_user").await,
         "app",
-        "it is not the new role"
+        "an established session must not become the re-created role"
     );
 }
 
@@ -63,8 +63,7 @@ async fn client_receives_the_parameters_of_its_own_login() {
     let _established = connect_app(pooled.port).await;
     for style in ["SQL, DMY", "SQL, MDY"] {
         pooled.administer(&format!("ALTER ROLE app SET datestyle = '{style}'")).await;
-        let (_client, connection) =
-            config(pooled.port, USER).connect(NoTls).await.expect("a session");
+        let (_client, connection) = config(pooled.port, USER).connect(NoTls).await.expect("log in");
         assert_eq!(connection.parameter("DateStyle"), Some(style));
     }
 }
@@ -123,7 +122,10 @@ async fn standby_authorizes_logins_only_while_caught_up() {
         query_after_login(port, "SELECT 1").await == "1" && logins() == before
     })
     .await;
-    replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("a pause");
-    admin.batch_execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await.expect("a change");
+    replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("pause WAL replay");
+    admin
+        .batch_execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC")
+        .await
+        .expect("revoke the CONNECT privilege");
     assert_eq!(query_after_login(port, "SELECT 1").await, "42501");
 }

@@ -13,7 +13,7 @@ async fn start_with_standby(
                   CREATE VIEW puts AS SELECT put() AS n; CREATE VIEW next AS SELECT nextval('s') AS n; \
                   CREATE VIEW locks AS SELECT n FROM t FOR UPDATE; \
                   CREATE VIEW place AS SELECT current_setting('port') AS port";
-    quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("tables");
+    quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("create the tables");
     let (b, auto) = (a.standby(), free_address());
     let proxy = TestProxy::start(|settings| {
         let cluster = &mut settings.clusters[0];
@@ -32,7 +32,7 @@ async fn user_reads_its_writes_across_ports() {
     let (a, b, proxy, auto) = start_with_standby(Consistency::User).await;
     let (dedicated, pooled, pinned) =
         (connect_app(proxy.rw).await, connect_app(auto).await, connect_app(auto).await);
-    pinned.batch_execute("CREATE TEMP TABLE mine (n int)").await.expect("a table");
+    pinned.batch_execute("CREATE TEMP TABLE mine (n int)").await.expect("create a temporary table");
     let (readers, replay) =
         ([connect_app(proxy.ro).await, connect_app(auto).await], b.superuser().await);
     let last = "SELECT port || ' ' || (SELECT max(n) FROM t) FROM place";
@@ -40,16 +40,16 @@ async fn user_reads_its_writes_across_ports() {
     let mut n = 0;
     for reader in &readers {
         for writer in [Some(&dedicated), Some(&pooled), Some(&pinned), None] {
-            until("the standby reads", async || {
+            until("the standby serves reads", async || {
                 flush_wal(&superuser).await;
                 query_value(reader, last).await == format!("{} {n}", b.port)
             })
             .await;
-            replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("it stands still");
+            replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("pause WAL replay");
             n += 1;
             let insert = format!("INSERT INTO t VALUES ({n})");
             match writer {
-                Some(writer) => writer.batch_execute(&insert).await.expect("a row"),
+                Some(writer) => writer.batch_execute(&insert).await.expect("insert a row"),
                 // Another driver, whose sessions start with different settings.
                 None => {
                     _ = quorate_servers::proxied_postgres::psql(
@@ -57,51 +57,58 @@ async fn user_reads_its_writes_across_ports() {
                         "options=-cwork_mem=1MB",
                         &insert,
                     )
-                    .expect("a row")
+                    .expect("insert a row")
                 }
             }
             for _ in 0..20 {
                 assert_eq!(query_value(reader, last).await, format!("{} {n}", a.port));
             }
-            replay.batch_execute("SELECT pg_wal_replay_resume()").await.expect("it goes on");
+            replay.batch_execute("SELECT pg_wal_replay_resume()").await.expect("resume WAL replay");
         }
     }
     let wrote = readers[0].batch_execute("INSERT INTO t VALUES (99)").await;
     assert_eq!(
         db_error(&wrote.unwrap_err()).0,
         "25006",
-        "not even the primary writes for that port"
+        "the read-only port must reject writes even on the primary"
     );
 
-    eprintln!("-- a session that has to stay with its standby waits for that");
+    eprintln!("-- a session that is pinned to a standby waits for its replay");
     let [stays, reader] = &readers;
     let at_standby = async |reader| {
         let there = async || {
             flush_wal(&superuser).await;
             query_value(reader, last).await.starts_with(&b.port.to_string())
         };
-        until("the standby reads", there).await;
+        until("the standby serves reads", there).await;
     };
     at_standby(stays).await;
-    stays.batch_execute("SELECT pg_advisory_lock(1)").await.expect("a lock");
+    stays.batch_execute("SELECT pg_advisory_lock(1)").await.expect("take the lock");
     let late = "ALTER SYSTEM SET recovery_min_apply_delay = 300";
     for sql in [late, "SELECT pg_reload_conf()"] {
-        replay.batch_execute(sql).await.expect("it lags");
+        replay.batch_execute(sql).await.expect("set the replay delay");
     }
     for n in 100..103 {
-        dedicated.batch_execute(&format!("INSERT INTO t VALUES ({n})")).await.expect("a row");
+        dedicated
+            .batch_execute(&format!("INSERT INTO t VALUES ({n})"))
+            .await
+            .expect("insert a row");
         assert!(query_value(stays, last).await.ends_with(&format!(" {n}")));
     }
     // The session does not wait for uncommitted writes, which may not reach the standby.
-    dedicated.batch_execute("BEGIN; INSERT INTO t VALUES (103)").await.expect("a row");
+    dedicated.batch_execute("BEGIN; INSERT INTO t VALUES (103)").await.expect("insert a row");
     assert!(query_value(stays, last).await.ends_with(" 102"));
-    dedicated.batch_execute("COMMIT").await.expect("an end");
+    dedicated.batch_execute("COMMIT").await.expect("commit the transaction");
 
-    eprintln!("-- what is written by the proxy of a reload is seen too");
+    eprintln!("-- reads also see writes made through the proxy that a reload starts");
     at_standby(reader).await;
     let next = TestProxy::start_on((free_address(), proxy.ro), true, |_| {});
     next.set_routes(routes_with_primary(1, &a.endpoint()));
-    connect_app(next.rw).await.batch_execute("INSERT INTO t VALUES (200)").await.expect("a row");
+    connect_app(next.rw)
+        .await
+        .batch_execute("INSERT INTO t VALUES (200)")
+        .await
+        .expect("insert a row");
     assert!(query_value(reader, last).await.ends_with(" 200"));
     next.inner.shutdown().await;
     at_standby(reader).await;
@@ -115,7 +122,8 @@ async fn every_statement_works_and_has_its_effect_once() {
     let primary = a.superuser().await;
     let effects =
         "SELECT (count(*) + (SELECT last_value + is_called::int FROM s))::text FROM unlogged";
-    let effects = async || query_value(&primary, effects).await.parse::<i32>().expect("a number");
+    let effects =
+        async || query_value(&primary, effects).await.parse::<i32>().expect("parse the number");
     // The source to read from, whether a standby can serve it, and the number of changes it makes.
     for (source, reads, changes) in [
         ("t", true, 0),
@@ -146,7 +154,7 @@ async fn every_statement_works_and_has_its_effect_once() {
                             tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0),
                             _ => None,
                         });
-                        first.expect("a row").to_owned()
+                        first.expect("the query returns a row").to_owned()
                     } else {
                         query_value(&client, &sql).await
                     };
@@ -175,9 +183,9 @@ async fn primary_only_state_is_read_on_the_primary() {
         CREATE TABLE guarded AS SELECT 1 AS n; \
         ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
         CREATE POLICY p ON guarded USING (pg_try_advisory_xact_lock(9))";
-    holder.batch_execute(views).await.expect("views");
+    holder.batch_execute(views).await.expect("create the views");
     let standby = b.superuser().await;
-    until("it has replayed them", async || {
+    until("the standby has replayed the schema changes", async || {
         value_or_sqlstate(&standby, "SELECT count(*) FROM pg_policy").await == "1"
     })
     .await;
@@ -219,7 +227,10 @@ async fn primary_only_state_is_read_on_the_primary() {
                 let answered = value_or_sqlstate(&client, sql).await;
                 // A read falls back to the primary if the standby is slow to accept a connection.
                 if *sql == "TABLE place" && answered != b.port.to_string() {
-                    assert!(started.elapsed() < TEST_TIMEOUT, "it never begins on the standby");
+                    assert!(
+                        started.elapsed() < TEST_TIMEOUT,
+                        "the transaction never begins on the standby"
+                    );
                     continue 'connect;
                 }
             }

@@ -20,7 +20,7 @@ async fn read_message(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
         stream.read_exact(&mut body).await.ok()?;
         Some((tag, message(tag, &body)))
     };
-    tokio::time::timeout(TEST_TIMEOUT, read).await.expect("an answer")
+    tokio::time::timeout(TEST_TIMEOUT, read).await.expect("a message arrives in time")
 }
 
 /// A client that sends raw protocol messages, including ones that no driver would.
@@ -28,14 +28,14 @@ pub(super) struct RawClient(TcpStream);
 
 impl RawClient {
     pub(super) async fn connect(port: SocketAddr) -> RawClient {
-        let mut stream = TcpStream::connect(port).await.expect("a way");
-        drop(config(port, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
+        let mut stream = TcpStream::connect(port).await.expect("open a TCP connection");
+        drop(config(port, USER).connect_raw(&mut stream, NoTls).await.expect("log in"));
         RawClient(stream)
     }
 
     pub(super) async fn send(&mut self, messages: &[(u8, &[u8])]) {
         let bytes: Vec<u8> = messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
-        self.0.write_all(&bytes).await.expect("room");
+        self.0.write_all(&bytes).await.expect("write to the socket");
     }
 
     /// Reads up to ReadyForQuery. Returns the SQLSTATE of the error, or an empty string on success.
@@ -63,7 +63,7 @@ pub(super) const SYNC: (u8, &[u8]) = (frontend::SYNC, b"");
 
 /// Connects a client, and returns a channel of its notices and notifications.
 async fn connect_with_notices(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {
-    let (client, mut connection) = config(port, USER).connect(NoTls).await.expect("a session");
+    let (client, mut connection) = config(port, USER).connect(NoTls).await.expect("log in");
     let (sender, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Some(Ok(event)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
@@ -78,7 +78,10 @@ async fn connect_with_notices(port: SocketAddr) -> (Client, mpsc::UnboundedRecei
 }
 
 async fn next_notice(receiver: &mut mpsc::UnboundedReceiver<String>) -> String {
-    tokio::time::timeout(TEST_TIMEOUT, receiver.recv()).await.expect("news").expect("a session")
+    tokio::time::timeout(TEST_TIMEOUT, receiver.recv())
+        .await
+        .expect("a notice arrives in time")
+        .expect("the session is open")
 }
 
 /// Waits until this many sessions meet a condition on `pg_stat_activity`.
@@ -97,15 +100,17 @@ async fn statements_sent_with_a_prepare_are_not_repeated() {
     let a = Postgres::primary();
     let (_proxy, port) = start_pool(&a, |settings| settings.pool_size = 1);
     let (one, two) = (connect_app(port).await, connect_app(port).await);
-    one.batch_execute("CREATE TABLE t (s text)").await.expect("a table");
+    one.batch_execute("CREATE TABLE t (s text)").await.expect("create the table");
     let text = "INSERT INTO t VALUES ('; PREPARE x AS SELECT 0;'); \
                 PREPARE X AS SELECT $a$;$a$ /* ; */; PREPARE \"Y\" (int) AS SELECT $1";
-    one.batch_execute(text).await.expect("two statements");
+    one.batch_execute(text).await.expect("run the PREPARE statements");
     for _ in 0..2 {
         // Another client uses the connection in between.
         assert_eq!(query_value(&two, "SELECT count(*)::text FROM t").await, "1");
         assert_eq!(query_value(&one, "EXECUTE x").await, ";");
-        one.batch_execute("EXECUTE \"Y\" (1)").await.expect("it has come along");
+        one.batch_execute("EXECUTE \"Y\" (1)")
+            .await
+            .expect("the prepared statement exists on the new connection");
     }
 }
 
@@ -127,7 +132,7 @@ async fn a_busy_session_outlives_its_primary() {
     assert_eq!(client.exchange(&[(frontend::QUERY, b"BEGIN\0")]).await, "");
     assert_eq!(client.exchange(&read).await, "");
     proxy.set_routes(routes_with_primary(2, &a.endpoint()));
-    until("it has moved or ended", async || {
+    until("the session is migrated or terminated", async || {
         let counters = proxy.inner.stats().cluster_stats()[0].counters;
         counters.moved + counters.ended > 0
     })
@@ -145,7 +150,8 @@ async fn possible_commit_is_never_reported_as_lost() {
                   'BEGIN PERFORM pg_sleep(600); RETURN NULL; END'; \
                   CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED \
                   FOR EACH ROW EXECUTE FUNCTION slow()";
-    quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("a commit that takes long");
+    quorate_servers::proxied_postgres::psql(a.port, "", tables)
+        .expect("create the trigger that delays commits");
     let commit = (frontend::PARSE, &b"\0COMMIT\0\0\0"[..]);
     let rollback_and_insert = (frontend::QUERY, &b"ROLLBACK; INSERT INTO t VALUES (2)\0"[..]);
     let mut clients = Vec::new();
@@ -177,8 +183,9 @@ async fn sequence_values_do_not_leak_between_clients() {
     let (_proxy, port) = start_pool(&a, |settings| settings.pool_size = 1);
     let (one, two) = (connect_app(port).await, connect_app(port).await);
     let tables = "CREATE TABLE t (id serial, lastvalue text); CREATE TABLE plain (n bigint)";
-    one.batch_execute(tables).await.expect("tables");
-    let take = async || one.batch_execute("INSERT INTO t DEFAULT VALUES").await.expect("a row");
+    one.batch_execute(tables).await.expect("create the tables");
+    let take =
+        async || one.batch_execute("INSERT INTO t DEFAULT VALUES").await.expect("insert a row");
     for sql in [
         "BEGIN; SELECT lastval()",
         "SELECT pg_catalog.\"currval\" /* of */ ('t_id_seq')",
@@ -187,25 +194,28 @@ async fn sequence_values_do_not_leak_between_clients() {
     ] {
         take().await;
         assert_eq!(db_error(&two.batch_execute(sql).await.expect_err(sql)).0, "55000", "{sql}");
-        two.batch_execute("ROLLBACK").await.expect("an end");
+        two.batch_execute("ROLLBACK").await.expect("roll back the transaction");
     }
-    let last = two.prepare("SELECT lastval()").await.expect("it is only prepared");
+    let last = two.prepare("SELECT lastval()").await.expect("preparing lastval() succeeds");
     take().await;
-    two.batch_execute("BEGIN").await.expect("a transaction");
+    two.batch_execute("BEGIN").await.expect("begin a transaction");
     assert_eq!(db_error(&two.query_one(&last, &[]).await.unwrap_err()).0, "55000");
     assert_eq!(db_error(&two.query_one(&last, &[]).await.unwrap_err()).0, "25P02");
     assert_eq!(db_error(&two.batch_execute("SELECT lastval()").await.unwrap_err()).0, "25P02");
-    two.batch_execute("ROLLBACK; BEGIN").await.expect("a transaction");
-    assert_eq!(two.execute("INSERT INTO t DEFAULT VALUES", &[]).await.expect("a row"), 1);
-    assert_eq!(two.query_one(&last, &[]).await.expect("its own").get::<_, i64>(0), 6);
-    two.batch_execute("COMMIT").await.expect("an end");
+    two.batch_execute("ROLLBACK; BEGIN").await.expect("begin a transaction");
+    assert_eq!(two.execute("INSERT INTO t DEFAULT VALUES", &[]).await.expect("insert a row"), 1);
+    assert_eq!(
+        two.query_one(&last, &[]).await.expect("read the client's own lastval()").get::<_, i64>(0),
+        6
+    );
+    two.batch_execute("COMMIT").await.expect("commit the transaction");
     // These fail behind any other statement of their batch.
     for alone in ["VACUUM (ANALYZE) t", "CREATE INDEX CONCURRENTLY ON t (id)"] {
         one.execute(alone, &[]).await.expect(alone);
     }
     // A statement that only resembles `lastval()` is not treated specially.
     let alike = "SELECT lastvalue FROM t WHERE lastvalue IN ($1, 'lastval()')";
-    assert!(two.query(alike, &[&"currval"]).await.expect("no rows").is_empty());
+    assert!(two.query(alike, &[&"currval"]).await.expect("run the query").is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,7 +224,7 @@ async fn setting_from_a_joined_function_does_not_leak() {
     let (_proxy, port) = start_pool(&a, |settings| settings.pool_size = 1);
     let (one, two) = (connect_app(port).await, connect_app(port).await);
     let sets = "SELECT 1 FROM (VALUES (1)) v CROSS JOIN set_config('app.tenant', '7', false)";
-    one.batch_execute(sets).await.expect("a setting");
+    one.batch_execute(sets).await.expect("change the setting");
     let tenant = "SELECT coalesce(current_setting('app.tenant', true), '')";
     assert_eq!(
         (query_value(&two, tenant).await, query_value(&one, tenant).await),
@@ -227,7 +237,13 @@ async fn read_only_port_rejects_writes_on_a_primary() {
     let a = Postgres::primary();
     let (b, proxy) = (a.standby(), TestProxy::start(|_| {}));
     let write = async |client: &Client| {
-        db_error(&client.batch_execute("CREATE TABLE t (n int)").await.expect_err("no write")).0
+        db_error(
+            &client
+                .batch_execute("CREATE TABLE t (n int)")
+                .await
+                .expect_err("the write is rejected"),
+        )
+        .0
     };
     proxy.set_routes(ClusterRoutes {
         standbys: vec![standby_route(b.endpoint())],
@@ -238,20 +254,20 @@ async fn read_only_port_rejects_writes_on_a_primary() {
     b.promote();
     assert_eq!(write(&stays).await, "25006");
     proxy.set_routes(routes_with_primary(2, &b.endpoint()));
-    until("it is known to be with the primary", async || {
+    until("the proxy counts the session as pinned to the primary", async || {
         proxy.inner.stats().cluster_stats()[0].unmovable == 1
     })
     .await;
     assert_eq!(write(&connect_app(proxy.ro).await).await, "25006");
     proxy.set_routes(ClusterRoutes { ended: true, ..routes_with_primary(2, &b.endpoint()) });
-    until("it ends with that epoch", async || stays.is_closed()).await;
+    until("the session is closed when the epoch ends", async || stays.is_closed()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_parameters_are_not_buffered() {
     let a = Postgres::primary();
     quorate_servers::proxied_postgres::psql(a.port, "", "CREATE TABLE t (s text)")
-        .expect("a table");
+        .expect("create the table");
     let (b, auto) = (a.standby(), free_address());
     let (proxy, pool) = start_pool(&a, |settings| settings.clusters[0].auto = Some(auto));
     proxy.set_routes(ClusterRoutes {
@@ -261,22 +277,25 @@ async fn large_parameters_are_not_buffered() {
     // A Bind message of 500 MB whose names are not terminated.
     let mut endless = RawClient::connect(pool).await;
     let prefix = [&[frontend::BIND, 0x20, 0, 0, 0][..], &[b'x'; 9000]].concat();
-    endless.0.write_all(&prefix).await.expect("room");
+    endless.0.write_all(&prefix).await.expect("write to the socket");
     assert_eq!(endless.outcome().await, "08P01");
 
     // A statement that a standby rejects is retried on the primary only if it was small enough to
     // buffer.
     let large = format!("INSERT INTO t VALUES ('{}')", "x".repeat(2_000_000));
     let superuser = a.superuser().await;
-    until("a standby refuses what is too large to be kept", async || {
+    until("the standby rejects a write that is too large to buffer", async || {
         let client = connect_app(auto).await;
-        client.batch_execute("SET quorate.route = 'standby'").await.expect("a wish");
-        until("a standby reads", async || {
+        client.batch_execute("SET quorate.route = 'standby'").await.expect("set quorate.route");
+        until("the standby serves reads", async || {
             flush_wal(&superuser).await;
             query_value(&client, PORT_QUERY).await == b.port.to_string()
         })
         .await;
-        client.batch_execute(&large.replace("INSERT INTO t", "")).await.expect("a long read");
+        client
+            .batch_execute(&large.replace("INSERT INTO t", ""))
+            .await
+            .expect("run the large read");
         client.batch_execute(&large).await.is_err_and(|error| db_error(&error).0 == "25006")
     })
     .await;
@@ -288,9 +307,9 @@ async fn pooled_listen_survives_switchover() {
     let b = a.standby();
     let (proxy, port) = start_pool(&a, |_| {});
     let (client, mut notifications) = connect_with_notices(port).await;
-    client.batch_execute("LISTEN news").await.expect("a channel");
+    client.batch_execute("LISTEN news").await.expect("run LISTEN");
     // This is forwarded after the state query has run.
-    client.batch_execute("NOTIFY news, 'first'").await.expect("news");
+    client.batch_execute("NOTIFY news, 'first'").await.expect("run NOTIFY");
     assert_eq!(next_notice(&mut notifications).await, "first");
     assert_eq!(proxy.inner.stats().cluster_stats()[0].unmovable, 0);
     proxy.drain(routes_with_primary(1, &a.endpoint())).await;
@@ -299,8 +318,8 @@ async fn pooled_listen_survives_switchover() {
     proxy.set_routes(routes_with_primary(2, &b.endpoint()));
     // The client itself sends nothing.
     let other = b.superuser().await;
-    until("it hears the next primary", async || {
-        other.batch_execute("NOTIFY news, 'second'").await.expect("news");
+    until("the client receives a notification from the new primary", async || {
+        other.batch_execute("NOTIFY news, 'second'").await.expect("run NOTIFY");
         notifications.try_recv().is_ok_and(|notifications| notifications == "second")
     })
     .await;
@@ -320,7 +339,7 @@ async fn one_pool_per_user_and_database_regardless_of_options() {
     for megabytes in 1..=5 {
         let mut config = config(port, USER);
         config.options(format!("-cwork_mem={megabytes}MB"));
-        let (client, connection) = config.connect(NoTls).await.expect("a session");
+        let (client, connection) = config.connect(NoTls).await.expect("log in");
         tokio::spawn(connection);
         clients.push((client, format!("{megabytes}MB")));
     }
@@ -329,8 +348,10 @@ async fn one_pool_per_user_and_database_regardless_of_options() {
     }
     let superuser = a.superuser().await;
     let few = "SELECT (count(*) <= 2)::text FROM pg_stat_activity WHERE usename = 'app'";
-    until("free servers have made room", async || query_value(&superuser, few).await == "true")
-        .await;
+    until("idle server connections are closed", async || {
+        query_value(&superuser, few).await == "true"
+    })
+    .await;
 }
 
 /// The driver speaks protocol 3.0, so the test rewrites its startup packet and intercepts its
@@ -339,20 +360,23 @@ async fn one_pool_per_user_and_database_regardless_of_options() {
 async fn pooled_clients_may_use_protocol_3_2() {
     let a = Postgres::primary();
     let (_proxy, port) = start_pool(&a, |_| {});
-    let mut stream = TcpStream::connect(port).await.expect("a way");
+    let mut stream = TcpStream::connect(port).await.expect("open a TCP connection");
     let (near, mut far) = tokio::io::duplex(4096);
     let between = async {
         let mut bytes = [0; 1024];
-        let mut length = far.read(&mut bytes).await.expect("a first packet");
+        let mut length = far.read(&mut bytes).await.expect("read the startup packet");
         bytes[7] = 2;
         let mut key = Vec::new();
         loop {
-            stream.write_all(&bytes[..std::mem::take(&mut length)]).await.expect("room");
-            let (tag, whole) = read_message(&mut stream).await.expect("a greeting");
-            assert_ne!(tag, backend::NEGOTIATE_PROTOCOL_VERSION, "it is declined");
+            stream
+                .write_all(&bytes[..std::mem::take(&mut length)])
+                .await
+                .expect("write to the socket");
+            let (tag, whole) = read_message(&mut stream).await.expect("read a login message");
+            assert_ne!(tag, backend::NEGOTIATE_PROTOCOL_VERSION, "protocol 3.2 was declined");
             match tag {
                 backend::BACKEND_KEY_DATA => key = whole[5..].to_vec(),
-                _ => far.write_all(&whole).await.expect("room"),
+                _ => far.write_all(&whole).await.expect("write to the socket"),
             }
             match (tag, whole.get(8).copied().map(u32::from)) {
                 (backend::READY_FOR_QUERY, _) => return key,
@@ -360,14 +384,14 @@ async fn pooled_clients_may_use_protocol_3_2() {
                 (
                     backend::AUTHENTICATION,
                     Some(authentication::SASL | authentication::SASL_CONTINUE),
-                ) => length = far.read(&mut bytes).await.expect("an answer"),
+                ) => length = far.read(&mut bytes).await.expect("read the response"),
                 _ => {}
             }
         }
     };
     let config = config(port, USER);
     let (key, login) = tokio::join!(between, config.connect_raw(near, NoTls));
-    drop(login.expect("a session"));
+    drop(login.expect("log in"));
     assert_eq!(key.len(), 4 + 32);
     let mut client = RawClient(stream);
     client.send(&[(frontend::QUERY, b"SELECT pg_sleep(600)\0")]).await;
@@ -387,12 +411,12 @@ async fn every_port_forwards_notices_and_unknown_database_error() {
     });
     for port in [proxy.rw, proxy.ro, pool, auto] {
         let unknown = config(port, USER).dbname("nowhere").connect(NoTls).await;
-        let (code, text) = db_error(&unknown.err().expect("no session"));
+        let (code, text) = db_error(&unknown.err().expect("the login is refused"));
         assert!(code == "3D000" && text.contains("nowhere"), "{code} {text}");
         let (client, mut notices) = connect_with_notices(port).await;
         let raise = "DO $$BEGIN RAISE NOTICE 'one'; RAISE WARNING 'two'; END$$";
-        client.batch_execute(raise).await.expect("notices");
-        client.execute(raise, &[]).await.expect("notices");
+        client.batch_execute(raise).await.expect("raise the notices");
+        client.execute(raise, &[]).await.expect("raise the notices");
         for wanted in ["one", "two", "one", "two"] {
             assert_eq!(next_notice(&mut notices).await, wanted);
         }

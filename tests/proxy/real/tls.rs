@@ -34,13 +34,14 @@ pub struct TestCertificate {
 
 impl TestCertificate {
     pub fn new() -> TestCertificate {
-        let key = KeyPair::generate().expect("a key");
-        let cert = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
-        let cert = cert.self_signed(&key).expect("a certificate");
-        let certificate =
-            Certificate::from_pem(&cert.pem(), &key.serialize_pem()).expect("a certificate");
+        let key = KeyPair::generate().expect("generate a key pair");
+        let cert = CertificateParams::new(["127.0.0.1".to_owned()])
+            .expect("create the certificate parameters");
+        let cert = cert.self_signed(&key).expect("sign the certificate");
+        let certificate = Certificate::from_pem(&cert.pem(), &key.serialize_pem())
+            .expect("parse the certificate");
         let mut roots = RootCertStore::empty();
-        roots.add(cert.der().clone()).expect("a certificate");
+        roots.add(cert.der().clone()).expect("add the root certificate");
         TestCertificate { pem: cert.pem(), key: key.serialize_pem(), certificate, roots }
     }
 
@@ -53,23 +54,24 @@ impl TestCertificate {
         #[allow(deprecated)]
         let provider = Arc::new(ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
-        let config = config.with_safe_default_protocol_versions().expect("a version");
+        let config = config.with_safe_default_protocol_versions().expect("select the TLS versions");
         let mut config = config.with_root_certificates(self.roots.clone()).with_no_client_auth();
         config.alpn_protocols = alpn_protocols.iter().map(|name| name.to_vec()).collect();
-        let name = rustls::pki_types::ServerName::try_from("127.0.0.1").expect("a name");
+        let name =
+            rustls::pki_types::ServerName::try_from("127.0.0.1").expect("parse the server name");
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     }
 }
 
 async fn connect(port: SocketAddr) -> TcpStream {
-    TcpStream::connect(port).await.expect("a way")
+    TcpStream::connect(port).await.expect("open a TCP connection")
 }
 
 /// Reads until the peer closes the connection.
 async fn read_until_closed(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     let mut received = Vec::new();
     let end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut received)).await;
-    let _ = end.expect("an end");
+    let _ = end.expect("the connection closes in time");
     received
 }
 
@@ -80,9 +82,9 @@ async fn client_tls_works_as_with_postgresql() {
     let proxy =
         TestProxy::start(|settings| settings.clusters[0].verifiers = Some(a.verifier_source()));
     proxy.set_routes(routes_with_primary(1, &a.endpoint()));
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let root = dir.path().join("root.crt");
-    std::fs::write(&root, &cert.pem).expect("a file");
+    std::fs::write(&root, &cert.pem).expect("write the file");
     let verified = format!("sslmode=verify-full sslrootcert={}", root.display());
     let port = proxy.rw.port();
     let ask = |options: &str| psql(port, options, "SELECT 'here'");
@@ -104,10 +106,13 @@ async fn client_tls_works_as_with_postgresql() {
 
     // Direct TLS, as in PostgreSQL 17 clients, requires ALPN.
     let packet = startup_packet(b"user\0app\0\0");
-    let mut direct = cert.handshake(connect(proxy.rw).await, &[b"postgresql"]).await.expect("TLS");
-    direct.write_all(&packet).await.expect("room");
+    let mut direct = cert
+        .handshake(connect(proxy.rw).await, &[b"postgresql"])
+        .await
+        .expect("complete the TLS handshake");
+    direct.write_all(&packet).await.expect("write to the socket");
     let mut first = [0; 1];
-    direct.read_exact(&mut first).await.expect("an answer");
+    direct.read_exact(&mut first).await.expect("read the response");
     assert_eq!(first, [backend::AUTHENTICATION]);
     if let Ok(mut without_alpn) = cert.handshake(connect(proxy.rw).await, &[]).await {
         let _ = without_alpn.write_all(&packet).await;
@@ -117,14 +122,16 @@ async fn client_tls_works_as_with_postgresql() {
     // A client that disconnects while waiting for a server is released.
     let no_server = TestProxy::start(|_| {});
     no_server.certificate.send_replace(Some(cert.certificate.clone()));
-    let mut leaving =
-        cert.handshake(connect(no_server.rw).await, &[b"postgresql"]).await.expect("TLS");
-    leaving.write_all(&packet).await.expect("room");
-    leaving.shutdown().await.expect("an end");
+    let mut leaving = cert
+        .handshake(connect(no_server.rw).await, &[b"postgresql"])
+        .await
+        .expect("complete the TLS handshake");
+    leaving.write_all(&packet).await.expect("write to the socket");
+    leaving.shutdown().await.expect("shut down the TLS stream");
     assert_eq!(read_until_closed(&mut leaving).await, b"");
     tokio::time::timeout(TEST_TIMEOUT / 4, no_server.inner.wait_until_empty())
         .await
-        .expect("who leaves is forgotten");
+        .expect("the proxy removes disconnected clients");
 
     // Plaintext injected between the SSLRequest and the handshake is rejected.
     let answer = send_raw(proxy.rw, &[SSL_REQUEST, &packet].concat()).await;
@@ -177,7 +184,7 @@ async fn server_connections_use_tls_when_available() {
     assert_eq!(psql(verified.rw.port(), "sslmode=require", SSL).as_deref(), Ok("true"));
     verified
         .authority
-        .send_replace(Some(CaBundle::from_pem(&server_cert.pem).expect("a certificate")));
+        .send_replace(Some(CaBundle::from_pem(&server_cert.pem).expect("parse the CA bundle")));
     assert_eq!(query_value(&connect_app(verified.rw).await, SSL).await, "true");
 
     // `pg_hba.conf` can also forbid TLS.
@@ -187,7 +194,9 @@ async fn server_connections_use_tls_when_available() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, plain).await.expect("it is asked again without encryption");
+    tokio::time::timeout(TEST_TIMEOUT, plain)
+        .await
+        .expect("the proxy reconnects to the server without TLS");
     assert_eq!(query_value(&connect_app(host.rw).await, SSL).await, "false");
     a.change_hba_type("hostnossl", "hostssl");
     let encrypted = async {
@@ -195,7 +204,9 @@ async fn server_connections_use_tls_when_available() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, encrypted).await.expect("and with it");
+    tokio::time::timeout(TEST_TIMEOUT, encrypted)
+        .await
+        .expect("the proxy reconnects to the server with TLS");
 
     // A client crash must not cause errors in the server log.
     let dies = "\\! kill -9 $PPID";
@@ -247,12 +258,12 @@ async fn plaintext_clients_can_be_refused() {
     let cancel = b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x07abcd";
     assert_eq!(send_raw(proxy.rw, cancel).await, b"");
     let mut stream = connect(proxy.rw).await;
-    stream.write_all(SSL_REQUEST).await.expect("room");
-    assert_eq!(stream.read_u8().await.expect("an answer"), ssl_response::ACCEPTED);
-    let mut stream = cert.handshake(stream, &[]).await.expect("TLS");
-    stream.write_all(cancel).await.expect("room");
+    stream.write_all(SSL_REQUEST).await.expect("write to the socket");
+    assert_eq!(stream.read_u8().await.expect("read the response"), ssl_response::ACCEPTED);
+    let mut stream = cert.handshake(stream, &[]).await.expect("complete the TLS handshake");
+    stream.write_all(cancel).await.expect("write to the socket");
     // The proxy sends `close_notify`. Anything else is an error for the client.
-    assert_eq!(stream.read(&mut [0]).await.expect("an end in order"), 0);
+    assert_eq!(stream.read(&mut [0]).await.expect("the TLS connection closes cleanly"), 0);
     // The login timeout also limits the TLS handshake.
     let proxy = TestProxy::start(|settings| {
         settings.encryption_required = true;
@@ -260,14 +271,15 @@ async fn plaintext_clients_can_be_refused() {
     });
     proxy.certificate.send_replace(Some(cert.certificate.clone()));
     let mut stream = connect(proxy.rw).await;
-    stream.write_all(SSL_REQUEST).await.expect("room");
+    stream.write_all(SSL_REQUEST).await.expect("write to the socket");
     assert_eq!(read_until_closed(&mut stream).await, [ssl_response::ACCEPTED]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_protocol_is_accepted_only_from_listed_networks() {
     let balanced = |from: &str| {
-        let balancers = vec![Network { address: from.parse().expect("an address"), bits: 8 }];
+        let balancers =
+            vec![Network { address: from.parse().expect("parse the address"), bits: 8 }];
         TestProxy::start(|settings| {
             settings.proxy_protocol_from = balancers;
             settings.wait_timeout = Duration::from_millis(100);
@@ -292,9 +304,10 @@ async fn proxy_protocol_is_accepted_only_from_listed_networks() {
     let cert = TestCertificate::new();
     listed.certificate.send_replace(Some(cert.certificate.clone()));
     let mut stream = connect(listed.rw).await;
-    stream.write_all(b"PROXY UNKNOWN\r\n").await.expect("room");
-    let mut stream = cert.handshake(stream, &[b"postgresql"]).await.expect("TLS");
-    stream.write_all(&packet).await.expect("room");
+    stream.write_all(b"PROXY UNKNOWN\r\n").await.expect("write to the socket");
+    let mut stream =
+        cert.handshake(stream, &[b"postgresql"]).await.expect("complete the TLS handshake");
+    stream.write_all(&packet).await.expect("write to the socket");
     assert_eq!(response_sqlstate(&read_until_closed(&mut stream).await), "57P03");
 }
 
@@ -316,13 +329,16 @@ async fn tls_passthrough_reaches_the_server() {
     assert_eq!(psql(rw, "sslmode=prefer", PORT_QUERY), Ok(a.port.to_string()));
     assert!(psql(rw, "sslmode=require", PORT_QUERY).unwrap_err().contains("does not support SSL"));
 
-    let root = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&root, &cert.pem).expect("room");
+    let root = tempfile::NamedTempFile::new().expect("create a temporary file");
+    std::fs::write(&root, &cert.pem).expect("write the certificate");
     let verified =
         format!("sslmode=verify-ca sslrootcert={} channel_binding=require", root.path().display());
     for (server, port) in [(&a, rw), (&b, ro)] {
         server.require_tls(&cert.pem, &cert.key);
-        until("it encrypts", async || psql(server.port, &verified, PORT_QUERY).is_ok()).await;
+        until("the server accepts TLS connections", async || {
+            psql(server.port, &verified, PORT_QUERY).is_ok()
+        })
+        .await;
         assert_eq!(psql(port, &verified, PORT_QUERY), Ok(server.port.to_string()));
     }
     assert_eq!(psql(rw, &verified, "SELECT repeat('x', 9000000)").map(|x| x.len()), Ok(9_000_000));
@@ -332,11 +348,11 @@ async fn tls_passthrough_reaches_the_server() {
         let mut psql = psql_command(rw, &verified, "SELECT pg_sleep(60)");
         let child = psql.stderr(std::process::Stdio::piped()).spawn().expect("psql");
         let sleeps = "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-        until("it sleeps", async || query_value(&other, sleeps).await == "1").await;
+        until("the query is in pg_sleep", async || query_value(&other, sleeps).await == "1").await;
         child
     };
     let stderr_of = |child: std::process::Child| {
-        String::from_utf8(child.wait_with_output().expect("an end").stderr).expect("text")
+        String::from_utf8(child.wait_with_output().expect("wait for psql").stderr).expect("UTF-8")
     };
     let canceled = sleeper().await;
     let interrupt = format!("kill -INT {}", canceled.id());
