@@ -38,7 +38,8 @@ impl ClusterPermit {
                 unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) == 0 }
             };
             if let Some(index) = lock_files.iter().position(free) {
-                let taken = Arc::new(lock_files.into_iter().nth(index).expect("one that is there"));
+                let taken =
+                    Arc::new(lock_files.into_iter().nth(index).expect("the index is in range"));
                 TAKEN.set(Arc::downgrade(&taken));
                 return ClusterPermit(taken);
             }
@@ -50,10 +51,10 @@ impl ClusterPermit {
 /// Opens a lock file. The kernel releases its locks however the process exits.
 fn lock_file(name: &str) -> File {
     let dir: PathBuf = std::env::temp_dir().join("quorate-test-locks");
-    std::fs::create_dir_all(&dir).expect("a directory for locks");
+    std::fs::create_dir_all(&dir).expect("create the lock directory");
     let mut options = File::options();
     options.write(true).create(true).truncate(false);
-    options.open(dir.join(name)).expect("a lock file")
+    options.open(dir.join(name)).expect("open the lock file")
 }
 
 /// A loopback subnet, `127.x.y.0/24`, reserved for this process until dropped.
@@ -82,7 +83,7 @@ impl Loopback {
                 return Loopback { prefix, _lock: file };
             }
         }
-        panic!("no free network of loopback addresses");
+        panic!("no loopback subnet is free");
     }
 
     /// Returns the address of host `n`, counted from 1.

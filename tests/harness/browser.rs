@@ -28,9 +28,9 @@ pub struct Browser {
 impl Browser {
     /// Starts the browser and opens `url`.
     pub fn open(url: &str) -> Browser {
-        let profile = tempfile::tempdir().expect("a directory");
-        let (ours, theirs) = UnixStream::pair().expect("a pair of sockets");
-        ours.set_read_timeout(Some(STEP_TIMEOUT)).expect("a timeout");
+        let profile = tempfile::tempdir().expect("create a temporary directory");
+        let (ours, theirs) = UnixStream::pair().expect("create a socket pair");
+        ours.set_read_timeout(Some(STEP_TIMEOUT)).expect("set the socket timeout");
         // Use the headless shell unless `CHROMIUM` names another binary.
         let program = std::env::var_os("CHROMIUM");
         let program = program.unwrap_or_else(|| "chromium-headless-shell".into());
@@ -65,10 +65,12 @@ impl Browser {
         let mut browser = Browser { child, pipe, session, last_id: 0, problems, _profile: profile };
         let targets = browser.call("Target.getTargets", json!({}));
         let all = targets["targetInfos"].as_array().expect("targets");
-        let page = all.iter().find(|target| target["type"] == "page").expect("a page");
+        let page =
+            all.iter().find(|target| target["type"] == "page").expect("Chromium has a page target");
         let attach = json!({ "targetId": page["targetId"], "flatten": true });
         let attached = browser.call("Target.attachToTarget", attach);
-        browser.session = attached["sessionId"].as_str().expect("a session").to_owned();
+        browser.session =
+            attached["sessionId"].as_str().expect("Chromium returns a session ID").to_owned();
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
             browser.call(domain, json!({}));
         }
@@ -120,12 +122,13 @@ impl Browser {
             message["sessionId"] = json!(self.session);
         }
         let bytes = [message.to_string().as_bytes(), b"\0"].concat();
-        self.pipe.get_mut().write_all(&bytes).expect("Chromium listens");
+        self.pipe.get_mut().write_all(&bytes).expect("send a command to Chromium");
         loop {
             let mut bytes = Vec::new();
-            self.pipe.read_until(0, &mut bytes).expect("Chromium answers");
+            self.pipe.read_until(0, &mut bytes).expect("read Chromium's response");
             bytes.pop();
-            let response: Value = serde_json::from_slice(&bytes).expect("JSON of Chromium");
+            let response: Value =
+                serde_json::from_slice(&bytes).expect("parse Chromium's response as JSON");
             if response["id"] == self.last_id {
                 assert!(response["error"].is_null(), "{method}: {response}");
                 return response["result"].clone();
@@ -170,7 +173,7 @@ impl Browser {
     /// Waits until the page contains `text`.
     pub fn wait_for_text(&mut self, text: &str) {
         let expression = format!("(document.body?.innerText ?? '').includes({})", json!(text));
-        self.until(&format!("the page says {text:?}"), STEP_TIMEOUT, &expression);
+        self.until(&format!("the web UI shows {text:?}"), STEP_TIMEOUT, &expression);
     }
 
     /// Returns the visible text of the page.
@@ -190,7 +193,7 @@ impl Browser {
              const hit = document.elementFromPoint(...at); return hit && e.contains(hit) ? at : null; }})()"
         );
         let able = format!("{center} !== null");
-        self.until(&format!("there is {selector} to click"), STEP_TIMEOUT, &able);
+        self.until(&format!("{selector} is clickable"), STEP_TIMEOUT, &able);
         let center = self.value(&center);
         for kind in ["mousePressed", "mouseReleased"] {
             let (x, y) = (&center[0], &center[1]);

@@ -99,7 +99,7 @@ impl Conn {
                 let is_refused = e.as_db_error().is_some_and(|e| e.severity() == "ERROR");
                 assert!(!is_refused, "{sql}: {e:?}");
             }
-            Err(_) => panic!("{sql}: no answer within {STEP_TIMEOUT:?}"),
+            Err(_) => panic!("{sql}: timed out after {STEP_TIMEOUT:?}"),
         }
     }
 
@@ -108,7 +108,7 @@ impl Conn {
     pub async fn must(&self, sql: &str) -> String {
         let rows = match tokio::time::timeout(STEP_TIMEOUT, self.rows(sql)).await {
             Ok(rows) => rows.unwrap_or_else(|e| panic!("{sql}: {e:?}")),
-            Err(_) => panic!("{sql}: no answer within {STEP_TIMEOUT:?}"),
+            Err(_) => panic!("{sql}: timed out after {STEP_TIMEOUT:?}"),
         };
         rows.into_iter().next().and_then(|r| r.into_iter().next()).unwrap_or_default()
     }

@@ -166,7 +166,9 @@ impl Cluster {
     pub fn network(&self) -> &PrivateNetwork {
         match &self.network {
             Network::Private(network) => network,
-            Network::Loopback(_) => panic!("this cluster is on loopback"),
+            Network::Loopback(_) => {
+                panic!("this cluster uses loopback addresses, not network namespaces")
+            }
         }
     }
 
@@ -199,7 +201,7 @@ impl Cluster {
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> HactlOutput {
-        until("the leader knows the parameters", HEAL_TIMEOUT, || async {
+        until("the Raft leader has the catalog of PostgreSQL parameters", HEAL_TIMEOUT, || async {
             let answer = self.hactl_once(arguments, environment).await;
             let is_early = answer.code != 0 && answer.stderr.contains("spec.catalogue");
             (!is_early).then_some(answer)
@@ -211,7 +213,7 @@ impl Cluster {
         let mut command = self.hactl_command(arguments);
         command.envs(environment.iter().copied());
         let run = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
-        let output = run.await.expect("no panic");
+        let output = run.await.expect("the hactl task does not panic");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         HactlOutput {
             code: output.status.code().unwrap_or(-1),
@@ -223,7 +225,7 @@ impl Cluster {
     /// Runs a switchover once its dry run passes. A newly elected leader may still lack reports,
     /// and a standby that just rejoined may have to catch up.
     pub async fn switchover(&self, to: &str) -> HactlOutput {
-        until(&format!("a switchover to {to} would be begun"), HEAL_TIMEOUT, || async {
+        until(&format!("a switchover to {to} passes its dry run"), HEAL_TIMEOUT, || async {
             let checked = self.hactl(&["switchover", "--to", to, "--dry-run"]).await;
             (checked.code == 0).then_some(())
         })
@@ -242,7 +244,7 @@ impl Cluster {
 
     /// Adds an API token, retrying until all nodes are known to support tokens.
     pub async fn add_token(&self, name: &str, role: &str) -> String {
-        until("a key is added", HEAL_TIMEOUT, || async {
+        until("an API token is created", HEAL_TIMEOUT, || async {
             let added = self.hactl(&["access", "add", name, "--role", role]).await;
             let key = added.stdout.lines().find_map(|line| line.strip_prefix("key = "))?;
             Some(key.trim_matches('"').to_owned())
@@ -258,7 +260,7 @@ impl Cluster {
     /// Returns the leader's status, once a newly elected leader has had time to receive the
     /// members' reports.
     pub async fn leader_status(&self) -> Status {
-        until("the leader answers", STEP_TIMEOUT, || async {
+        until("the Raft leader responds", STEP_TIMEOUT, || async {
             let status = self.status().await.filter(Status::is_from_leader)?;
             status.members().iter().all(|m| m.reachability != "awaited").then_some(status)
         })
@@ -270,7 +272,7 @@ impl Cluster {
     /// Returns that status.
     pub async fn wait_healthy(&self) -> Status {
         let started = Instant::now();
-        let mut reason = String::from("nobody answers");
+        let mut reason = String::from("no node responds");
         loop {
             let undisturbed = crate::disturbance::elapsed();
             if let Some(status) = self.status().await {
@@ -282,7 +284,7 @@ impl Cluster {
             }
             assert!(
                 started.elapsed() < HEAL_TIMEOUT,
-                "{} did not heal within {HEAL_TIMEOUT:?}: {reason}",
+                "{} did not become healthy within {HEAL_TIMEOUT:?}: {reason}",
                 self.name
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -310,13 +312,16 @@ impl Cluster {
 
     /// The node of this member.
     pub fn node_of(&self, member: &str) -> &Node {
-        self.member_nodes().iter().find(|n| n.member == member).expect("a member of this cluster")
+        self.member_nodes()
+            .iter()
+            .find(|n| n.member == member)
+            .expect("the member belongs to this cluster")
     }
 
     /// Waits for an open primary and returns its node.
     pub async fn primary(&self) -> &Node {
         let check = || async { self.status().await.filter(Status::is_from_leader)?.primary() };
-        let member = until("there is a primary", HEAL_TIMEOUT, check).await;
+        let member = until("the cluster has a primary", HEAL_TIMEOUT, check).await;
         self.node_of(&member)
     }
 
@@ -328,14 +333,18 @@ impl Cluster {
 
     /// Returns the node of the Raft leader.
     pub async fn raft_leader(&self) -> &Node {
-        let name = self.leader_status().await.raft_leader().expect("a leader");
-        self.nodes.iter().find(|n| n.name == name).expect("a node of this cluster")
+        let name =
+            self.leader_status().await.raft_leader().expect("the status names a Raft leader");
+        self.nodes
+            .iter()
+            .find(|n| n.name == name)
+            .expect("the Raft leader is a node of this cluster")
     }
 
     /// Returns the Raft leader's node once it is stable. The control plane moves leadership away
     /// from the primary's node.
     pub async fn stable_leader(&self) -> &Node {
-        until("the leader is not on the primary's node", HEAL_TIMEOUT, || async {
+        until("the Raft leader is not on the primary's node", HEAL_TIMEOUT, || async {
             let status = self.status().await.filter(Status::is_from_leader)?;
             let (leader, primary) = (status.raft_leader()?, status.primary()?);
             let leader = self.nodes.iter().find(|node| node.name == leader)?;
@@ -347,7 +356,7 @@ impl Cluster {
     /// Returns the history events, oldest first.
     pub async fn history(&self) -> Vec<serde_json::Value> {
         // The request can fail during a Raft election.
-        let value = until("the history is listed", STEP_TIMEOUT, || async {
+        let value = until("hactl lists the event history", STEP_TIMEOUT, || async {
             let answer = self.hactl(&["history", "-n", "400", "-o", "json"]).await;
             let value = answer.json();
             if value.is_none() {
@@ -367,7 +376,7 @@ impl Cluster {
     /// Connects as the superuser through the Unix socket of node `i`.
     pub async fn superuser(&self, i: usize) -> Conn {
         let config = client::superuser(&self.nodes[i]);
-        let what = format!("a connection to {}", self.nodes[i].member);
+        let what = format!("a superuser can connect to {}", self.nodes[i].member);
         let open = || async { Conn::open(&config).await.ok() };
         until(&what, HEAL_TIMEOUT, open).await
     }
@@ -412,7 +421,7 @@ impl Cluster {
     /// Waits until `more` additional rows have been acknowledged.
     pub async fn wait_for_rows(&self, more: usize) {
         let before = self.journal.acknowledged();
-        until("rows are acknowledged", HEAL_TIMEOUT, || async {
+        until("more inserts are acknowledged", HEAL_TIMEOUT, || async {
             (self.journal.acknowledged() >= before + more).then_some(())
         })
         .await;
@@ -476,8 +485,8 @@ impl Drop for Cluster {
         }
         if !left.is_empty() {
             let titles: Vec<String> = left.iter().map(|p| p.title()).collect();
-            eprintln!("{}: these processes do not end: {titles:#?}", self.name);
-            assert!(failed, "processes are left");
+            eprintln!("{}: these processes did not exit: {titles:#?}", self.name);
+            assert!(failed, "processes are still running after the test");
         }
         if std::env::var_os("QUORATE_TEST_KEEP").is_some() {
             // Rename the directory so that the reaper does not remove it.

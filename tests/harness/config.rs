@@ -84,7 +84,7 @@ impl Options {
 
     /// Name of the member of node `i`, from 0.
     pub fn member_name(&self, i: usize) -> String {
-        self.member_names.chars().nth(i).expect("a letter for each member").to_string()
+        self.member_names.chars().nth(i).expect("the member index maps to a letter").to_string()
     }
 }
 

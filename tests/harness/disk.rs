@@ -15,7 +15,7 @@ pub struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// Mounts a tmpfs of `mib` MiB. Returns `None` if mounting is not permitted.
     pub fn mount(at: &Path, mib: u32) -> Option<SmallDisk> {
-        std::fs::create_dir_all(at).expect("a directory");
+        std::fs::create_dir_all(at).expect("create the mount point");
         let mut command = Command::new("mount");
         let options = format!("size={mib}m,mode=0755");
         command.args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(at);
@@ -63,9 +63,9 @@ impl HangingDisk {
     /// Creates a file system in `image` and mounts it. Returns `None` if that is not permitted.
     pub fn mount(image: &Path, at: &Path) -> Option<HangingDisk> {
         use std::os::unix::process::CommandExt;
-        std::fs::create_dir_all(at).expect("a directory");
-        let file = std::fs::File::create(image).expect("an image");
-        file.set_len(2 << 30).expect("a sparse file");
+        std::fs::create_dir_all(at).expect("create the mount point");
+        let file = std::fs::File::create(image).expect("create the disk image");
+        file.set_len(2 << 30).expect("set the size of the disk image");
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args(["-q", "-F", "-m", "0"]).arg(image);
         let mut mount = Command::new("mount");
@@ -73,7 +73,7 @@ impl HangingDisk {
         if !run(&mut mkfs) || !run(&mut mount) {
             return None;
         }
-        std::fs::remove_dir(at.join("lost+found")).expect("an empty directory");
+        std::fs::remove_dir(at.join("lost+found")).expect("remove lost+found");
         let mut cleanup = Command::new("/bin/sh");
         cleanup.args(["-c", CLEANUP_SCRIPT, "disk-keeper"]).arg(at);
         cleanup.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -84,17 +84,23 @@ impl HangingDisk {
                 Ok(())
             })
         };
-        let cleanup = cleanup.spawn().expect("/bin/sh can be started");
+        let cleanup = cleanup.spawn().expect("start /bin/sh");
         Some(HangingDisk { at: at.to_path_buf(), cleanup })
     }
 
     /// Blocks all writes until thawed.
     pub fn freeze(&self) {
-        assert!(run(Command::new("fsfreeze").arg("-f").arg(&self.at)), "it stands still");
+        assert!(
+            run(Command::new("fsfreeze").arg("-f").arg(&self.at)),
+            "could not freeze the file system"
+        );
     }
 
     pub fn thaw(&self) {
-        assert!(run(Command::new("fsfreeze").arg("-u").arg(&self.at)), "it goes on");
+        assert!(
+            run(Command::new("fsfreeze").arg("-u").arg(&self.at)),
+            "could not thaw the file system"
+        );
     }
 
     /// Delays every write by up to `delay` until the returned guard is dropped.
@@ -149,7 +155,8 @@ fn ballast(at: &Path) -> PathBuf {
 }
 
 fn free(at: &Path) -> u64 {
-    let path = std::ffi::CString::new(at.to_str().expect("UTF-8")).expect("no NUL");
+    let path =
+        std::ffi::CString::new(at.to_str().expect("UTF-8")).expect("the path has no NUL byte");
     // SAFETY: a zeroed statvfs is valid, and the path is a C string.
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: both pointers live for the call.
@@ -160,7 +167,8 @@ fn free(at: &Path) -> u64 {
 
 fn fill_to(at: &Path, left: u64) {
     let mut options = std::fs::File::options();
-    let mut file = options.create(true).append(true).open(ballast(at)).expect("a file");
+    let mut file =
+        options.create(true).append(true).open(ballast(at)).expect("open the ballast file");
     let block = vec![0; BLOCK_BYTES];
     while free(at) > left + BLOCK_BYTES as u64 {
         if file.write_all(&block).is_err() {
@@ -175,5 +183,5 @@ fn fill_to(at: &Path, left: u64) {
 }
 
 fn empty(at: &Path) {
-    std::fs::remove_file(ballast(at)).expect("it is removed");
+    std::fs::remove_file(ballast(at)).expect("remove the ballast file");
 }

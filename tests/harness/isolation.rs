@@ -12,7 +12,7 @@ use std::ptr::null;
 /// and read-only, except the one that contains `own`.
 pub fn isolate(command: &mut Command, own: Option<&Path>) {
     let entries =
-        std::fs::read_dir(quorate_testkit::scratch::root()).expect("the scratch directory");
+        std::fs::read_dir(quorate_testkit::scratch::root()).expect("list the scratch directory");
     let entries = entries.flatten().map(|entry| entry.path());
     let is_cluster = |dir: &Path| {
         dir.file_name().is_some_and(|name| name.as_bytes().starts_with(b"quo-"))
@@ -20,7 +20,7 @@ pub fn isolate(command: &mut Command, own: Option<&Path>) {
     };
     let hidden: Vec<CString> = entries
         .filter(|dir| is_cluster(dir) && own.is_none_or(|own| !own.starts_with(dir)))
-        .map(|dir| CString::new(dir.as_os_str().as_bytes()).expect("a path"))
+        .map(|dir| CString::new(dir.as_os_str().as_bytes()).expect("the path has no NUL byte"))
         .collect();
     let check = |code| if code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
     // SAFETY: only system calls run between fork and exec, on strings that were allocated before.

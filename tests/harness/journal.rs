@@ -114,7 +114,9 @@ impl Journal {
             let Outcome::Acknowledged { epoch, server } = &entry.outcome else { continue };
             let holder = servers.entry(*epoch).or_insert(server);
             if *holder != server {
-                return Some(format!("epoch {epoch} was written by {holder} and by {server}"));
+                return Some(format!(
+                    "both {holder} and {server} acknowledged writes in epoch {epoch}"
+                ));
             }
             let earliest = first.entry(*epoch).or_insert(entry);
             if entry.ended < earliest.ended {
@@ -128,7 +130,7 @@ impl Journal {
             {
                 let late = entry.started - newer.ended;
                 return Some(format!(
-                    "{entry:?} was begun {} ms after {newer:?} was acknowledged",
+                    "{entry:?} started {} ms after {newer:?} was acknowledged",
                     late.as_millis()
                 ));
             }

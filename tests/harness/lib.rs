@@ -86,9 +86,10 @@ pub fn given_bin_dir() -> Option<PathBuf> {
 /// `/usr/lib/postgresql`.
 pub fn postgres_program(name: &str) -> PathBuf {
     let newest = || {
-        let versions = std::fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL, or PGBIN set");
+        let versions = std::fs::read_dir("/usr/lib/postgresql")
+            .expect("PostgreSQL is installed, or PGBIN is set");
         let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let newest = majors.max().expect("PostgreSQL, or PGBIN set");
+        let newest = majors.max().expect("PostgreSQL is installed, or PGBIN is set");
         PathBuf::from(format!("/usr/lib/postgresql/{newest}/bin"))
     };
     given_bin_dir().unwrap_or_else(newest).join(name)
@@ -110,7 +111,7 @@ where
         if let Some(found) = check().await {
             return found;
         }
-        assert!(started.elapsed() < limit, "waited {limit:?} in vain: {what}");
+        assert!(started.elapsed() < limit, "timed out after {limit:?} waiting until {what}");
         // Pause longer after expensive checks, such as a run of `hactl`.
         let pause =
             check_started.elapsed().clamp(Duration::from_millis(20), Duration::from_millis(200));

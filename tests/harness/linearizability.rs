@@ -65,7 +65,7 @@ impl RegisterWorkload {
     pub async fn stop(self) -> Vec<Call> {
         self.stop.store(true, Ordering::Relaxed);
         let all = futures_util::future::join_all(self.clients).await;
-        all.into_iter().flat_map(|calls| calls.expect("no client fails")).collect()
+        all.into_iter().flat_map(|calls| calls.expect("the client task does not panic")).collect()
     }
 }
 
@@ -82,7 +82,8 @@ async fn run_client(
         let (started, request) =
             (Instant::now(), v1::GetSpecRequest { cluster: CLUSTER.to_owned(), revision: 0 });
         let Ok(read) = client.ask(true, &request, get).await else { continue };
-        let (revision, spec) = (read.revision, read.spec.expect("a specification"));
+        let (revision, spec) =
+            (read.revision, read.spec.expect("the response has a cluster configuration"));
         calls.push(Call {
             started,
             ended: Instant::now(),
@@ -123,7 +124,9 @@ pub fn check_linearizable(calls: &[Call]) -> Result<usize, String> {
     let (mut latest, mut before) = (None::<&Call>, None::<&Call>);
     for call in definite {
         if let Some(latest) = latest.filter(|latest| call.ended < latest.started) {
-            return Err(format!("{latest:?} began after {call:?} had ended"));
+            return Err(format!(
+                "{latest:?} is ordered before {call:?}, but started after it completed"
+            ));
         }
         // Other changes also create revisions, which leave the value unchanged.
         let (revision, value) =
@@ -134,7 +137,7 @@ pub fn check_linearizable(calls: &[Call]) -> Result<usize, String> {
                 && (revision + 1..=call.revision).contains(&write.revision)
         };
         if call.value != value && !writes.get(&call.value).is_some_and(explains) {
-            return Err(format!("no write leads from {before:?} to {call:?}"));
+            return Err(format!("no write explains the change from {before:?} to {call:?}"));
         }
         (latest, before) = (latest.into_iter().chain([call]).max_by_key(|c| c.started), Some(call));
     }

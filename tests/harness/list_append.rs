@@ -100,7 +100,7 @@ impl ListWorkload {
     pub async fn stop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         for client in self.clients.drain(..) {
-            client.await.expect("the client did not fail");
+            client.await.expect("the client task does not panic");
         }
     }
 
@@ -164,7 +164,7 @@ fn edn(parts: &[ListOp]) -> String {
 }
 
 fn number(text: &str) -> u64 {
-    text.parse().expect("a number")
+    text.parse().expect("parse an integer")
 }
 
 fn numbers(text: &str) -> Vec<u64> {
@@ -181,7 +181,7 @@ fn check(
     for (list, values) in last {
         for (at, value) in values.iter().enumerate() {
             if indexes.insert(*value, at).is_some() {
-                return Err(format!("{value} is twice in list {list}: {values:?}"));
+                return Err(format!("{value} appears twice in list {list}: {values:?}"));
             }
         }
     }
@@ -191,10 +191,14 @@ fn check(
             let ListOp::Append(list, value) = part else { continue };
             match (transaction.outcome, indexes.contains_key(value)) {
                 (TxnOutcome::Committed, false) => {
-                    return Err(format!("{value} is not in list {list}: {transaction:?}"));
+                    return Err(format!(
+                        "committed value {value} is not in list {list}: {transaction:?}"
+                    ));
                 }
                 (TxnOutcome::Refused, true) => {
-                    return Err(format!("{value} was refused, and is there: {transaction:?}"));
+                    return Err(format!(
+                        "{value} is stored although its append was refused: {transaction:?}"
+                    ));
                 }
                 (TxnOutcome::Unknown, false) => drop(open.insert(*value)),
                 _ => {}
@@ -220,7 +224,9 @@ fn check(
                     stats.vanished += values.len() - lasting.len();
                     let end = last.get(list).map(Vec::as_slice).unwrap_or_default();
                     if !end.starts_with(&lasting) {
-                        return Err(format!("list {list} became {end:?} after {transaction:?}"));
+                        return Err(format!(
+                            "list {list} became {end:?}, contradicting {transaction:?}"
+                        ));
                     }
                     reads.push((*list, lasting.len(), transaction));
                     (list, lasting.len())
@@ -243,7 +249,7 @@ fn check(
         let length = before.checked_sub(1).map_or(0, |at| marks[at].1);
         if seen < length {
             return Err(format!(
-                "list {list} had {length} values before this was begun: {transaction:?}"
+                "stale read: list {list} had {length} values before the start of {transaction:?}"
             ));
         }
     }
@@ -347,7 +353,7 @@ impl Client {
 mod tests {
     use super::*;
 
-    fn told(parts: &[(u64, u64, ListOp, TxnOutcome)]) -> Vec<Transaction> {
+    fn history_of(parts: &[(u64, u64, ListOp, TxnOutcome)]) -> Vec<Transaction> {
         let zero = Instant::now();
         let at = |ms: &u64| zero + Duration::from_millis(*ms);
         let one = |(started, ended, part, end): &(u64, u64, ListOp, TxnOutcome)| Transaction {
@@ -388,7 +394,7 @@ mod tests {
             ),
         ];
         for (wrong, parts, last) in table {
-            let found = check(&told(&parts), &BTreeMap::from([(1, last.to_vec())]));
+            let found = check(&history_of(&parts), &BTreeMap::from([(1, last.to_vec())]));
             match wrong {
                 "" => assert!(found.is_ok(), "{found:?}"),
                 _ => {

@@ -33,7 +33,7 @@ impl PrivateNetwork {
                 Err(reason) => quorate_testkit::skip!("cannot create network namespaces: {reason}"),
             };
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-            runtime.expect("a runtime").block_on(test(network));
+            runtime.expect("build the tokio runtime").block_on(test(network));
             true
         });
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -62,7 +62,8 @@ impl PrivateNetwork {
             ip("link set lo up")?;
             File::open("/proc/thread-self/ns/net").map_err(|e| e.to_string())
         });
-        let namespace = thread.join().map_err(|_| "a thread failed".to_owned())??;
+        let namespace =
+            thread.join().map_err(|_| "the network namespace thread panicked".to_owned())??;
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
         ip(&format!("link add v{i} type veth peer name eth0 netns {path}"))?;
         ip(&format!("link set v{i} master br0"))?;

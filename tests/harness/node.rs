@@ -96,9 +96,10 @@ impl Node {
 
     /// Returns the identity that the node presents to other nodes.
     pub fn identity(&self) -> NodeIdentity {
-        let config = Config::load(&self.config()).expect("a configuration");
-        let secret = Secret::load(&config.secret_file).expect("a secret");
-        quorate_node::identity(&config.control_plane, &self.name, &secret).expect("an identity")
+        let config = Config::load(&self.config()).expect("load the node configuration");
+        let secret = Secret::load(&config.secret_file).expect("read the shared secret");
+        quorate_node::identity(&config.control_plane, &self.name, &secret)
+            .expect("derive the node's identity")
     }
 
     /// Directory of PostgreSQL's Unix socket.
@@ -162,7 +163,8 @@ impl Node {
     pub fn set_clock(&self, seconds: i64) -> bool {
         let available = Path::new(FAKETIME_LIBRARY).exists();
         if available {
-            std::fs::write(self.clock(), format!("{seconds:+}\n")).expect("a file");
+            std::fs::write(self.clock(), format!("{seconds:+}\n"))
+                .expect("write the clock offset file");
         }
         available
     }
@@ -216,14 +218,17 @@ impl Node {
     pub fn start(&self) {
         let mut child = self.child.lock_unpoisoned();
         if let Some(old) = child.as_mut() {
-            let ended = old.try_wait().expect("a child");
-            assert!(ended.is_some(), "the daemon of {} runs already", self.name);
+            let ended = old.try_wait().expect("poll the daemon process");
+            assert!(ended.is_some(), "the daemon of {} is already running", self.name);
         }
-        let log =
-            File::options().create(true).append(true).open(self.log_path()).expect("a log file");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path())
+            .expect("open the daemon log");
         let config = self.config();
         let mut command = self.hanode(&["run", "--config", config.to_str().expect("UTF-8")]);
-        let err = log.try_clone().expect("a descriptor");
+        let err = log.try_clone().expect("duplicate the log file descriptor");
         command.stdout(log).stderr(err);
         *child = Some(command.spawn().unwrap_or_else(|e| panic!("{}: {e}", hanode_bin())));
         crate::disturbance::record();
@@ -233,7 +238,7 @@ impl Node {
     pub fn daemon(&self) -> Proc {
         let child = self.child.lock_unpoisoned();
         let pid = child.as_ref().map(|c| c.id() as i32).expect("the daemon was started");
-        Proc::find(pid).unwrap_or_else(|| panic!("the daemon of {} has ended", self.name))
+        Proc::find(pid).unwrap_or_else(|| panic!("the daemon of {} has exited", self.name))
     }
 
     /// Returns the backup scheduler process, if it is running.
@@ -247,12 +252,12 @@ impl Node {
     /// Returns the daemon's exit status, or `None` while it runs.
     pub fn exit_status(&self) -> Option<ExitStatus> {
         let mut child = self.child.lock_unpoisoned();
-        child.as_mut().and_then(|c| c.try_wait().expect("a child"))
+        child.as_mut().and_then(|c| c.try_wait().expect("poll the daemon process"))
     }
 
     /// Waits until the daemon has exited.
     pub async fn wait_for_exit(&self, limit: Duration) -> ExitStatus {
-        let what = format!("the end of the daemon of {}", self.name);
+        let what = format!("the daemon of {} exits", self.name);
         poll_until(&what, limit, || self.exit_status()).await
     }
 
@@ -273,9 +278,9 @@ impl Node {
         let config = self.config();
         let mut command = self.hanode(&["stop", "--config", config.to_str().expect("UTF-8")]);
         let output = tokio::task::spawn_blocking(move || command.output().expect("hanode stop"));
-        let output = output.await.expect("no panic");
+        let output = output.await.expect("the hanode stop task does not panic");
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "hanode stop of {}: {errors}", self.name);
+        assert!(output.status.success(), "hanode stop failed on {}: {errors}", self.name);
         if self.child.lock_unpoisoned().is_some() {
             self.wait_for_exit(STEP_TIMEOUT).await;
         }

@@ -12,7 +12,7 @@ use crate::{HEAL_TIMEOUT, until};
 
 /// Lists the nodes, retrying until the leader responds.
 pub async fn nodes(cluster: &Cluster) -> Vec<Value> {
-    until("the nodes are listed", HEAL_TIMEOUT, || async {
+    until("hactl lists the nodes", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&["--timeout", "3s", "node", "list", "-o", "json"]).await;
         answer.json()?["nodes"].as_array().cloned()
     })
@@ -50,7 +50,7 @@ pub async fn add(cluster: &Cluster, node: &Node, roles: &str) -> PathBuf {
     let secret_text = std::fs::read_to_string(&secret).unwrap();
     assert!(
         !std::fs::read_to_string(&out).unwrap().contains(secret_text.trim()),
-        "it has a token instead"
+        "the join file must not contain the shared secret"
     );
     let mode = std::fs::metadata(&out).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode, 0o600);
@@ -84,7 +84,7 @@ pub async fn must_join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str
 /// must be fully stopped.
 pub async fn replace_controller(cluster: &Cluster, node: &Node) {
     let remove = ["node", "remove", &node.name, "--yes", "--force"];
-    until("it counts as dead", HEAL_TIMEOUT, || async {
+    until("the node counts as down and its forced removal is accepted", HEAL_TIMEOUT, || async {
         let answer = cluster.hactl(&remove).await;
         (answer.code == 0).then_some(())
     })

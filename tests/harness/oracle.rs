@@ -30,10 +30,10 @@ pub struct Verdict {
 /// - No two servers ever acknowledged writes at the same time.
 pub async fn verify(cluster: &Cluster, since: Instant) -> Verdict {
     let writers = cluster.journal.writers.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(writers, 0, "writers are to be stopped before their rows are judged");
+    assert_eq!(writers, 0, "stop all writers before verifying their rows");
     let entries = cluster.journal.entries();
     if let Some(reason) = cluster.journal.find_split_brain() {
-        panic!("two writers: {reason}");
+        panic!("split brain: {reason}");
     }
     let primary = cluster.primary().await;
     let on_primary = rows(&cluster.superuser(primary.index).await).await;
@@ -45,14 +45,17 @@ pub async fn verify(cluster: &Cluster, since: Instant) -> Verdict {
             Outcome::Acknowledged { epoch, server } => {
                 acknowledged += 1;
                 if stored != Some(&(*epoch, server.clone())) {
-                    violations.push(format!("acknowledged, and there is {stored:?}: {entry:?}"));
+                    violations.push(format!(
+                        "acknowledged row is missing or differs, found {stored:?}: {entry:?}"
+                    ));
                 }
             }
             Outcome::Unknown(_) => unknown += 1,
             Outcome::Refused(_) => {
                 refused += 1;
                 if stored.is_some() {
-                    violations.push(format!("refused, and it is there: {entry:?}"));
+                    violations
+                        .push(format!("row is stored although its insert was refused: {entry:?}"));
                 }
             }
         }
@@ -67,7 +70,7 @@ pub async fn verify(cluster: &Cluster, since: Instant) -> Verdict {
         let extra: Vec<_> = on_standby.iter().filter(|r| !on_primary.contains_key(r.0)).collect();
         assert!(
             on_primary == on_standby,
-            "{} differs from the primary {}: {} rows are missing, {} are too many, such as {:?}",
+            "{} differs from the primary {}: {} rows are missing and {} are extra, such as {:?}",
             node.member,
             primary.member,
             missing.len(),
@@ -81,13 +84,13 @@ pub async fn verify(cluster: &Cluster, since: Instant) -> Verdict {
 
 /// Returns all rows by ID, and asserts that no ID occurs twice.
 async fn rows(conn: &Conn) -> BTreeMap<i64, (u64, String)> {
-    let rows = conn.rows("SELECT id, epoch, server FROM q_rows").await.expect("the rows");
+    let rows = conn.rows("SELECT id, epoch, server FROM q_rows").await.expect("read q_rows");
     let mut all = BTreeMap::new();
     for row in rows {
         let [id, epoch, server] = row.as_slice() else { panic!("{row:?}") };
-        let id = id.parse().expect("a number");
-        let twice = all.insert(id, (epoch.parse().expect("a number"), server.clone()));
-        assert_eq!(twice, None, "row {id} is there twice");
+        let id = id.parse().expect("parse an integer");
+        let twice = all.insert(id, (epoch.parse().expect("parse an integer"), server.clone()));
+        assert_eq!(twice, None, "duplicate row {id}");
     }
     all
 }
@@ -97,6 +100,6 @@ pub async fn wait_caught_up(cluster: &Cluster, primary: usize, standby: usize) {
     let lsn = cluster.superuser(primary).await.must("SELECT pg_current_wal_lsn()").await;
     let conn = cluster.superuser(standby).await;
     let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
-    let what = format!("{} replays up to {lsn}", cluster.nodes[standby].member);
+    let what = format!("{} has replayed WAL up to {lsn}", cluster.nodes[standby].member);
     until(&what, HEAL_TIMEOUT, || async { (conn.must(&sql).await == "t").then_some(()) }).await;
 }

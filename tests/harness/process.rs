@@ -73,14 +73,14 @@ impl Proc {
     /// Sends SIGKILL and waits until the process is dead.
     pub async fn kill(self) {
         self.signal(libc::SIGKILL);
-        let what = format!("the end of process {}", self.pid);
+        let what = format!("process {} exits", self.pid);
         poll_until(&what, STEP_TIMEOUT, || (!self.is_alive()).then_some(())).await;
     }
 
     /// Sends SIGSTOP and waits until the process is stopped.
     pub async fn freeze(self) {
         self.signal(libc::SIGSTOP);
-        let what = format!("the stop of process {}", self.pid);
+        let what = format!("process {} is suspended", self.pid);
         let stopped = || matches!(self.state(), None | Some('T' | 'Z')).then_some(());
         poll_until(&what, STEP_TIMEOUT, stopped).await;
     }

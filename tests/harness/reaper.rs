@@ -43,7 +43,7 @@ impl Reaper {
                 Ok(())
             })
         };
-        Reaper(command.spawn().expect("/bin/sh can be started"))
+        Reaper(command.spawn().expect("start /bin/sh"))
     }
 }
 

@@ -22,7 +22,7 @@ pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text
 /// Creates a temporary directory that PostgreSQL can access, with an empty repository directory
 /// `site` in it.
 pub fn repository_dir() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(dir.path(), open).expect("chmod");
     std::fs::create_dir(dir.path().join("site")).expect("mkdir");
@@ -44,9 +44,9 @@ pub async fn wait_for_archive(cluster: &Cluster) {
     let conn = cluster.superuser(primary.index).await;
     let end = conn.must("SELECT pg_logical_emit_message(false, 'test', 'archive this')").await;
     let timeline = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int";
-    let timeline = conn.must(timeline).await.parse().expect("a number");
+    let timeline = conn.must(timeline).await.parse().expect("parse an integer");
     let status = primary.member_dir().join("backup.json");
-    until("the log is sent", HEAL_TIMEOUT, || async {
+    until("all WAL is archived", HEAL_TIMEOUT, || async {
         let archived = archived_lsn(&status, timeline)?;
         let sql = format!("SELECT '{archived}'::pg_lsn >= '{end}'::pg_lsn");
         (conn.must(&sql).await == "t").then_some(())
@@ -79,7 +79,8 @@ pub async fn restore(cluster: &Cluster, dir: &Path, backup: &str) -> BTreeSet<i6
 
 /// Writes the configuration for a machine without a node into `dir`, and returns its path.
 pub fn restore_config(cluster: &Cluster, dir: &Path, backup: &str) -> String {
-    std::fs::copy(cluster.dir().join("secret"), dir.join("secret")).expect("the secret");
+    std::fs::copy(cluster.dir().join("secret"), dir.join("secret"))
+        .expect("copy the shared secret");
     let file = dir.join("restore.toml");
     config::write_file(&file, &format!("secret_file = \"secret\"\n{backup}\n"), 0o600);
     file.to_str().expect("UTF-8").to_owned()
@@ -101,7 +102,7 @@ pub async fn isolated_hactl(arguments: &[&str]) -> HactlOutput {
         command.arg("--bin-dir").arg(dir);
     }
     let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
-    let output = output.await.expect("no panic");
+    let output = output.await.expect("the hactl task does not panic");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let code = output.status.code().unwrap_or(-1);
     HactlOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
@@ -128,7 +129,7 @@ pub fn assert_contains_acknowledged(cluster: &Cluster, rows: &BTreeSet<i64>) {
     let missing: Vec<_> = acknowledged.difference(rows).collect();
     assert!(
         missing.is_empty() && acknowledged.len() > 20,
-        "{missing:?} of {} rows",
+        "missing rows {missing:?} of {} acknowledged",
         acknowledged.len()
     );
 }

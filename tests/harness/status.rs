@@ -107,14 +107,14 @@ impl Status {
     pub fn unhealthy_reason(&self, count: usize) -> Option<String> {
         let refuse = |reason: &str| Some(reason.to_owned());
         if !self.is_from_leader() {
-            return refuse("no leader answers");
+            return refuse("the Raft leader does not respond");
         }
         let Some(primary) = self.primary() else { return refuse("there is no primary") };
         if self.is_closed() || self.tenure() != (primary.clone(), "active".to_owned()) {
             return refuse("the epoch is not active");
         }
         if !self.cluster()["operation"].is_null() {
-            return refuse("an operation is under way");
+            return refuse("an operation is in progress");
         }
         let members = self.members();
         if members.len() != count {

@@ -52,7 +52,7 @@ impl Tree {
     pub fn postmaster(&self) -> Proc {
         let file = self.data_dir.join("postmaster.pid");
         let text = fs::read_to_string(&file).expect("postmaster.pid");
-        let inner = text.lines().next().and_then(|l| l.parse().ok()).expect("a process number");
+        let inner = text.lines().next().and_then(|l| l.parse().ok()).expect("parse the PID");
         self.find_by_inner_pid(inner)
             .unwrap_or_else(|| panic!("no postmaster in {:?}", self.processes()))
     }
@@ -85,10 +85,8 @@ impl Tree {
 
     /// Waits until the namespace is empty.
     pub async fn wait_for_exit(&self, limit: Duration) {
-        poll_until("the end of the process tree", limit, || {
-            self.processes().is_empty().then_some(())
-        })
-        .await;
+        poll_until("the process tree exits", limit, || self.processes().is_empty().then_some(()))
+            .await;
     }
 
     /// Records in the background the time at which the namespace becomes empty.
@@ -126,12 +124,13 @@ impl TreeExitWatch {
     /// Waits until the tree has exited, and returns when it was last seen running. That is within
     /// milliseconds of the exit, and a stall of the watcher cannot make the exit look late.
     pub async fn exit_time(mut self) -> Instant {
-        let thread = self.thread.take().expect("asked once");
-        poll_until("the end of the process tree", STEP_TIMEOUT, || {
-            thread.is_finished().then_some(())
-        })
-        .await;
-        thread.join().expect("no panic").expect("it was not stopped")
+        let thread = self.thread.take().expect("the exit time is requested only once");
+        poll_until("the process tree exits", STEP_TIMEOUT, || thread.is_finished().then_some(()))
+            .await;
+        thread
+            .join()
+            .expect("the watcher thread does not panic")
+            .expect("the watcher was not canceled")
     }
 }
 

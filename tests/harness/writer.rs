@@ -68,7 +68,7 @@ impl Writer {
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::SeqCst);
         if let Some(task) = self.task.take() {
-            task.await.expect("the writer did not fail");
+            task.await.expect("the writer task does not panic");
         }
     }
 }
@@ -127,7 +127,7 @@ impl Session {
                 // A probe expects servers to be down at times.
                 _ if self.mode == Mode::Probe => return None,
                 Ok(Err(e)) => return entry(Outcome::Refused(e.to_string())),
-                Err(_) => return entry(Outcome::Refused("no connection in time".to_owned())),
+                Err(_) => return entry(Outcome::Refused("connection timed out".to_owned())),
             },
         };
         if self.mode == Mode::Probe {
@@ -154,19 +154,19 @@ impl Session {
         let answer = tokio::time::timeout(self.timeouts.1, conn.rows(&sql)).await;
         let notices = conn.take_notices();
         match answer {
-            Err(_) => entry(Outcome::Unknown("no answer in time".to_owned())),
+            Err(_) => entry(Outcome::Unknown("statement timed out".to_owned())),
             Ok(Err(e)) => entry(classify_error(&e)),
             Ok(Ok(_)) if !notices.is_empty() => entry(Outcome::Unknown(notices.join("; "))),
             Ok(Ok(rows)) => match rows.first().map(Vec::as_slice) {
                 Some([epoch, server]) => {
-                    let epoch = epoch.parse().expect("a number");
+                    let epoch = epoch.parse().expect("parse the epoch");
                     let server = server.clone();
                     if self.mode != Mode::Fresh {
                         self.held = Some(conn);
                     }
                     entry(Outcome::Acknowledged { epoch, server })
                 }
-                _ => entry(Outcome::Unknown(format!("a strange answer: {rows:?}"))),
+                _ => entry(Outcome::Unknown(format!("unexpected result: {rows:?}"))),
             },
         }
     }

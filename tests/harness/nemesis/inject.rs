@@ -407,8 +407,8 @@ async fn lose_synced_wal(cluster: &Cluster, choice: u64) -> Option<()> {
     if is_copied {
         cluster.wait_for_rows(20).await;
         node.kill_everything().await;
-        std::fs::remove_dir_all(&data).expect("the data is removed");
-        std::fs::rename(&earlier, &data).expect("the earlier data is there");
+        std::fs::remove_dir_all(&data).expect("remove the data directory");
+        std::fs::rename(&earlier, &data).expect("restore the earlier data directory");
         node.start();
         cluster.wait_healthy().await;
         cluster.wait_for_rows(20).await;

@@ -15,7 +15,7 @@ pub fn install_promotion_hook(cluster: &Cluster) {
         0o755,
     );
     for node in cluster.member_nodes() {
-        let config = std::fs::read_to_string(node.config()).expect("a configuration");
+        let config = std::fs::read_to_string(node.config()).expect("read the node configuration");
         let hooks = format!(
             "[member.hooks]\nbefore_promotion = \"{}\"\nbefore_promotion_required = true\n",
             hook.display()

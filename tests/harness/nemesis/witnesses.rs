@@ -27,9 +27,9 @@ pub fn copy_directory(from: &Path, to: &Path) -> bool {
 
 /// Replaces `directory` with `snapshot`, which may be on another file system.
 pub(super) fn revert_directory(snapshot: &Path, directory: &Path) {
-    std::fs::remove_dir_all(directory).expect("the newer state");
+    std::fs::remove_dir_all(directory).expect("remove the directory to revert");
     assert!(copy_directory(snapshot, directory));
-    std::fs::remove_dir_all(snapshot).expect("the snapshot");
+    std::fs::remove_dir_all(snapshot).expect("remove the snapshot");
 }
 
 /// Changes one byte of the first `marker` in a stopped member's WAL. Returns whether there was one.
@@ -39,7 +39,8 @@ pub fn damage_wal(node: &Node, marker: &str) -> bool {
         let content = std::fs::read(&path).unwrap_or_default();
         let found = content.windows(marker.len()).position(|w| w == marker.as_bytes());
         found.is_some_and(|at| {
-            let file = std::fs::OpenOptions::new().write(true).open(&path).expect("a segment");
+            let file =
+                std::fs::OpenOptions::new().write(true).open(&path).expect("open the WAL segment");
             file.write_all_at(b"X", at as u64).is_ok()
         })
     })
@@ -48,7 +49,7 @@ pub fn damage_wal(node: &Node, marker: &str) -> bool {
 /// Builds the command that runs PostgreSQL on a copied data directory, listening only on a Unix
 /// socket for port 5599 in that directory.
 pub fn postgres_on_copy(data: &Path) -> Command {
-    let owner = std::fs::metadata(data).expect("a copy");
+    let owner = std::fs::metadata(data).expect("stat the copied data directory");
     let _ = std::fs::remove_file(data.join("postmaster.pid"));
     let mut command = Command::new(postgres_program("postgres"));
     command.arg("-D").arg(data).arg("-k").arg(data).args(["-p", "5599", "-c", "listen_addresses="]);
@@ -144,7 +145,7 @@ pub(super) async fn clone_standby(cluster: &Cluster) -> Option<()> {
     node.stop().await;
     assert!(copy_directory(&node.data_dir(), &data));
     let mut copy = postgres_on_copy(&data).spawn().expect("postgres");
-    until("the copy has started", STEP_TIMEOUT, || async {
+    until("PostgreSQL has started on the copied data directory", STEP_TIMEOUT, || async {
         data.join(".s.PGSQL.5599").exists().then_some(())
     })
     .await;
