@@ -300,7 +300,9 @@ mod tests {
 
     /// Returns the roles that the role change hook is told for a sequence of process states,
     /// assuming that hooks finish at once.
-    fn told(observations: &[(&ProcessState, Option<(HookRole, Epoch)>)]) -> Vec<(HookRole, Epoch)> {
+    fn reported_roles(
+        observations: &[(&ProcessState, Option<(HookRole, Epoch)>)],
+    ) -> Vec<(HookRole, Epoch)> {
         let mut tracker = RoleTracker::default();
         let mut reported = Vec::new();
         for (process, ended) in observations {
@@ -336,8 +338,11 @@ mod tests {
         assert_eq!(after(60_000), (HookRole::Fenced, EPOCH));
         assert_eq!(final_role(EPOCH, None, start), (HookRole::Fenced, EPOCH));
         let (open, fenced) = (primary(true), Some((HookRole::Fenced, EPOCH)));
-        let roles =
-            told(&[(&open, None), (&ProcessState::Exiting, fenced), (&ProcessState::Down, fenced)]);
+        let roles = reported_roles(&[
+            (&open, None),
+            (&ProcessState::Exiting, fenced),
+            (&ProcessState::Down, fenced),
+        ]);
         assert_eq!(roles, [(HookRole::Primary, EPOCH), (HookRole::Fenced, EPOCH)]);
     }
 
@@ -345,12 +350,12 @@ mod tests {
     fn end_of_primary_is_reported_before_next_role() {
         let (open, standby) = (primary(true), following(Epoch(4)));
         let stopped = Some((HookRole::Stopped, EPOCH));
-        let roles = told(&[(&open, None), (&standby, stopped), (&standby, stopped)]);
+        let roles = reported_roles(&[(&open, None), (&standby, stopped), (&standby, stopped)]);
         assert_eq!(
             roles,
             [(HookRole::Primary, EPOCH), (HookRole::Stopped, EPOCH), (HookRole::Standby, Epoch(4))]
         );
         // If it was never reported as primary, only its current role is reported.
-        assert_eq!(told(&[(&standby, stopped)]), [(HookRole::Standby, Epoch(4))]);
+        assert_eq!(reported_roles(&[(&standby, stopped)]), [(HookRole::Standby, Epoch(4))]);
     }
 }

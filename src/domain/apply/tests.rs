@@ -231,7 +231,11 @@ fn promotion_and_activation_require_granted_guard() {
     assert_eq!(rejection_rule(&mut bench, with(3, b'x', &syncs)), "lease.guard");
     assert_eq!(rejection_rule(&mut bench, with(3, b'b', &syncs[1..])), "sync.current");
     bench.ok(with(3, b'b', &syncs));
-    assert_eq!(without_seq(&bench.state().syncs), [any(3, 1, "c")], "older configurations end");
+    assert_eq!(
+        without_seq(&bench.state().syncs),
+        [any(3, 1, "c")],
+        "activation drops older synchronous configurations"
+    );
     assert_eq!(bench.run(with(3, b'b', &syncs)), CommandReply::Nothing);
 }
 
@@ -291,7 +295,7 @@ fn grants_succeed_when_sync_changes_are_at_limit() {
         let to = begin(&bench, any(2, 1, if i % 2 == 0 { "b" } else { "c" }));
         matches!(bench.run(to), CommandReply::Rejected(_))
     });
-    assert!(full.is_some(), "the list is bounded");
+    assert!(full.is_some(), "the number of synchronous configurations is bounded");
     for epoch in 3..100 {
         bench.close(CloseReason::Crashed, true);
         let evidence = vec![holder("a", epoch, 2, 300, epoch - 1)];
@@ -356,7 +360,11 @@ fn accepted_data_loss_needs_its_own_operation() {
     let other = edit_grant(alone.clone(), |g| g.accept_data_loss = Some(7));
     assert_eq!(rejection_rule(&mut bench, other), "operation.exists");
     bench.ok(edit_grant(alone, |g| g.accept_data_loss = Some(1)));
-    assert_eq!(without_seq(&bench.state().syncs), [any(3, 1, "b")], "older promises are given up");
+    assert_eq!(
+        without_seq(&bench.state().syncs),
+        [any(3, 1, "b")],
+        "accepting data loss drops older synchronous configurations"
+    );
     let steps = [promotion(&bench, 300)];
     steps.into_iter().for_each(|s| bench.ok(s));
     let active = activation(&bench);

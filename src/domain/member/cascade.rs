@@ -152,7 +152,10 @@ mod tests {
         health.set_upstream(Epoch(5), &upstream("b"), false, at(0));
         assert!(health.is_lost() && !health.is_alarm(at(14)) && health.is_alarm(at(15)));
         health.record_probe(Epoch(5), true, at(0));
-        assert!(!health.is_lost(), "one good answer is enough where nothing is against it");
+        assert!(
+            !health.is_lost(),
+            "one successful probe suffices for an upstream with no earlier failure"
+        );
         health
     }
 
@@ -186,9 +189,9 @@ mod tests {
             health.record_probe(Epoch(5), false, at(now + 1));
             health.record_probe(Epoch(5), true, at(now + 2));
             health.record_probe(Epoch(5), true, at(now + 1 + wait));
-            assert!(health.is_lost(), "well for {} s", wait - 1);
+            assert!(health.is_lost(), "the upstream has been healthy for only {} s", wait - 1);
             health.record_probe(Epoch(5), true, at(now + 2 + wait));
-            assert!(!health.is_lost(), "well for {wait} s");
+            assert!(!health.is_lost(), "the upstream has been healthy for {wait} s");
             now += 1000;
         }
         health.record_streaming(true, at(now + 600));
@@ -202,17 +205,20 @@ mod tests {
     fn new_epoch_resets_upstream_health() {
         let mut health = followed();
         health.set_upstream(Epoch(5), &upstream("b"), false, at(1));
-        assert!(!health.is_lost(), "asked already");
+        assert!(!health.is_lost(), "an unchanged upstream needs no new probe");
         health.set_upstream(Epoch(6), &upstream("b"), false, at(2));
         assert!(health.is_lost());
         health.record_probe(Epoch(5), true, at(3));
-        assert!(health.is_lost(), "an answer of before");
+        assert!(health.is_lost(), "a probe result from an earlier epoch is ignored");
         health.record_probe(Epoch(6), true, at(3));
         assert!(!health.is_lost());
         health.set_upstream(Epoch(6), &upstream("c"), false, at(4));
         assert!(health.is_lost());
         health.set_upstream(Epoch(7), &upstream("c"), true, at(5));
-        assert!(!health.is_lost(), "an agent that takes over what streams from it");
+        assert!(
+            !health.is_lost(),
+            "an upstream that the standby already streams from needs no probe"
+        );
         health.clear();
         assert!(!health.is_lost() && health.upstream().is_none());
     }

@@ -141,49 +141,53 @@ mod tests {
     use super::*;
     use crate::fixture::{cluster, m};
 
-    fn place(uuid: &str, id: u64, source: &str, path: &str) -> VolumeIdentity {
+    fn location(uuid: &str, id: u64, source: &str, path: &str) -> VolumeIdentity {
         VolumeIdentity { uuid: uuid.into(), id, source: source.into(), path: path.into() }
     }
 
     #[test]
     fn volumes_are_compared_by_strongest_identifier() {
-        let recorded = place("u1", 7, "/dev/sda1", "/main");
+        let recorded = location("u1", 7, "/dev/sda1", "/main");
         assert!(
-            recorded.is_same_location(&place("u1", 8, "/dev/sdb1", "/main")),
-            "devices change their names"
+            recorded.is_same_location(&location("u1", 8, "/dev/sdb1", "/main")),
+            "a renamed device is the same volume"
         );
-        assert!(!recorded.is_same_location(&place("u2", 7, "/dev/sda1", "/main")));
+        assert!(!recorded.is_same_location(&location("u2", 7, "/dev/sda1", "/main")));
         assert!(
-            !recorded.is_same_location(&place("u1", 7, "/dev/sda1", "/srv/main")),
-            "what a bind mount covered"
+            !recorded.is_same_location(&location("u1", 7, "/dev/sda1", "/srv/main")),
+            "the directory beneath a bind mount is another location"
         );
         assert!(
-            recorded.is_same_location(&place("", 7, "/dev/sdb1", "/main")),
-            "without a list of UUIDs"
+            recorded.is_same_location(&location("", 7, "/dev/sdb1", "/main")),
+            "the file system ID is compared if no UUID is available"
         );
-        assert!(!recorded.is_same_location(&place("", 8, "/dev/sda1", "/main")));
-        let export = place("", 0, "server:/export", "/main");
+        assert!(!recorded.is_same_location(&location("", 8, "/dev/sda1", "/main")));
+        let export = location("", 0, "server:/export", "/main");
         assert!(export.is_same_location(&export.clone()) && !export.is_same_location(&recorded));
     }
 
     #[test]
     fn data_on_another_volume_is_not_considered_deleted() {
-        let current = place("u1", 0, "", "/main");
+        let current = location("u1", 0, "", "/main");
         let mut record = MemberRecord::new(cluster(), m("a"));
-        assert_eq!(classify_absence(&record, &current), DataAbsence::Gone, "it never had any");
+        assert_eq!(
+            classify_absence(&record, &current),
+            DataAbsence::Gone,
+            "the member never had data"
+        );
         record.system_id = Some(SystemId(1));
         assert_eq!(
             classify_absence(&record, &current),
             DataAbsence::MaybeUnmounted,
-            "a record of an earlier version"
+            "a record from an earlier version has no volume to compare"
         );
-        record.place = Some(place("u2", 0, "", "/main"));
+        record.place = Some(location("u2", 0, "", "/main"));
         assert_eq!(classify_absence(&record, &current), DataAbsence::MaybeUnmounted);
         record.place = Some(current.clone());
         assert_eq!(
             classify_absence(&record, &current),
             DataAbsence::Gone,
-            "it was removed from where it was"
+            "the data was deleted from its recorded volume"
         );
     }
 
@@ -191,23 +195,29 @@ mod tests {
     fn unmounted_wal_volume_is_detected() {
         let part = |dir: &str, uuid: &str, holds: bool| ExternalVolume {
             dir: dir.into(),
-            place: place(uuid, 0, "", "/"),
+            place: location(uuid, 0, "", "/"),
             wal: dir == "/wal",
             holds,
         };
         let mut record = MemberRecord::new(cluster(), m("a"));
         let is_missing =
             |record: &MemberRecord, part: ExternalVolume| find_unmounted(record, &[part]).is_some();
-        assert!(is_missing(&record, part("/wal", "root", false)), "of an earlier version");
+        assert!(
+            is_missing(&record, part("/wal", "root", false)),
+            "a record from an earlier version has no volume to compare"
+        );
         assert!(!is_missing(&record, part("/space", "root", false)));
         record.parts =
             ["/wal", "/space"].map(|dir| part(dir, "disk", true).to_persisted()).to_vec();
         assert!(is_missing(&record, part("/wal", "root", false)));
         assert!(is_missing(&record, part("/space", "root", false)));
-        assert!(!is_missing(&record, part("/wal", "new disk", true)), "it was moved there");
+        assert!(
+            !is_missing(&record, part("/wal", "new disk", true)),
+            "the WAL was moved to the new disk"
+        );
         assert!(
             !is_missing(&record, part("/wal", "disk", false)),
-            "it was emptied: that is damage"
+            "an emptied volume is damaged, not unmounted"
         );
         let text = serde_json::to_string(&record).unwrap();
         assert_eq!(serde_json::from_str::<MemberRecord>(&text).unwrap(), record);
@@ -220,9 +230,12 @@ mod tests {
             DurableLsn { epoch: Epoch(epoch), lsn: Lsn(lsn) }.is_contained_in(&lineage, Lsn(end))
         };
         assert!(has(5, 250, 250) && has(5, 250, 300) && has(2, 150, 300) && has(2, 200, 200));
-        assert!(!has(5, 250, 249), "it ends before");
-        assert!(!has(2, 201, 300), "its log went on elsewhere");
-        assert!(!has(6, 250, 300) && !has(3, 150, 300), "it lacks the whole epoch");
+        assert!(!has(5, 250, 249), "the WAL ends before the durable LSN");
+        assert!(!has(2, 201, 300), "the WAL diverged before the durable LSN");
+        assert!(
+            !has(6, 250, 300) && !has(3, 150, 300),
+            "the lineage lacks the epoch of the durable LSN"
+        );
         assert_eq!(DurableLsn::new(Epoch(2), Lsn(100), Lsn(100)), None);
         assert!(DurableLsn::new(Epoch(2), Lsn(100), Lsn(101)).is_some());
     }

@@ -71,7 +71,7 @@ fn bootstrap_starts_only_when_all_members_are_empty() {
     assert_eq!(plan.proposal, None);
     assert!(rules(&plan).contains(&"bootstrap.all-members"));
     leader.receive("a", empty("a")).receive("b", empty("b"));
-    assert_eq!(leader.plan(&bench).proposal, None, "c has said nothing");
+    assert_eq!(leader.plan(&bench).proposal, None, "c has not reported");
     for data in [
         DataDirState::Unknown,
         DataDirState::Incomplete,
@@ -85,7 +85,7 @@ fn bootstrap_starts_only_when_all_members_are_empty() {
     let begin = Some(Change::BeginBootstrap { member: m("a") });
     assert_eq!(leader.plan(&bench).proposal, begin);
     leader.advance_ms(2_001);
-    assert_eq!(leader.plan(&bench).proposal, None, "what was heard is old");
+    assert_eq!(leader.plan(&bench).proposal, None, "the reports are stale");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn unreachable_bootstrap_member_is_awaited() {
         assert_eq!(leader.plan(&bench).proposal, None);
     }
     leader.receive("a", report("a", MemberCondition::Down));
-    assert_eq!(leader.plan(&bench).proposal, None, "it has not made that data");
+    assert_eq!(leader.plan(&bench).proposal, None, "a has not finished the bootstrap");
     leader.receive("a", ended_report("a", 1, false));
     assert!(matches!(leader.plan(&bench).proposal, Some(Change::FinishBootstrap { .. })));
 }
@@ -108,9 +108,15 @@ fn first_epoch_is_granted_to_bootstrap_member() {
     let bench = Bench::initial("a b c", QUORUM, 1);
     let mut leader = TestLeader::new();
     leader.receive("a", sealed_report(&holder("a", 2, 1, 100, 1)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((grant.member, grant.basis), (m("a"), GrantBasis::Stopped));
-    assert_eq!(grant.sync, numbered(&bench, any(2, 1, "b c")), "nobody is there: all who may come");
+    assert_eq!(
+        grant.sync,
+        numbered(&bench, any(2, 1, "b c")),
+        "with no standby available, all eligible members are listed"
+    );
 }
 
 #[test]
@@ -128,7 +134,7 @@ fn healthy_cluster_needs_no_change() {
 }
 
 #[test]
-fn a_proven_stop_closes_at_once_and_needs_no_waiting() {
+fn proven_stop_closes_epoch_without_lease_wait() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     leader.receive("a", ended_report("a", 2, true));
     let change = leader.plan(&bench).proposal.unwrap();
@@ -139,7 +145,9 @@ fn a_proven_stop_closes_at_once_and_needs_no_waiting() {
     leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
     assert_eq!(rules(&leader.plan(&bench)), ["takeover.read-quorum"]);
     leader.receive("c", sealed_report(&sealed("c", 3, 2, 400)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((grant.member.clone(), grant.basis), (m("b"), GrantBasis::Stopped));
     assert_eq!(grant.sync, numbered(&bench, any(3, 1, "c")));
     bench.ok(Change::Grant(grant));
@@ -155,7 +163,7 @@ fn only_the_granted_guard_proves_a_stop() {
     clone.emptied = vec![guard(b'a')];
     clone.ended = Epoch(1);
     leader.receive("a", clone);
-    assert_eq!(leader.plan(&bench).proposal, None, "an older epoch");
+    assert_eq!(leader.plan(&bench).proposal, None, "the stop of an older epoch proves nothing");
 }
 
 #[test]
@@ -177,10 +185,10 @@ fn failover_of_unreachable_primary_waits_for_lease_expiry() {
         leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
         let plan = leader.plan(&bench);
         if left > 0 {
-            assert_eq!(plan.proposal, None, "{left} ms before the lease ends");
+            assert_eq!(plan.proposal, None, "{left} ms before the lease expires");
             assert!(rules(&plan).contains(&"takeover.expiry"));
         } else {
-            let Some(Change::Grant(grant)) = plan.proposal else { panic!("no grant") };
+            let Some(Change::Grant(grant)) = plan.proposal else { panic!("expected a grant") };
             assert_eq!(grant.basis, GrantBasis::Expired { term: TERM });
         }
     }
@@ -191,7 +199,7 @@ fn timing() -> crate::protocol::lease::LeaseTiming {
 }
 
 #[test]
-fn a_false_alarm_without_a_quorum_closes_nothing() {
+fn suspected_primary_keeps_epoch_without_read_quorum() {
     // (members, W, standbys that still report, whether the epoch is closed), all with `ANY W` of
     // the standbys.
     let table = [
@@ -210,7 +218,7 @@ fn a_false_alarm_without_a_quorum_closes_nothing() {
             leader.receive(name, standby(name, 2, 500));
         }
         let plan = leader.plan(&bench);
-        assert_eq!(plan.proposal.is_some(), closes, "{list}, W = {w}, {reporting:?} answer");
+        assert_eq!(plan.proposal.is_some(), closes, "{list}, W = {w}, reporting: {reporting:?}");
         assert!(rules(&plan).contains(&"takeover.lease-lost"));
         assert_eq!(rules(&plan).contains(&"takeover.likely-quorum"), !closes);
     }
@@ -241,7 +249,7 @@ fn new_leader_waits_a_full_lease_period() {
     let (mut bench, _) = healthy_cluster("a b c", 1);
     let mut new = TestLeader::new();
     new.receive("b", standby("b", 2, 500)).receive("c", standby("c", 2, 500));
-    assert_eq!(new.plan(&bench).proposal, None, "open: nobody is suspected yet");
+    assert_eq!(new.plan(&bench).proposal, None, "a new leader does not suspect the primary yet");
     bench.close(CloseReason::LeaseLost, false);
     new.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
     new.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
@@ -249,7 +257,7 @@ fn new_leader_waits_a_full_lease_period() {
     new.advance_ms(3_060);
     new.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
     new.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
-    assert_eq!(new.plan(&bench).proposal, None, "0.6 ms are left");
+    assert_eq!(new.plan(&bench).proposal, None, "0.6 ms of the lease wait remain");
     new.advance_ms(1);
     assert_eq!(grantee(new.plan(&bench).proposal), "b");
 }
@@ -270,15 +278,19 @@ fn promotion_is_recorded_and_activation_waits_for_the_barrier() {
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::RecordPromotion { .. }));
     bench.ok(change);
-    assert_eq!(leader.plan(&bench).proposal, None, "no barrier yet");
+    assert_eq!(leader.plan(&bench).proposal, None, "the barrier has not passed yet");
     let only_new = &bench.state().syncs[1..];
     leader.receive("b", primary("b", 3, "c", Some(only_new)));
-    assert_eq!(leader.plan(&bench).proposal, None, "a barrier under another list");
+    assert_eq!(
+        leader.plan(&bench).proposal,
+        None,
+        "the barrier passed under other synchronous configurations"
+    );
     let now = bench.state().syncs.clone();
     let mut other = primary("b", 3, "c", Some(&now));
     other.guard = Some(guard(9));
     leader.receive("b", other);
-    assert_eq!(leader.plan(&bench).proposal, None, "another life of the guard");
+    assert_eq!(leader.plan(&bench).proposal, None, "the report is from another guard instance");
     leader.receive("b", primary("b", 3, "c", Some(&now)));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Activate { .. }));
@@ -295,7 +307,11 @@ fn blocked_barrier_adds_available_standbys() {
     bench.ok(change);
     // c dies; a comes back and streams.
     leader.receive("b", primary("b", 3, "a", None)).receive("a", standby("a", 3, 600));
-    assert_eq!(leader.plan(&bench).proposal, None, "those named first may still come");
+    assert_eq!(
+        leader.plan(&bench).proposal,
+        None,
+        "the original synchronous standbys may still connect"
+    );
     leader.advance_ms(FIRST_SYNC_TIMEOUT.as_millis() as u64);
     leader.renewed(3);
     leader.receive("b", primary("b", 3, "a", None)).receive("a", standby("a", 3, 600));
@@ -403,7 +419,7 @@ fn sync_standbys_are_added_at_once_and_removed_after_a_delay() {
     let change = leader.plan(&bench).proposal.unwrap();
     bench.ok(change);
     let both = bench.state().syncs.clone();
-    assert_eq!(leader.plan(&bench).proposal, None, "not confirmed yet");
+    assert_eq!(leader.plan(&bench).proposal, None, "the primary has not confirmed the change yet");
     leader.receive("a", primary("a", 2, "b", Some(&both)));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::FinishSyncChange { .. }));
@@ -460,7 +476,10 @@ fn alarm_survives_daemon_restart() {
     assert!(notes_health(&raised), "{raised:?}");
     bench.ok(raised.unwrap());
     leader.receive("b", report(0, &[]));
-    assert!(!notes_health(&leader.plan(&bench).proposal), "PostgreSQL is not examined yet");
+    assert!(
+        !notes_health(&leader.plan(&bench).proposal),
+        "the restarted agent has not checked PostgreSQL yet"
+    );
     leader.receive("b", report(1, &[]));
     assert!(notes_health(&leader.plan(&bench).proposal));
 }

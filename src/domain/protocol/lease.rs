@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn holder_counts_from_before_sending() {
+    fn primary_lease_starts_before_renewal_is_sent() {
         let lease = HolderLease::from_renewal(Epoch(2), ms(1000), &LeaseTiming::default());
         assert_eq!(lease.stop_at, ms(3700));
         assert_eq!(lease.kill_at, ms(3800));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gives_a_full_window() {
+    fn new_leader_assumes_a_full_lease_period() {
         let main = ClusterName::new("main").unwrap();
         let ledger = LeaderLedger::new(1, ms(10_000));
         assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(10_000));

@@ -97,7 +97,7 @@ mod tests {
                 probe.record(Epoch(3), *result);
             }
             assert_eq!(probe.is_gone(Epoch(3), streams), gone, "{results:?} {streams}");
-            assert!(!probe.is_gone(Epoch(4), streams), "another primary");
+            assert!(!probe.is_gone(Epoch(4), streams), "the probe results are for another epoch");
         }
     }
 

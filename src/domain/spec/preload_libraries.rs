@@ -145,21 +145,29 @@ mod tests {
         let none = BTreeSet::new();
         let both = with_parameter("shared_preload_libraries", "one.so,two");
         assert_eq!(check(&both, 0), ["one.so: d", "two: b d"].map(str::to_owned).into());
-        assert_eq!(check(&both, 60), none, "nobody was heard of late");
+        assert_eq!(check(&both, 60), none, "stale reports are ignored");
         assert_eq!(check(&with_parameter("Session_Preload_Libraries", "two"), 0).len(), 1);
-        assert_eq!(check(&with_parameter("local_preload_libraries", "two"), 0), none, "of plugins");
+        assert_eq!(
+            check(&with_parameter("local_preload_libraries", "two"), 0),
+            none,
+            "local_preload_libraries loads from the plugins directory"
+        );
         assert_eq!(
             check(&with_parameter("shared_preload_libraries", "/x/two"), 0),
             none,
-            "has a place"
+            "a library with a path is not checked"
         );
         let mut elsewhere = both.clone();
         elsewhere.parameters.insert(SEARCH_PATH_SETTING.to_owned(), "/x".to_owned());
-        assert_eq!(check(&elsewhere, 0), none, "looked for elsewhere");
+        assert_eq!(
+            check(&elsewhere, 0),
+            none,
+            "libraries are not checked under a custom search path"
+        );
         assert_eq!(
             missing_libraries(&both, &both, &leader.observed, leader.now),
             vec![],
-            "it is no change"
+            "an unchanged setting is not checked"
         );
     }
 }

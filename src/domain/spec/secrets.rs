@@ -56,7 +56,7 @@ mod tests {
     use crate::spec::SpecChange;
 
     #[test]
-    fn secrets_are_hidden_where_they_are_shown_and_the_stored_history_is_unchanged() {
+    fn secrets_are_redacted_on_display_and_stored_history_is_unchanged() {
         for name in ["ai.api_key", "S3.Access_Key", "ai.apikey", "app.signing_key", "app.key"] {
             let change = SpecChange::new(format!("parameters.{name}"), Some("one"), Some("two"));
             assert_eq!(change.for_history(), change, "{name}");

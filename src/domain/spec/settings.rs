@@ -293,7 +293,7 @@ mod unit {
     use super::*;
 
     #[test]
-    fn the_list_is_sorted_and_unique() {
+    fn settings_list_is_sorted_and_unique() {
         assert!(MANAGED_SETTINGS.windows(2).all(|w| w[0].name < w[1].name));
         assert!(FORMERLY_CONFIGURABLE.iter().all(|(f, _)| managed_setting(f.name).is_none()));
         assert!(MANAGED_SETTINGS.iter().all(|o| o.name == o.name.to_ascii_lowercase()));

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_chosen_for_the_new_nodes_stay() {
+    fn merge_keeps_settings_chosen_for_the_new_nodes() {
         let merged = merge(&spec("x y z", &[("shared_buffers", "1GB")], &[7, 1, 2, 8]), false);
         assert_eq!(merged.spec.parameters["shared_buffers"], "1GB");
         assert_eq!(merged.spec.hba, [7, 3, 1, 8].map(rule));

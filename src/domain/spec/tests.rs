@@ -13,7 +13,7 @@ fn shown(changes: &[SpecChange]) -> Vec<(&str, Option<&str>, Option<&str>)> {
 }
 
 #[test]
-fn every_key_is_compared() {
+fn diff_covers_every_option() {
     let old = spec();
     assert_eq!(diff_specs(&old, &old), vec![]);
     let mut new = old.clone();

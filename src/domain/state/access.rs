@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_changes_nothing() {
+    fn rejected_access_change_leaves_state_unchanged() {
         let mut access = AccessState::default();
         act(&mut access, add("ann", None));
         let before = access.clone();
@@ -593,7 +593,11 @@ mod tests {
         assert_eq!(act(&mut access, AccessChange::Uninvite { node: node.clone() }), applied);
         assert_eq!(rule(act(&mut access, admit("c", "x"))), "node.invited");
         assert_eq!(act(&mut access, invite("a", AT.0)), applied);
-        assert_eq!(rule(act(&mut access, admit("a", "x"))), "node.invited", "it is over");
+        assert_eq!(
+            rule(act(&mut access, admit("a", "x"))),
+            "node.invited",
+            "the invitation has expired"
+        );
     }
 
     #[test]

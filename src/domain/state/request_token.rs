@@ -111,7 +111,10 @@ mod tests {
         assert_eq!(bench.rejected(switchover("two", 7)).rule().name, "cluster.paused");
         bench.ok(with_token("three", 3, Change::Resume { over: None, by: "x".to_owned() }));
         bench.ok(with_token("one", 1, pause()));
-        assert!(bench.state().paused.is_none(), "it was done, and undone since");
+        assert!(
+            bench.state().paused.is_none(),
+            "a retried pause must not be applied again after a resume"
+        );
         bench.ok(switchover("two", 7));
     }
 

@@ -82,21 +82,33 @@ proptest! {
         let best = winner(&bench, &evidence, preferred.as_ref());
         let mut shuffled = evidence.clone();
         shuffled.sort_by_key(|s| (key >> (8 * bit(&s.member).trailing_zeros())) & 0xff);
-        prop_assert_eq!(&winner(&bench, &shuffled, preferred.as_ref()), &best, "order of the evidence");
+        prop_assert_eq!(
+            &winner(&bench, &shuffled, preferred.as_ref()), &best,
+            "the order of the evidence must not matter"
+        );
 
         let get = |name: &MemberName| evidence.iter().find(|s| s.member == *name).unwrap();
         let most = evidence.iter().map(|s| (s.wal_epoch.0, s.lsn.0)).max().unwrap();
-        prop_assert_eq!((get(&best).wal_epoch.0, get(&best).lsn.0), most, "less WAL");
+        prop_assert_eq!(
+            (get(&best).wal_epoch.0, get(&best).lsn.0), most,
+            "the winner must have the most WAL"
+        );
         let tied = evidence.iter().filter(|s| (s.wal_epoch.0, s.lsn.0) == most);
         let tied: BTreeSet<MemberName> = tied.map(|s| s.member.clone()).collect();
         let rank = |x: &MemberName| priorities[bit(x).trailing_zeros() as usize];
         let highest = tied.iter().map(rank).max().unwrap();
         let first = tied.iter().find(|x| rank(x) == highest).unwrap();
         let expected = preferred.as_ref().filter(|w| tied.contains(w)).unwrap_or(first);
-        prop_assert_eq!(&best, expected, "wish, then priority, then name");
+        prop_assert_eq!(
+            &best, expected,
+            "ties are broken by requested target, then priority, then name"
+        );
         if preferred.is_none() {
             let lossy = choose(bench.state(), &evidence, None, GrantProof::Waived).unwrap();
-            prop_assert_eq!(&lossy.member, &best, "accepted loss alone changes no order");
+            prop_assert_eq!(
+                &lossy.member, &best,
+                "accepting data loss must not change the ranking"
+            );
         }
 
         let beats = |x: &SealedState, y: &SealedState| {
@@ -105,7 +117,7 @@ proptest! {
         };
         for x in list.iter().take(4) {
             for y in list.iter().take(4).filter(|y| y.member != x.member) {
-                prop_assert!(beats(x, y) != beats(y, x), "{x:?} and {y:?}");
+                prop_assert!(beats(x, y) != beats(y, x), "exactly one of {x:?} and {y:?} must win");
                 let third = |z: &&SealedState| z.member != x.member && z.member != y.member;
                 for z in list.iter().take(4).filter(third) {
                     prop_assert!(!beats(x, y) || !beats(y, z) || beats(x, z), "{x:?} {y:?} {z:?}");

@@ -52,7 +52,9 @@ fn full_member_is_skipped_if_others_form_a_quorum() {
     let (bench, mut leader) = crashed("a b c", 2, true);
     leader.receive("b", full(sealed_report(&sealed("b", 3, 2, 900))));
     leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("c"));
     assert!(grant.evidence.iter().all(|s| s.member == m("c")), "{:?}", grant.evidence);
     let mut bench = bench;
@@ -68,7 +70,9 @@ fn failover_waits_for_space_if_quorum_needs_full_member() {
     assert_awaits_space(&leader.plan(&bench), "a b");
     // A little free space is enough.
     leader.receive("b", with_mib(sealed_report(&sealed("b", 3, 2, 900)), 65));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("b"));
     bench.ok(Change::Grant(grant));
 }
@@ -84,7 +88,7 @@ fn missing_quorum_is_reported_if_space_would_not_help() {
 }
 
 #[test]
-fn a_full_old_primary_that_is_needed_is_waited_for() {
+fn failover_waits_for_required_old_primary_with_full_disk() {
     let (mut bench, mut leader) = crashed("a b c", 1, true);
     leader.observed.members.remove(&m("c"));
     leader.receive("b", sealed_report(&sealed("b", 3, 2, 400)));
@@ -95,7 +99,9 @@ fn a_full_old_primary_that_is_needed_is_waited_for() {
     leader.receive("a", full(sealed_report(&holder("a", 3, 2, 500, 2))));
     assert_awaits_space(&leader.plan(&bench), "a");
     leader.receive("a", with_mib(sealed_report(&holder("a", 3, 2, 500, 2)), 2_000));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("a"));
     bench.ok(Change::Grant(grant));
 }
@@ -164,11 +170,15 @@ fn crash_limit_does_not_wait_for_a_full_member() {
     leader.receive("c", sealed_report(&sealed("c", next, 2, 500)));
     assert_eq!(rules(&leader.plan(&bench)), ["takeover.crash-bound"]);
     leader.receive("a", full(sealed_report(&holder("a", next, next - 1, 900, next - 1))));
-    assert_eq!(grantee(leader.plan(&bench).proposal), "b", "why a crashed is known");
+    assert_eq!(
+        grantee(leader.plan(&bench).proposal),
+        "b",
+        "the full disk of a explains its crashes"
+    );
 }
 
 #[test]
-fn a_full_member_is_no_target_of_a_switchover() {
+fn member_with_full_disk_is_not_a_switchover_target() {
     let (bench, mut leader) = healthy_cluster("a b c", 1);
     leader.receive("b", full(standby("b", 2, 500)));
     let check = |leader: &TestLeader, target: Option<&str>| {
@@ -176,7 +186,7 @@ fn a_full_member_is_no_target_of_a_switchover() {
         check_switchover(bench.state(), &leader.observed, target.as_ref(), leader.now)
     };
     assert_eq!(check(&leader, Some("b")), Err(vec![OperationProblem::NoSpace(m("b"))]));
-    assert_eq!(check(&leader, None), Ok(m("c")), "another one is found");
+    assert_eq!(check(&leader, None), Ok(m("c")), "a standby with disk space is chosen instead");
     leader.receive("c", full(standby("c", 2, 500)));
     assert_eq!(check(&leader, None), Err(vec![OperationProblem::NoTarget]));
     report_healthy(&bench, &mut leader, "a b c");

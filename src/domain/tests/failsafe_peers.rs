@@ -77,9 +77,13 @@ fn nofailover_peer_can_be_witness() {
         bench.rejected(change).rule().name
     };
     assert_eq!(rule(&mut bench, &[]), "failsafe.peer-sealed");
-    assert_eq!(rule(&mut bench, &[("c", 2)]), "failsafe.peer-sealed", "it may promise again");
-    assert_eq!(rule(&mut bench, &[("d", 3)]), "failsafe.peer-sealed", "it was never asked");
-    assert_eq!(rule(&mut bench, &[("x", 3)]), "failsafe.peer-sealed", "nobody knows it");
+    assert_eq!(
+        rule(&mut bench, &[("c", 2)]),
+        "failsafe.peer-sealed",
+        "c is not sealed for the next epoch, so it may promise again"
+    );
+    assert_eq!(rule(&mut bench, &[("d", 3)]), "failsafe.peer-sealed", "d is not a failsafe peer");
+    assert_eq!(rule(&mut bench, &[("x", 3)]), "failsafe.peer-sealed", "x is not a member");
     let mut more = bench.clone();
     more.ok(grant_with_witnesses(&more, &[("c", 3)]));
     // The holder is a witness whatever its data: its PostgreSQL of that epoch has stopped.
@@ -87,7 +91,7 @@ fn nofailover_peer_can_be_witness() {
 }
 
 #[test]
-fn a_witness_decides_nothing_about_data() {
+fn failsafe_witness_does_not_affect_candidate_choice() {
     let mut bench = bench();
     change_sync_to(&mut bench, "b d");
     bench.close(CloseReason::LeaseLost, false);
@@ -113,7 +117,7 @@ fn the_leader_names_witnesses_where_they_are_needed() {
     leader.plan(&bench);
     leader.advance_ms(2_500);
     leader.receive("d", standby("d", 2, 500));
-    assert_eq!(leader.plan(&bench).proposal, None, "nobody could follow");
+    assert_eq!(leader.plan(&bench).proposal, None, "no standby could be promoted");
     leader.receive("c", standby("c", 2, 500));
     let plan = leader.plan(&bench);
     assert!(matches!(plan.proposal, Some(Change::Close { .. })), "{plan:?}");
@@ -216,7 +220,7 @@ fn finish_removal(member: &str, epoch: u64) -> Change {
 }
 
 #[test]
-fn the_last_peer_stays_until_another_epoch_begins() {
+fn last_failsafe_peer_cannot_be_removed() {
     let mut bench = bench();
     bench.ok(begin_removal("c", 2));
     // The same holds while the other peer's removal is pending.
@@ -250,7 +254,7 @@ fn the_last_peer_stays_until_another_epoch_begins() {
 }
 
 #[test]
-fn of_two_members_one_leaves_once_failsafe_is_off() {
+fn one_of_two_members_can_be_removed_once_failsafe_is_off() {
     let mut bench = Bench::active("a b", 1);
     let on = |bench: &mut Bench, failsafe: bool| {
         let spec = ClusterSpec { failsafe, ..bench.state().spec.clone() };
@@ -292,7 +296,11 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
     assert!(why.contains("last failsafe peer"), "{why}");
     bench.ok(plan.proposal.unwrap());
     on(&mut bench, false);
-    assert_eq!(bench.rejected(begin_removal("b", 3)).rule().name, "failsafe.last-peer", "not yet");
+    assert_eq!(
+        bench.rejected(begin_removal("b", 3)).rule().name,
+        "failsafe.last-peer",
+        "disabling failsafe takes effect only in the next epoch"
+    );
     again(&mut bench);
     bench.ok(begin_removal("b", 4));
     bench.ok(finish_removal("b", 4));
@@ -333,7 +341,7 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
         leader.receive("d", MemberReport { promised, ..sealed_report(&d) });
     };
     receive_d(&mut leader, &bench);
-    assert_eq!(leader.plan(&bench).proposal, None, "the operator has not said anything");
+    assert_eq!(leader.plan(&bench).proposal, None, "the operator has not accepted data loss");
     bench.ok(Change::StartFailover {
         expect_epoch: first,
         target: None,

@@ -450,6 +450,6 @@ fn each_rule_is_needed() {
         OmittedRule::NextEpochBinds,
     ] {
         let found = (0..20 * WALKS).find(|seed| walk(without, *seed).0);
-        assert!(found.is_some(), "{without:?} is not missed");
+        assert!(found.is_some(), "omitting {without:?} caused no violation");
     }
 }

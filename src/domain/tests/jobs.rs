@@ -54,7 +54,7 @@ fn apply_proposals(bench: &mut Bench, leader: &mut TestLeader) -> usize {
     while let Some(change) = leader.plan(bench).proposal {
         bench.ok(change);
         steps += 1;
-        assert!(steps < 20, "it does not come to rest");
+        assert!(steps < 20, "the planner does not converge");
     }
     steps
 }
@@ -70,7 +70,7 @@ fn a_standby_is_restarted_once() {
     assert_eq!(restart_guard(&bench, "b"), Some(guard(b'b')));
     assert_eq!(restart_guard(&bench, "c"), None);
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way"]);
-    assert_eq!(leader.plan(&bench).proposal, None, "it is the same life of the guard");
+    assert_eq!(leader.plan(&bench).proposal, None, "the guard instance has not changed yet");
     // One job per member, and no other operation that involves the member.
     assert_eq!(bench.rejected(standby_restart("b")).rule().name, "operation.one-a-member");
     let to_b = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
@@ -174,7 +174,7 @@ fn a_primary_that_restarts_is_granted_the_next_epoch() {
 }
 
 #[test]
-fn a_rolling_restart_takes_the_standbys_one_by_one_and_the_primary_last() {
+fn rolling_restart_restarts_standbys_in_turn_and_primary_last() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(rolling(&bench, &leader));
     let id = bench.state().operation.as_ref().unwrap().id;
@@ -204,7 +204,7 @@ fn a_rolling_restart_takes_the_standbys_one_by_one_and_the_primary_last() {
     leader.receive("b", restarted("b", 2));
     leader.receive("c", restarted("c", 2));
     let Some(OperationStep::HandOver(target)) = step(&mut leader, &bench) else {
-        panic!("no switchover")
+        panic!("expected a switchover")
     };
     // The operation can be canceled until the handover, but not after.
     let mut stopped = bench.clone();
@@ -220,7 +220,7 @@ fn a_rolling_restart_takes_the_standbys_one_by_one_and_the_primary_last() {
     leader.plan(&bench);
     leader.receive("a", ended_report("a", 2, false));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    assert_eq!(leader.plan(&bench).proposal, None, "the target is waited for");
+    assert_eq!(leader.plan(&bench).proposal, None, "the planner waits for the switchover target");
     for name in ["b", "c"] {
         let position = sealed(name, 3, 2, 500);
         let mut member_report = sealed_report(&position);
@@ -263,7 +263,7 @@ fn reinitialized_member_leaves_quorum_first() {
     };
     bench.ok(reinitialize("b"));
     let id = bench.state().jobs[&m("b")].id;
-    assert_eq!(copied(&bench), None, "commits may be in b alone");
+    assert_eq!(copied(&bench), None, "b may have the only copy of some commits");
     // Both configurations are in force until the barrier is acknowledged.
     let change = leader.plan(&bench).proposal.unwrap();
     let Change::BeginSyncChange { to, .. } = &change else { panic!("{change:?}") };
@@ -275,7 +275,7 @@ fn reinitialized_member_leaves_quorum_first() {
     report_healthy(&bench, &mut leader, "a b c");
     bench.ok(leader.plan(&bench).proposal.unwrap());
     assert_eq!(bench.state().syncs.len(), 1);
-    assert_eq!(copied(&bench), None, "it may still be called off");
+    assert_eq!(copied(&bench), None, "the reinitialization can still be canceled");
     bench.clone().ok(Change::CancelOperation { operation: id, by: by() });
     // A change that was planned before the step but applied after it cannot put b back in the
     // quorum.
@@ -356,7 +356,7 @@ fn failover_works_during_reinitialize() {
     assert_eq!(
         reinitialize_duty(&bench),
         (Some(id), false),
-        "the copy that it makes anyway is the one"
+        "the clone that the member makes anyway serves as the reinitialization"
     );
     leader.plan(&bench);
     leader.advance_ms(6_000);
@@ -387,7 +387,10 @@ fn a_rolling_restart_waits_for_a_member_that_has_a_job() {
     report_healthy(&bench, &mut leader, "a b c");
     leader.renewed(2);
     let change = leader.plan(&bench).proposal.unwrap();
-    assert!(matches!(change, Change::FinishOperation { .. }), "the job is late: {change:?}");
+    assert!(
+        matches!(change, Change::FinishOperation { .. }),
+        "the overdue job must be finished: {change:?}"
+    );
 }
 
 #[test]
@@ -399,7 +402,7 @@ fn reinitialize_is_rejected_below_min_write_quorum() {
     needed.control.clusters.values_mut().for_each(|c| c.spec = spec.clone());
     let check =
         |bench: &Bench| check_reinitialize(bench.state(), &leader.observed, &m("b"), leader.now);
-    let Err(problems) = check(&needed) else { panic!("it is not refused") };
+    let Err(problems) = check(&needed) else { panic!("the reinitialization was not rejected") };
     assert_eq!(problems[0].rule().name, "reinitialise.write-quorum");
     assert_eq!(check(&bench), Ok(()));
 }
@@ -450,7 +453,11 @@ fn pause_prevents_close_and_grant() {
     assert!(bench.state().open_tenure().is_some());
     let close =
         Change::Close { expect_epoch: Epoch(2), reason: CloseReason::LeaseLost, stopped: false };
-    assert_eq!(bench.rejected(close).rule().name, "cluster.paused", "decided before the pause");
+    assert_eq!(
+        bench.rejected(close).rule().name,
+        "cluster.paused",
+        "a close planned before the pause is rejected"
+    );
 
     assert_eq!(
         bench.rejected(Change::Pause { until: Some(bench.wall), by: by() }).rule().name,

@@ -79,7 +79,11 @@ fn ticket_from_another_term_is_rejected() {
     let fresh = new.record_arrival(cluster(), Epoch(2), at_ms(300));
     new.refuse(stale);
     assert!(!new.acknowledge(stale), "the renewal must not be acknowledged");
-    assert_eq!(new.latest_lease_start(&cluster(), Epoch(2)), at_ms(300), "ours still counts");
+    assert_eq!(
+        new.latest_lease_start(&cluster(), Epoch(2)),
+        at_ms(300),
+        "the renewal of the current term still counts"
+    );
     assert!(new.acknowledge(fresh));
     assert_eq!(new.last_acknowledged(&cluster(), Epoch(2)), Some(at_ms(300)));
 }

@@ -69,17 +69,24 @@ fn accepted_data_loss_promotes_after_all_volumes_are_reverted() {
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
         panic!("{:?}", leader.plan(&bench).findings)
     };
-    assert_eq!((&grant.member, grant.uncounted.len()), (&m("b"), 3), "the newest of them");
+    assert_eq!(
+        (&grant.member, grant.uncounted.len()),
+        (&m("b"), 3),
+        "the member with the newest uncounted data is chosen"
+    );
     // The grant is valid only with accepted data loss, regardless of the proposer.
     let mut unaccepted = grant.clone();
     unaccepted.accept_data_loss = None;
     assert_eq!(bench.rejected(Change::Grant(unaccepted)).rule().name, "takeover.evidence");
     bench.ok(Change::Grant(grant));
-    assert!(bench.state().syncs.iter().all(|c| c.epoch == Epoch(3)), "nothing of it is covered");
+    assert!(
+        bench.state().syncs.iter().all(|c| c.epoch == Epoch(3)),
+        "synchronous configurations of older epochs are dropped"
+    );
     let loss = bench.state().history.iter().any(
         |e| matches!(&e.kind, EventKind::Granted { data_loss_accepted, .. } if *data_loss_accepted),
     );
-    assert!(loss, "it is written down");
+    assert!(loss, "the history records the accepted data loss");
 
     let mut record = MemberRecord::new(cluster(), m("b"));
     (record.system_id, record.promised) = (Some(SYSTEM), Epoch(3));
@@ -92,7 +99,11 @@ fn accepted_data_loss_promotes_after_all_volumes_are_reverted() {
     };
     assert_eq!(act(&wanted, &local), Action::Accept { epoch: Epoch(3) });
     local.record.data = DataMark::Foreign;
-    assert_eq!(act(&wanted, &local), Action::Disown { epoch: Epoch(3) }, "that is nobody's");
+    assert_eq!(
+        act(&wanted, &local),
+        Action::Disown { epoch: Epoch(3) },
+        "externally promoted data must not accept a grant"
+    );
     local.record.data = DataMark::Replacing;
     assert_eq!(act(&wanted, &local), Action::Accept { epoch: Epoch(3) });
     let DesiredState::Primary(duty) = &mut wanted else { panic!("{wanted:?}") };
@@ -110,10 +121,14 @@ fn lossy_failover_prefers_counted_data_unless_target_is_named() {
     bench.control.clusters.values_mut().for_each(|c| c.syncs = vec![any(2, 1, "b c")]);
     named.0.control = bench.control.clone();
     bench.ok(failover(None, true));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((grant.member, grant.uncounted.len()), (m("c"), 0));
     named.0.ok(failover(Some("a"), true));
-    let Some(Change::Grant(grant)) = named.1.plan(&named.0).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = named.1.plan(&named.0).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((&grant.member, grant.uncounted.len()), (&m("a"), 2));
     named.0.ok(Change::Grant(grant));
 }
@@ -125,7 +140,9 @@ fn lossy_failover_waits_for_starting_members() {
     bench.ok(failover(None, true));
     assert_eq!(leader.plan(&bench).proposal, None, "{:?}", rules(&leader.plan(&bench)));
     receive_uncounted(&mut leader, &[("b", 400)]);
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("b"));
 }
 
@@ -137,7 +154,9 @@ fn older_agents_get_no_grant_on_uncounted_data() {
     assert_eq!(leader.plan(&bench).proposal, None);
     // Once data loss is accepted, the member's own agent makes its data count.
     leader.receive("b", sealed_report(&sealed("b", 3, 2, 400)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((&grant.member, grant.uncounted.len()), (&m("b"), 0));
     bench.ok(Change::Grant(grant));
 }
@@ -195,7 +214,9 @@ fn a_lost_disk_is_replaced_though_commits_wait_for_its_member() {
     let check = |leader: &TestLeader| {
         check_reinitialize(bench.state(), &leader.observed, &m("b"), leader.now)
     };
-    let Err(problems) = check(&leader) else { panic!("commits rest on it alone") };
+    let Err(problems) = check(&leader) else {
+        panic!("expected a rejection, because commits depend on b alone")
+    };
     assert_eq!(problems[0].rule().name, "reinitialise.write-quorum");
     let unseen = MemberReport { data: DataDirState::Unknown, ..report("b", MemberCondition::Down) };
     leader.receive("b", unseen);
@@ -214,9 +235,12 @@ fn a_lost_disk_is_replaced_though_commits_wait_for_its_member() {
     assert!(may_discard_data(&desired_with(true), &record, true));
     assert!(
         !may_discard_data(&desired_with(true), &record, false),
-        "what is there has to rest first"
+        "existing data must not be discarded yet"
     );
     assert!(!may_discard_data(&desired_with(false), &record, true));
     record.copied_for = 3;
-    assert!(!may_discard_data(&desired_with(true), &record, true), "it was done");
+    assert!(
+        !may_discard_data(&desired_with(true), &record, true),
+        "the reinitialization has already completed"
+    );
 }

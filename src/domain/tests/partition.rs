@@ -93,7 +93,9 @@ fn the_unreachable_primary_is_not_chosen_again() {
     leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
     assert_eq!(leader.plan(&bench).proposal, None);
     leader.receive("c", sealed_report(&sealed("c", 3, 2, 400)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("b"));
     bench.ok(Change::Grant(grant));
 }

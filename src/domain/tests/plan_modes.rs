@@ -8,6 +8,7 @@ use crate::fixture::{
 };
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::sync_config::SyncConfig;
+use crate::state::alarm::AlarmCode;
 use crate::state::command::{Change, Grant};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
@@ -197,13 +198,13 @@ fn stalled_acks_raise_alarm_before_connections_close() {
     assert!(scenario.bench.state().alarms.is_empty());
     scenario.steps(3, &[("b", 100), ("c", 100)]);
     let alarms = &scenario.bench.state().alarms[&m("a")];
-    assert!(alarms[0].text.contains("commits are blocked"), "{alarms:?}");
+    assert_eq!(alarms[0].code, AlarmCode::CommitsWait, "{alarms:?}");
     scenario.steps(1, &[("b", 100), ("c", 0)]);
     assert!(scenario.bench.state().alarms.is_empty());
 }
 
 #[test]
-fn the_quorum_shrinks_to_the_floor_and_grows_again() {
+fn write_quorum_shrinks_to_the_minimum_and_grows_again() {
     let mut scenario = Scenario::new("a b c", |s| s.write_quorum = 2);
     assert_eq!(scenario.setting(), "ANY 2 (\"b\", \"c\")");
     scenario.steps(12, &[("b", 0)]);
@@ -212,7 +213,7 @@ fn the_quorum_shrinks_to_the_floor_and_grows_again() {
     assert_eq!(
         scenario.setting(),
         "ANY 1 (\"b\")",
-        "commits wait rather than going below the floor"
+        "commits wait rather than use less than the minimum write quorum"
     );
     scenario.steps(2, &[("b", 0), ("c", 0)]);
     assert_eq!(scenario.setting(), "ANY 2 (\"b\", \"c\")");
@@ -221,11 +222,11 @@ fn the_quorum_shrinks_to_the_floor_and_grows_again() {
 #[test]
 fn two_members_standby_is_not_promoted_after_primary_ran_alone() {
     let mut scenario = Scenario::new("a b", |_| {});
-    assert_eq!(scenario.setting(), "", "nobody else was there at the beginning");
+    assert_eq!(scenario.setting(), "", "no standby was available at bootstrap");
     scenario.steps(3, &[("b", 0)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\")");
     scenario.steps(8, &[]);
-    assert_eq!(scenario.setting(), "ANY 1 (\"b\")", "a moment is no reason");
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\")", "a brief outage does not shrink the quorum");
     scenario.steps(4, &[]);
     assert_eq!(scenario.setting(), "");
     // Only `a` has the commits that it acknowledged alone.
@@ -333,7 +334,7 @@ fn lagging_standby_is_dropped_until_it_catches_up() {
     scenario.steps(4, &[("b", 0), ("c", 2 << 20)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\")");
     scenario.steps(4, &[("b", 0), ("c", 1 << 19)]);
-    assert_eq!(scenario.setting(), "ANY 1 (\"b\")", "near is not near enough");
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\")", "c still lags too much to be added back");
     scenario.steps(2, &[("b", 0), ("c", 1 << 17)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
     // No standby is dropped if all lag or are down.

@@ -32,7 +32,7 @@ fn update_requires_the_current_revision() {
     let stale = update(&bench, |s| s.write_quorum = 2);
     set(&mut bench, "work_mem", "8MB");
     assert_eq!(bench.state().spec_revision, 2);
-    assert_eq!(bench.state().spec_history.len(), 2, "the first one is kept too");
+    assert_eq!(bench.state().spec_history.len(), 2, "the first revision is kept too");
     let refusal = bench.rejected(stale);
     assert_eq!(refusal, Rejection::StaleRevision { expected: 1, actual: 2 });
     assert_eq!(refusal.rule().name, "spec.current");
@@ -99,7 +99,7 @@ fn rollback_reverts_only_postgresql_settings() {
     assert_eq!(state.spec_revision, 5);
     assert_eq!(state.spec.parameters.get("shared_buffers"), None);
     assert_eq!(state.spec.parameters.get("work_mem").unwrap(), "8MB");
-    assert_eq!(state.spec.write_quorum, 2, "what the control plane follows stays");
+    assert_eq!(state.spec.write_quorum, 2, "a rollback keeps control plane options");
     let kind = &state.history.back().unwrap().kind;
     assert!(matches!(kind, EventKind::SpecRolledBack { refused: 4, to: 2, revision: 5, .. }));
     // A rejection of the older revision is ignored, and a late proposal is refused.
@@ -175,7 +175,7 @@ impl Scenario {
             self.step(ALL);
             joint |= self.bench.state().syncs.len() == 2;
         }
-        assert!(joint, "it changed without both in force");
+        assert!(joint, "the change skipped the joint configuration");
         assert_eq!(self.bench.state().syncs.len(), 1);
     }
 }

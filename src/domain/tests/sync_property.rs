@@ -158,7 +158,10 @@ proptest! {
             covered(&in_force, &evidence), covered_by_brute_force(&in_force, &evidence)
         );
         let all = configs_to_cover(&in_force);
-        prop_assert_eq!(&all[..in_force.len()], &in_force[..], "those in force come first");
+        prop_assert_eq!(
+            &all[..in_force.len()], &in_force[..],
+            "the configurations in force come first"
+        );
         let uncovered = uncovered(&in_force, &evidence.iter().collect::<Vec<_>>());
         let wanted: Vec<&SyncConfig> = all.iter().filter(|c| !alone(c)).collect();
         prop_assert_eq!(uncovered.iter().map(|u| &u.config).collect::<Vec<_>>(), wanted);

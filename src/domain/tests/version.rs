@@ -83,13 +83,17 @@ fn outdated_member_gets_no_grant_and_is_not_evidence() {
     assert_eq!(rules(&plan), ["member.version", "takeover.read-quorum"]);
     leader.receive("a", sealed_report(&holder("a", 3, 2, 900, 2)));
     send_reports(&mut leader);
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("a"));
     assert!(grant.evidence.iter().all(|s| s.member != m("b")));
     assert_eq!(grant.sync.members, names("c"));
     // After an upgrade, the member is eligible again.
     leader.receive("b", sealed_report(&sealed("b", 3, 2, 901)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!(grant.member, m("b"));
 }
 
@@ -101,7 +105,7 @@ fn outdated_primary_is_replaced_when_possible() {
     leader.receive("c", outdated(standby("c", 2, 500)));
     let plan = leader.plan(&bench);
     assert_eq!(rules(&plan)[..2], ["member.version"; 2]);
-    assert!(!closes_epoch(plan.proposal), "b alone proves nothing");
+    assert!(!closes_epoch(plan.proposal), "b alone is not a read quorum");
     leader.receive("c", standby("c", 2, 500));
     assert!(closes_epoch(leader.plan(&bench).proposal));
 }
@@ -135,10 +139,10 @@ fn promoted_member_stuck_at_barrier_is_replaced() {
         leader.receive("b", primary("b", 3, streaming, acknowledged));
         closes_epoch(leader.plan(&bench).proposal)
     };
-    assert!(!wait(&mut leader, None, ""), "they may be rewound for long");
-    assert!(!wait(&mut leader, None, "c"), "it has only just come");
+    assert!(!wait(&mut leader, None, ""), "the standbys may need a long rewind");
+    assert!(!wait(&mut leader, None, "c"), "c has only just started streaming");
     let all = bench.state().syncs.clone();
-    assert!(!wait(&mut leader, Some(&all), "c"), "it is through");
+    assert!(!wait(&mut leader, Some(&all), "c"), "the barrier has passed");
     assert!(wait(&mut leader, None, "c"));
     // If no other member can be promoted, the leader keeps waiting.
     leader.receive("a", ended_report("a", 2, true)).receive("c", ended_report("c", 2, true));

@@ -21,7 +21,9 @@ fn send_report(leader: &mut TestLeader, name: &str, mut report: MemberReport) {
 /// The primary reports that `b` has flushed up to `lsn`.
 fn acknowledge(bench: &Bench, leader: &mut TestLeader, lsn: u64) {
     let mut report = primary("a", 2, "b c", Some(&bench.state().syncs));
-    let MemberCondition::Primary(view) = &mut report.condition else { panic!("a primary") };
+    let MemberCondition::Primary(view) = &mut report.condition else {
+        panic!("expected a primary's report")
+    };
     view.flushed = Lsn(lsn);
     view.standbys.get_mut(&m("b")).unwrap().flushed = Lsn(lsn);
     leader.renewed(2);
@@ -58,7 +60,7 @@ fn only_a_page_boundary_can_be_inside_a_record() {
 }
 
 #[test]
-fn a_member_that_moved_backwards_is_no_witness() {
+fn member_whose_lsn_regressed_is_excluded_from_read_quorum() {
     let (bench, mut leader) = failed(900, 600);
     let plan = leader.plan(&bench);
     assert_eq!(plan.proposal, None);
@@ -69,7 +71,7 @@ fn a_member_that_moved_backwards_is_no_witness() {
 }
 
 #[test]
-fn a_complete_or_cut_off_member_is_a_witness() {
+fn member_with_complete_or_cut_off_wal_counts_in_read_quorum() {
     for (acknowledged, lsn) in [(900, 900), (900, 1_000), (1 << 20, 600)] {
         let (bench, mut leader) = failed(acknowledged, lsn);
         assert_eq!(grantee(leader.plan(&bench).proposal), "b", "{acknowledged} {lsn}");
@@ -77,7 +79,7 @@ fn a_complete_or_cut_off_member_is_a_witness() {
 }
 
 #[test]
-fn the_operator_can_fail_over_to_a_member_that_moved_backwards() {
+fn operator_can_fail_over_to_member_whose_lsn_regressed() {
     let (mut bench, mut leader) = failed(900, 600);
     let (expect_epoch, target, by) = (Epoch(2), Some(m("b")), "test".into());
     bench.ok(Change::StartFailover { expect_epoch, target, accept_data_loss: true, by });
@@ -90,7 +92,9 @@ fn the_operator_can_fail_over_to_a_member_that_moved_backwards() {
 
 fn disconnected(lsn: u64) -> MemberReport {
     let mut report = standby("b", 2, lsn);
-    let MemberCondition::Standby(view) = &mut report.condition else { panic!("a standby") };
+    let MemberCondition::Standby(view) = &mut report.condition else {
+        panic!("expected a standby's report")
+    };
     view.streaming = None;
     report
 }
@@ -133,15 +137,18 @@ fn walreceiver_denied_its_slot_does_not_hide_an_impostor() {
 }
 
 #[test]
-fn ordinary_disagreements_are_no_impersonation() {
+fn ordinary_lsn_mismatches_are_not_impersonation() {
     let advancing = |second: u64| 600 + second;
     for (what, (_, leader)) in [
         ("a walsender outlives its standby", compare(|_| disconnected(500), |_| 600)),
-        ("it streams an older timeline", compare(|s| disconnected(550 + s), advancing)),
-        ("it is starting", compare(|_| report("b", MemberCondition::Starting), advancing)),
-        ("it cannot be observed", compare(|_| report("b", MemberCondition::Unknown), advancing)),
+        ("the standby streams an older timeline", compare(|s| disconnected(550 + s), advancing)),
+        ("the standby is starting", compare(|_| report("b", MemberCondition::Starting), advancing)),
         (
-            "it has just reconnected",
+            "the standby cannot be observed",
+            compare(|_| report("b", MemberCondition::Unknown), advancing),
+        ),
+        (
+            "the standby has just reconnected",
             compare(|s| if s < 11 { standby("b", 2, 500) } else { disconnected(500) }, advancing),
         ),
     ] {

@@ -48,14 +48,14 @@ impl MockDatabase {
     }
 }
 
-fn place(uuid: &str) -> VolumeIdentity {
+fn volume(uuid: &str) -> VolumeIdentity {
     VolumeIdentity { uuid: uuid.to_owned(), path: "/main".to_owned(), ..VolumeIdentity::default() }
 }
 
 macro_rules! failing_methods {
     ($(fn $name:ident($($type:ty),*) -> $result:ty;)*) => {
         $(async fn $name(&self $(, _: $type)*) -> Outcome<$result> {
-            Err(Error::Failed("no test asks for it".to_owned()))
+            Err(Error::Failed("unexpected call to the mock database".to_owned()))
         })*
     };
 }
@@ -79,7 +79,7 @@ impl DataStorage for MockDatabase {
     }
     async fn data_location(&self) -> Outcome<(VolumeIdentity, bool)> {
         let disk = self.lock();
-        Ok((place(disk.volume), !matches!(disk.data, DataDirState::Unknown | DataDirState::Empty)))
+        Ok((volume(disk.volume), !matches!(disk.data, DataDirState::Unknown | DataDirState::Empty)))
     }
     async fn external_dirs(&self) -> Outcome<Vec<ExternalVolume>> {
         Ok(self.lock().parts.clone())
@@ -238,7 +238,7 @@ fn former_primary_record(system_id: SystemId) -> MemberRecord {
     let mut record = MemberRecord::new(cluster(), m("a"));
     record.system_id = Some(system_id);
     (record.promised, record.held, record.ended) = (Epoch(7), Epoch(7), Epoch(7));
-    record.place = Some(place("old"));
+    record.place = Some(volume("old"));
     record
 }
 
@@ -253,7 +253,11 @@ async fn data_of_a_removed_cluster_is_not_waited_for() {
     let (mut harness, mut worker) =
         Harness::new(new_cluster(), former_primary_record(OLD), DataDirState::Unknown);
     worker.step().await;
-    assert_eq!(harness.data(), DataDirState::Unknown, "nothing says that it is of another cluster");
+    assert_eq!(
+        harness.data(),
+        DataDirState::Unknown,
+        "no evidence shows that the data belongs to another cluster"
+    );
     assert!(harness.problem().contains("remove /own/member.json"), "{}", harness.problem());
     harness.publish(&[OLD]);
     worker.step().await;
@@ -308,7 +312,7 @@ async fn record_without_system_id_keeps_data_trusted() {
 async fn lost_tablespace_stays_incomplete_after_restart() {
     let space = |uuid: &str, holds| ExternalVolume {
         dir: "/space".to_owned(),
-        place: place(uuid),
+        place: volume(uuid),
         wal: false,
         holds,
     };
@@ -349,7 +353,7 @@ async fn accepted_loss_trusts_data_for_older_controllers() {
         let position = Some(sealed("a", 3, 2, 100));
         harness.shared.lock().process = ProcessState::Sealed { promise: Epoch(3), position };
         worker.offer_data(harness.bench.state(), &sealed_for).await.unwrap();
-        assert_eq!(harness.record().data, older, "nobody has accepted loss");
+        assert_eq!(harness.record().data, older, "data loss has not been accepted");
 
         let (expect_epoch, target) = (Epoch(2), target.map(m));
         let by = "test".to_owned();
@@ -388,7 +392,11 @@ async fn late_data_is_not_mistaken_for_initdb_output() {
     let restored = DataDirState::Present { system_id: OLD };
     harness.database.lock().data = restored.clone();
     worker.step().await;
-    assert_eq!(harness.data(), restored, "the leader hears of it, and makes none beside it");
+    assert_eq!(
+        harness.data(),
+        restored,
+        "the data must be reported, so that the leader does not bootstrap a new cluster"
+    );
 
     // The data appears after the leader was told that there is none.
     harness.bench.ok(Change::BeginBootstrap { member: m("a") });
@@ -398,7 +406,11 @@ async fn late_data_is_not_mistaken_for_initdb_output() {
     assert!(harness.problem().contains("did not create"), "{}", harness.problem());
     harness.database.lock().data = DataDirState::Empty;
     worker.step().await;
-    assert_eq!(harness.database.lock().initdb_calls, 1, "it was moved away");
+    assert_eq!(
+        harness.database.lock().initdb_calls,
+        1,
+        "initdb runs once the foreign data is moved away"
+    );
     // The failed attempt left nothing, so data that appears now is not its own either.
     harness.database.lock().data = restored;
     worker.step().await;

@@ -64,7 +64,7 @@ impl HangingDatabase {
 }
 
 fn unexpected_call<V>() -> Outcome<V> {
-    Err(Error::Failed("no test asks for it".to_owned()))
+    Err(Error::Failed("unexpected call to the mock database".to_owned()))
 }
 
 impl DataStorage for HangingDatabase {
@@ -425,7 +425,7 @@ async fn irrelevant_updates_do_not_interrupt() {
     let following = Some(Action::Follow(standby_duty(2)));
     assert!(
         worker.interrupt_watcher(following).is_superseded(harness.shared.clock.now()),
-        "it leads itself"
+        "a Follow action is superseded because the member is primary"
     );
     worker.current_action = None;
     assert!(!worker.is_superseded());

@@ -54,7 +54,7 @@ impl MockDatabase {
     }
 }
 
-fn place(uuid: &str) -> VolumeIdentity {
+fn volume(uuid: &str) -> VolumeIdentity {
     VolumeIdentity { uuid: uuid.to_owned(), path: "/main".to_owned(), ..VolumeIdentity::default() }
 }
 
@@ -73,7 +73,7 @@ impl DataStorage for MockDatabase {
         Ok(())
     }
     async fn data_location(&self) -> Outcome<(VolumeIdentity, bool)> {
-        Ok((place(self.lock().disk), true))
+        Ok((volume(self.lock().disk), true))
     }
     stub_methods! {
         fn save_run(&RunState) -> () { () }
@@ -274,13 +274,13 @@ async fn clone_clears_symptoms_of_old_data() {
 async fn volume_mounted_between_starts_is_recorded() {
     let (harness, mut worker) = Harness::started().await;
     worker.persist_progress(harness.bench.state()).await;
-    assert_eq!(harness.shared.lock().record.place, Some(place("old")));
+    assert_eq!(harness.shared.lock().record.place, Some(volume("old")));
     harness.crash(&mut worker).await;
     harness.database.lock().disk = "new";
     harness.start(&mut worker).await;
     worker.persist_progress(harness.bench.state()).await;
     // Otherwise an empty mount point would look like the volume of deleted data.
-    assert_eq!(harness.shared.lock().record.place, Some(place("new")));
+    assert_eq!(harness.shared.lock().record.place, Some(volume("new")));
 }
 
 #[tokio::test]

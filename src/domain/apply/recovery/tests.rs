@@ -93,7 +93,7 @@ fn epoch_is_raised_above_all_known_epochs() {
     leader.receive("c", report_promising("c", 5));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     let raised = 8 + RECOVERY_EPOCH_GAP;
-    assert_eq!(bench.state().epoch, Epoch(raised), "7 may have been granted");
+    assert_eq!(bench.state().epoch, Epoch(raised), "epoch 7 may have been granted");
     assert!(bench.state().verify.as_ref().unwrap().raised);
     // Sealing for the next epoch does not raise it again.
     for name in ["a", "b", "c"] {
@@ -136,12 +136,15 @@ fn most_wal_wins_even_from_an_unknown_epoch() {
     (b.lineage, c.lineage) = (of_five.clone(), of_five.clone());
     let some = vec![a.clone(), b.clone()];
     let refused = bench.rejected(grant(&bench, "b", some, any(next, 1, "a c")));
-    assert_eq!(refused.rule().name, "recovery.all-sealed", "c may have more");
+    assert_eq!(refused.rule().name, "recovery.all-sealed", "c may have more WAL");
     let all = vec![a, b, c];
     let refused = bench.rejected(grant(&bench, "a", all.clone(), any(next, 1, "b c")));
     assert_eq!(refused.rule().name, "takeover.best-candidate");
     bench.ok(grant(&bench, "c", all, any(next, 1, "a b")));
-    assert!(bench.state().verify.is_some(), "until it is active all are needed again");
+    assert!(
+        bench.state().verify.is_some(),
+        "all members are required until the new epoch is active"
+    );
     let start = Change::RecordPromotion {
         expect_epoch: Epoch(next),
         guard: bench.state().tenure.as_ref().unwrap().guard.clone(),
@@ -153,7 +156,7 @@ fn most_wal_wins_even_from_an_unknown_epoch() {
 }
 
 #[test]
-fn a_grantee_that_is_lost_before_it_is_active_is_needed_again() {
+fn member_lost_between_grant_and_activation_is_still_required() {
     let (mut bench, _) = recovered(&[]);
     bench.ok(raise(&bench, &[("a", 2), ("b", 2), ("c", 2)]));
     let next = bench.state().epoch.next().0;
@@ -203,7 +206,7 @@ fn lost_member_requires_accepting_data_loss() {
 }
 
 #[test]
-fn a_lost_member_that_returns_counts_and_may_win() {
+fn returning_lost_member_is_a_candidate() {
     let (mut bench, _) = recovered(&["node-b"]);
     bench.ok(raise(&bench, &[("a", 2), ("c", 2)]));
     let next = bench.state().epoch.next().0;
@@ -286,7 +289,11 @@ fn incomplete_member_list_requires_accepting_data_loss() {
     assert_eq!(bench.rejected(raise(&bench, &all)).rule().name, "recovery.members-complete");
     let evidence = vec![holder("a", 3, 2, 500, 2), sealed("b", 3, 2, 400), sealed("c", 3, 2, 400)];
     let refused = bench.rejected(grant(&bench, "a", evidence, any(3, 1, "b c")));
-    assert_eq!(refused.rule().name, "recovery.all-members", "nothing is granted before the raise");
+    assert_eq!(
+        refused.rule().name,
+        "recovery.all-members",
+        "no grant is allowed before the epoch is raised"
+    );
 
     let expect_epoch = bench.state().epoch;
     bench.ok(Change::StartFailover {

@@ -56,7 +56,7 @@ fn desired_state_follows_cluster_life_cycle() {
     assert_eq!(
         desired_states(&bench),
         ["sealed 3", "primary 3", "register"],
-        "nobody hands it over again"
+        "the new primary is not told to switch over again"
     );
 }
 
@@ -68,7 +68,7 @@ fn primary_duty_has_guard_and_all_sync_configs() {
     let change = grant(&bench, "b", two, any(3, 1, "c"));
     bench.ok(change);
     let DesiredState::Primary(duty) = desired(bench.state(), &m("b")) else {
-        panic!("not primary")
+        panic!("b is not told to be primary")
     };
     assert_eq!(duty.guard, guard(b'b'));
     assert_eq!(duty.syncs, bench.state().syncs);
@@ -126,5 +126,9 @@ fn member_bound_to_another_node_is_treated_as_removed() {
     assert_eq!(on(&bench, "b", "node-old"), DesiredState::Removed);
     assert_eq!(on(&bench, "a", "node-old"), DesiredState::Removed);
     bench.close(CloseReason::Crashed, true);
-    assert_eq!(on(&bench, "b", "node-old"), DesiredState::Removed, "nor is it sealed as the other");
+    assert_eq!(
+        on(&bench, "b", "node-old"),
+        DesiredState::Removed,
+        "b on the old node is not sealed during a failover"
+    );
 }

@@ -232,7 +232,10 @@ fn server_refusing_all_sessions_fails_only_with_replacement() {
         }
         let (verdict, alarms) = ask(&refused, 10_000 + STALL_TIMEOUT_MS - 1);
         assert!(!has_failed(&verdict));
-        let alarm = alarms.iter().find(|a| a.code == AlarmCode::NewConnection).expect("an alarm");
+        let alarm = alarms
+            .iter()
+            .find(|a| a.code == AlarmCode::NewConnection)
+            .expect("a NewConnection alarm is raised");
         assert!(alarm.text.contains("a library is gone"), "{alarm:?}");
         assert_eq!(alarm.text.contains("no failover will start"), !has_replacement, "{alarm:?}");
         let (verdict, _) = ask(&refused, 10_000 + STALL_TIMEOUT_MS);
@@ -261,7 +264,7 @@ fn each_fault_gives_expected_verdict_and_alarm() {
             Some(AlarmCode::NewConnection),
         ),
         (
-            "the postmaster sleeps for ever",
+            "the postmaster sleeps indefinitely",
             FakeServer { postmaster: Asleep, ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
@@ -273,13 +276,13 @@ fn each_fault_gives_expected_verdict_and_alarm() {
             Some(AlarmCode::NewConnection),
         ),
         (
-            "a stopped postmaster had started something before",
+            "the postmaster is stopped after forking a backend",
             FakeServer { postmaster: Stopped, new_backends: vec![Asleep], ..h() },
             Some((NEW, 10_000)),
             Some(AlarmCode::NewConnection),
         ),
         (
-            "the postmaster cannot be seen",
+            "the postmaster cannot be observed",
             FakeServer { postmaster: Hidden, ..h() },
             Some((NEW, 30_000)),
             Some(AlarmCode::NewConnection),
@@ -291,7 +294,7 @@ fn each_fault_gives_expected_verdict_and_alarm() {
             Some(AlarmCode::NewConnection),
         ),
         (
-            "the postmaster gets no processor",
+            "the postmaster gets no CPU",
             FakeServer { postmaster: Starved, ..h() },
             None,
             Some(AlarmCode::NewConnection),
@@ -309,13 +312,13 @@ fn each_fault_gives_expected_verdict_and_alarm() {
             Some(AlarmCode::NewConnection),
         ),
         (
-            "one backend is stopped: others answer",
+            "one backend is stopped, but others respond",
             FakeServer { held: Stopped, ..h() },
             None,
             Some(AlarmCode::HeldConnection),
         ),
         (
-            "no backend goes on: a lock inside is lost",
+            "all backends wait for an internal lock that is never released",
             asleep_all(),
             Some((HELD, 10_000)),
             Some(AlarmCode::HeldConnection),
@@ -333,61 +336,61 @@ fn each_fault_gives_expected_verdict_and_alarm() {
             Some(AlarmCode::HeldConnection),
         ),
         (
-            "no processor for anybody",
+            "no process gets CPU",
             FakeServer { postmaster: Starved, held: Starved, writer: Starved, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "the disk stands still",
+            "the disk hangs",
             FakeServer { writer: Disk, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "whoever flushes stands still, and who waits for it wakes up for nothing",
+            "the WAL flush hangs, and the probe's backend wakes up without progress",
             FakeServer { writer: Slow, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "the disk stands still, and its queue is full",
+            "the disk hangs, and its queue is full",
             FakeServer { writer: Throttled, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "whoever flushes stands still",
+            "the WAL flush hangs",
             FakeServer { writer: Asleep, ..h() },
             Some((WRITE, 10_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "the log grows, and our own write waits",
+            "WAL advances while the write probe waits for the disk",
             FakeServer { writer: Disk, wal_grows: true, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "the log grows, and who writes for us is stopped",
+            "WAL advances while the write probe's backend is stopped",
             FakeServer { writer: Stopped, wal_grows: true, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "the log grows, and who writes for us cannot be seen",
+            "WAL advances while the write probe's backend cannot be observed",
             FakeServer { writer: Hidden, wal_grows: true, ..h() },
             None,
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "nothing is written, and who writes for us cannot be seen",
+            "WAL does not advance, and the write probe's backend cannot be observed",
             FakeServer { writer: Hidden, ..h() },
             Some((WRITE, 30_000)),
             Some(AlarmCode::LocalWrite),
         ),
         (
-            "the disk writes something else all the time",
+            "the disk keeps completing other writes",
             FakeServer { writer: Disk, disk_progresses: true, ..h() },
             Some((WRITE, 30_000)),
             Some(AlarmCode::LocalWrite),
@@ -435,7 +438,7 @@ fn each_fault_gives_expected_verdict_and_alarm() {
             assert_eq!(
                 (bench.failed, &bench.raised),
                 (None, &Vec::new()),
-                "{description}: it is over"
+                "{description}: the failure and its alarms must clear"
             );
         }
     }
@@ -463,12 +466,12 @@ fn stuck_checkpointer_only_raises_alarm() {
     let cases: Vec<Case> = vec![
         ("stopped", |_| ProcessActivity::Stopped, false, true),
         (
-            "on the disk, without progress",
+            "waiting for the disk, without progress",
             |_| ProcessActivity::Sleeping { work: 1, for_disk: true },
             false,
             true,
         ),
-        ("on the disk, with progress", moving, true, false),
+        ("waiting for the disk, with progress", moving, true, false),
         ("idle", |_| ProcessActivity::Sleeping { work: 1, for_disk: false }, false, false),
         (
             "idle and overdue",
@@ -482,8 +485,8 @@ fn stuck_checkpointer_only_raises_alarm() {
             true,
             false,
         ),
-        ("without a processor", |_| ProcessActivity::Runnable, true, false),
-        ("not to be seen", |_| ProcessActivity::Unknown, true, false),
+        ("starved of CPU", |_| ProcessActivity::Runnable, true, false),
+        ("not observable", |_| ProcessActivity::Unknown, true, false),
     ];
     for (description, activity, overdue, alarm) in cases {
         let mut health =
@@ -500,7 +503,7 @@ fn stuck_checkpointer_only_raises_alarm() {
         assert_eq!(
             health.evaluate(at(70)),
             (HealthVerdict::Healthy, vec![]),
-            "{description}: it is over"
+            "{description}: the failure and its alarms must clear"
         );
     }
 }

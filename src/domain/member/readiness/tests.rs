@@ -65,7 +65,7 @@ fn fail_promotion(bench: &mut Bench, leader: &mut TestLeader) -> String {
 }
 
 #[test]
-fn members_whose_promotions_fail_stay_witnesses_and_take_turns() {
+fn members_whose_promotions_fail_stay_in_read_quorum_and_rotate() {
     let (mut bench, mut leader) = crashed();
     for expected in ["b", "c", "b", "c"] {
         report_sealed(&bench, &mut leader, 500, 500);
@@ -82,7 +82,11 @@ fn a_healthy_standby_catches_up_before_it_is_promoted() {
 
     let mut mixed = leader.clone();
     mixed.observed.level = FeatureLevel::SECOND;
-    assert_eq!(grantee(mixed.plan(&bench).proposal), "b", "older nodes do not know the command");
+    assert_eq!(
+        grantee(mixed.plan(&bench).proposal),
+        "b",
+        "older nodes do not support the catch-up command"
+    );
 
     bench.ok(leader.plan(&bench).proposal.unwrap());
     let duty = catch_up::duty(bench.state(), &sealed_at(&bench, "c", 500)).unwrap();
@@ -92,9 +96,16 @@ fn a_healthy_standby_catches_up_before_it_is_promoted() {
 
     leader.advance_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
     report_sealed(&bench, &mut leader, 900, 600);
-    assert_eq!(grantee(leader.plan(&bench).proposal), "b", "it stalled: no commit is given up");
+    assert_eq!(
+        grantee(leader.plan(&bench).proposal),
+        "b",
+        "the catch-up stalled, so b is promoted and no commit is lost"
+    );
     leader.receive("c", report("c", MemberCondition::Starting));
-    assert!(rules(&leader.plan(&bench)).contains(&"takeover.catch-up"), "it is still at work");
+    assert!(
+        rules(&leader.plan(&bench)).contains(&"takeover.catch-up"),
+        "the catch-up of c is still in progress"
+    );
 
     report_sealed(&bench, &mut leader, 900, 900);
     assert_eq!(fail_promotion(&mut bench, &mut leader), "c");
@@ -125,7 +136,7 @@ fn the_next_standby_catches_up_if_the_first_does_not() {
 }
 
 #[test]
-fn a_peer_that_does_not_answer_counts_against_that_peer() {
+fn failed_replication_check_counts_against_the_unreachable_peer() {
     let (bench, mut leader) = healthy_cluster("a b c", 1);
     let mut report = standby("c", 2, 500);
     let subject = ReadinessCheck::Replication(m("b")).subject();
@@ -256,7 +267,7 @@ fn a_check_must_fail_twice_and_a_timeout_changes_nothing() {
 }
 
 #[test]
-fn many_databases_neither_crowd_out_other_checks_nor_raise_the_rate() {
+fn many_databases_neither_starve_other_checks_nor_raise_the_check_rate() {
     let mut schedule = ReadinessSchedule::default();
     let databases = (0..200).map(|i| ReadinessCheck::Database(format!("db{i}")));
     schedule.set_checks(databases.chain([ReadinessCheck::Write]).collect());

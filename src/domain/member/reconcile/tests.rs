@@ -191,7 +191,7 @@ fn every_local() -> Vec<LocalState> {
 }
 
 #[test]
-fn no_combination_does_anything_unsafe() {
+fn next_action_is_safe_for_all_desired_and_local_states() {
     let mut cases = 0;
     for local in every_local() {
         for desired in every_desired() {
@@ -220,7 +220,11 @@ fn no_combination_does_anything_unsafe() {
                     ) = (&action, &local.process)
                     {
                         let runs = confirmed.as_ref().and_then(|c| c.syncs.last());
-                        assert_eq!(runs, Some(sync), "nothing else may be in force: {context}");
+                        assert_eq!(
+                            runs,
+                            Some(sync),
+                            "the primary must run the newest synchronous configuration: {context}"
+                        );
                     }
                     if let (
                         Action::ConfirmSync { syncs },
@@ -228,7 +232,10 @@ fn no_combination_does_anything_unsafe() {
                     ) = (&action, &local.process)
                     {
                         let runs = confirmed.as_ref().and_then(|c| c.syncs.last()).map(|c| c.seq);
-                        assert!(syncs.last().map(|c| c.seq) >= runs, "never back: {context}");
+                        assert!(
+                            syncs.last().map(|c| c.seq) >= runs,
+                            "the synchronous configuration must not go backward: {context}"
+                        );
                     }
                 }
                 Action::Adopt { system_id, .. } => {
@@ -252,28 +259,43 @@ fn no_combination_does_anything_unsafe() {
                     assert!(local.process == ProcessState::Down, "{context}");
                 }
                 Action::Follow(d) | Action::StartFollowing(d) => {
-                    assert!(record.promised <= d.epoch, "an older primary: {context}");
+                    assert!(
+                        record.promised <= d.epoch,
+                        "must not follow the primary of an older epoch: {context}"
+                    );
                     assert!(!matches!(local.process, ProcessState::Primary { .. }), "{context}");
-                    assert!(record.data != DataMark::Foreign, "nobody's timeline: {context}");
+                    assert!(
+                        record.data != DataMark::Foreign,
+                        "must not follow with externally promoted data: {context}"
+                    );
                     assert!(!(local.upstream_lost && d.upstream.is_some()), "{context}");
                 }
                 Action::Restart => {
                     let DesiredState::Follow(d) = &desired else { panic!("{context}") };
                     assert!(matches!(local.process, ProcessState::Following { .. }), "{context}");
-                    assert!(d.restart == local.guard, "another life of the guard: {context}");
+                    assert!(
+                        d.restart == local.guard,
+                        "the restart is for another guard instance: {context}"
+                    );
                 }
                 Action::Rewind(d) | Action::Clone(d) => {
-                    assert!(record.promised <= d.epoch, "an older primary: {context}");
+                    assert!(
+                        record.promised <= d.epoch,
+                        "must not follow the primary of an older epoch: {context}"
+                    );
                     assert!(!matches!(local.process, ProcessState::Primary { .. }), "{context}");
                     if let ProcessState::Sealed { position: Some(p), .. } = &local.process
                         && record.data != DataMark::Foreign
                     {
-                        assert!(p.wal_epoch <= d.epoch, "newer WAL is never replaced: {context}");
+                        assert!(
+                            p.wal_epoch <= d.epoch,
+                            "newer WAL must not be replaced: {context}"
+                        );
                     }
                     let down = local.process == ProcessState::Down;
                     assert!(
                         !(down && local.data == DataDirState::Unknown),
-                        "unknown is not absent: {context}"
+                        "unknown data must not be treated as absent: {context}"
                     );
                 }
                 Action::EndEpoch { epoch, why: reason } => {
@@ -286,7 +308,10 @@ fn no_combination_does_anything_unsafe() {
                         DesiredState::Sealed { promise } => promise > epoch,
                         _ => false,
                     };
-                    assert!(newer || *reason != EndReason::NotOurs, "an older view: {context}");
+                    assert!(
+                        newer || *reason != EndReason::NotOurs,
+                        "the epoch was ended for a stale desired state: {context}"
+                    );
                 }
                 Action::Disown { epoch } => {
                     assert!(record.ended < *epoch, "{context}");
@@ -294,7 +319,7 @@ fn no_combination_does_anything_unsafe() {
                         || matches!(local.process, ProcessState::Primary { .. });
                     assert!(
                         !(mine && *epoch == Epoch(5)),
-                        "what runs is ended by a kill: {context}"
+                        "a running primary must be killed first: {context}"
                     );
                 }
                 Action::StartSealed { .. } => {
@@ -304,7 +329,7 @@ fn no_combination_does_anything_unsafe() {
                         DataMark::Copied { source, .. } => source.0 > 0 && local.consistent,
                         _ => false,
                     };
-                    assert!(known, "it could not be judged: {context}");
+                    assert!(known, "started on data that is not known to be consistent: {context}");
                 }
                 Action::Seal { .. } => {
                     assert!(
@@ -417,11 +442,15 @@ fn externally_promoted_data_is_rewound_and_never_started() {
         action_name(&next_action(&DesiredState::Sealed { promise: Epoch(6) }, &state)),
         "Nothing"
     );
-    assert_eq!(action_name(&next_action(&early(false), &state)), "Nothing", "its primary can wait");
+    assert_eq!(
+        action_name(&next_action(&early(false), &state)),
+        "Nothing",
+        "the rewind is deferred while the primary does not need this standby"
+    );
     assert_eq!(
         action_name(&next_action(&early(true), &state)),
         "Rewind",
-        "its primary waits for it"
+        "the rewind starts because the primary waits for this standby"
     );
     assert_eq!(action_name(&next_action(&follow(5, true), &state)), "Rewind");
     // The process state and LSN make no difference.
@@ -440,7 +469,11 @@ fn externally_promoted_data_is_rewound_and_never_started() {
     state.rewind_failed = true;
     assert_eq!(action_name(&next_action(&follow(5, true), &state)), "Clone");
     state.record.promised = Epoch(6);
-    assert_eq!(action_name(&next_action(&follow(5, true), &state)), "Nothing", "an older view");
+    assert_eq!(
+        action_name(&next_action(&follow(5, true), &state)),
+        "Nothing",
+        "a stale desired state is ignored"
+    );
 }
 
 #[test]
@@ -510,9 +543,17 @@ fn promotion_steps_run_in_order() {
     state.process = unconfirmed(5);
     assert_eq!(next_action(&granted, &state), Action::Seal { promise: Epoch(5) });
     state.process = running(5, false, false);
-    assert_eq!(action_name(&next_action(&granted, &state)), "Nothing", "no lease yet");
+    assert_eq!(
+        action_name(&next_action(&granted, &state)),
+        "Nothing",
+        "the primary has no lease yet"
+    );
     state.lease = lease(4, NOW_MS - 100);
-    assert_eq!(action_name(&next_action(&granted, &state)), "Nothing", "a lease of another epoch");
+    assert_eq!(
+        action_name(&next_action(&granted, &state)),
+        "Nothing",
+        "the lease belongs to another epoch"
+    );
     state.lease = lease(5, NOW_MS - 100);
     let sync = config(2, "b");
     assert_eq!(next_action(&granted, &state), Action::Promote { epoch: Epoch(5), sync });
@@ -523,7 +564,7 @@ fn promotion_steps_run_in_order() {
     assert_eq!(
         action_name(&next_action(&active, &state)),
         "ConfirmSync",
-        "nothing is confirmed here"
+        "the synchronous configuration is not confirmed locally yet"
     );
     state.process = running(5, true, true);
     let mut with_handover = primary(5, ACTIVE);
@@ -614,12 +655,16 @@ fn a_guard_that_changed_after_the_seal_disowns_the_grant_once() {
         state.guard = Some(guard(7));
         assert_eq!(next_action(&granted, &state), Action::Disown { epoch: Epoch(5) });
         state.record.ended = Epoch(5);
-        assert_eq!(action_name(&next_action(&granted, &state)), "Nothing", "reported, not run");
+        assert_eq!(
+            action_name(&next_action(&granted, &state)),
+            "Nothing",
+            "a disowned grant is not acted on"
+        );
         let next = DesiredState::Sealed { promise: Epoch(6) };
         assert_ne!(
             action_name(&next_action(&next, &state)),
             "Nothing",
-            "the way on is the next seal"
+            "the member continues by sealing for the next epoch"
         );
     }
 }

@@ -48,7 +48,11 @@ fn uncounted(s: &SealedState) -> MemberReport {
 fn closed() -> (Bench, TestLeader) {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(start(&bench, "b"));
-    assert_eq!(leader.plan(&bench).proposal, None, "nothing is touched before it is seen");
+    assert_eq!(
+        leader.plan(&bench).proposal,
+        None,
+        "nothing changes until the restored data is reported"
+    );
     let id = id(&bench);
     leader.receive("b", with_restored(crate::fixture::standby("b", 2, 500), id, false, ""));
     let change = leader.plan(&bench).proposal.unwrap();
@@ -76,7 +80,11 @@ fn the_next_epoch_is_granted_to_the_restored_data_alone() {
     let before = sealed_report(&sealed("b", 3, 2, 500));
     for waiting in [before.clone(), with_restored(before, id, false, "")] {
         leader.receive("b", waiting);
-        assert_eq!(leader.plan(&bench).proposal, None, "its own data is no candidate either");
+        assert_eq!(
+            leader.plan(&bench).proposal,
+            None,
+            "the original data of b is not a candidate either"
+        );
     }
     // A grant to another member is rejected, regardless of the proposer.
     let all = vec![holder("a", 3, 2, 500, 2), sealed("c", 3, 2, 500)];
@@ -92,7 +100,11 @@ fn the_next_epoch_is_granted_to_the_restored_data_alone() {
     assert_eq!((&granted.member, granted.accept_data_loss), (&m("b"), Some(id)));
     bench.ok(Change::Grant(granted));
     let state = bench.state();
-    assert_eq!(without_seq(&state.syncs), [any(3, 1, "a c")], "nothing else has to be covered");
+    assert_eq!(
+        without_seq(&state.syncs),
+        [any(3, 1, "a c")],
+        "the restore drops older synchronous configurations"
+    );
     assert_eq!(state.pending_restore(), None);
     assert!(matches!(
         desired(state, &m("b")),
@@ -181,7 +193,7 @@ fn restore_preconditions_are_checked() {
         );
         found.err().map(|problems| problems[0].rule().name)
     };
-    assert_eq!(check(&bench, &leader, "a"), None, "the primary can do it as well");
+    assert_eq!(check(&bench, &leader, "a"), None, "the primary is a valid restore target too");
     assert_eq!(check(&bench, &leader, "x"), Some("member.exists"));
     let mut unreachable = leader.clone();
     unreachable.advance_ms(10_000);
@@ -222,7 +234,10 @@ fn restore_tasks_run_in_order() {
     placed.record_restored(&DataDirState::Present { system_id: SYSTEM });
     assert_eq!(next_task(&bench, &placed), None);
     assert!(placed.restore_status().unwrap().placed && placed.may_hold_by_override(Epoch(3)));
-    assert!(!placed.may_hold(Epoch(3)), "only the operator's word lets it lead");
+    assert!(
+        !placed.may_hold(Epoch(3)),
+        "restored data becomes primary only by an operator's override"
+    );
 
     bench.ok(Change::CancelOperation { operation, by: "test".to_owned() });
     for record in [&started, &placed] {

@@ -85,7 +85,11 @@ fn grantee_covers_epoch_it_never_accepted() {
     let bench = closed_cluster();
     assert_eq!(chosen(&bench, &[sealed("a", 3, 2, 300)], None), Ok("a".to_owned()));
     let more = [sealed("a", 3, 2, 300), sealed("b", 3, 2, 301)];
-    assert_eq!(chosen(&bench, &more, None), Ok("b".to_owned()), "who has most is still chosen");
+    assert_eq!(
+        chosen(&bench, &more, None),
+        Ok("b".to_owned()),
+        "the member with the most WAL is still chosen"
+    );
 }
 
 #[test]
@@ -130,7 +134,7 @@ fn invalid_evidence_is_rejected() {
     }
     // c was tagged before the primary was lost.
     let mut state = bench.state().clone();
-    state.members.get_mut(&m("c")).expect("a member").tags.nofailover = true;
+    state.members.get_mut(&m("c")).expect("c is a member").tags.nofailover = true;
     let refusal =
         choose(&state, &[b, sealed("c", 3, 2, 300)], None, GrantProof::Quorum).unwrap_err();
     assert!(refusal.to_string().contains("nofailover"), "{refusal}");
@@ -153,7 +157,7 @@ fn accepted_data_loss_overrides_quorum_and_picks_target() {
 }
 
 #[test]
-fn a_promise_of_a_later_epoch_counts() {
+fn seal_for_a_later_epoch_counts_as_evidence() {
     let bench = closed_cluster();
     let evidence = [sealed("b", 9, 2, 300), sealed("c", 3, 2, 200)];
     assert_eq!(chosen(&bench, &evidence, None), Ok("b".to_owned()));

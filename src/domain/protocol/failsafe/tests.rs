@@ -86,7 +86,11 @@ fn the_grant_fixes_failsafe_and_its_peers() {
     assert!(tenure.failsafe);
     assert_eq!(tenure.peers, names("b c"));
     bench.ok(register("d", "node-d", None));
-    assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b c"), "fixed for the epoch");
+    assert_eq!(
+        bench.state().tenure.as_ref().unwrap().peers,
+        names("b c"),
+        "the peers are fixed for the epoch"
+    );
     let off = active("a b c", false);
     assert!(!off.state().tenure.as_ref().unwrap().failsafe);
     // A lone member has no peer to ask, and no peer whose seal could end failsafe.
@@ -115,7 +119,11 @@ fn old_state_deserializes_without_failsafe() {
 fn a_peer_promises_the_holder_that_it_knows() {
     let bench = bench();
     assert_eq!(peer_reply(bench.state(), 2), Ok(()));
-    assert_eq!(peer_reply(bench.state(), 1), Ok(()), "it may not have followed yet");
+    assert_eq!(
+        peer_reply(bench.state(), 1),
+        Ok(()),
+        "the peer may not have followed the primary yet"
+    );
 }
 
 #[test]
@@ -123,7 +131,11 @@ fn a_peer_that_has_promised_a_later_epoch_does_not_promise() {
     let bench = bench();
     assert_eq!(peer_reply(bench.state(), 3), Err(PromiseDenial::Promised { promised: Epoch(3) }));
     let blind = check_request(&request(), Epoch(3), false, None);
-    assert_eq!(blind, Err(PromiseDenial::Promised { promised: Epoch(3) }), "whatever it knows");
+    assert_eq!(
+        blind,
+        Err(PromiseDenial::Promised { promised: Epoch(3) }),
+        "the peer refuses even without replicated state"
+    );
 }
 
 #[test]
@@ -150,14 +162,22 @@ fn a_peer_does_not_promise_another_holder_or_guard() {
     let another = Err(PromiseDenial::Another { known: Epoch(2) });
     assert_eq!(ask(PromiseRequest { guard: guard(b'Z'), ..request() }), another);
     assert_eq!(ask(PromiseRequest { holder: m("c"), ..request() }), another);
-    assert_eq!(ask(PromiseRequest { epoch: Epoch(3), ..request() }), another, "it is behind");
+    assert_eq!(
+        ask(PromiseRequest { epoch: Epoch(3), ..request() }),
+        another,
+        "the peer's replicated state is behind the request"
+    );
 }
 
 #[test]
 fn peer_without_state_promises_only_the_epoch_it_followed() {
     assert_eq!(check_request(&request(), Epoch(2), false, None), Ok(()));
     let lost = check_request(&request(), Epoch(0), false, None);
-    assert_eq!(lost, Err(PromiseDenial::Unknown { epoch: Epoch(2) }), "its record may be lost");
+    assert_eq!(
+        lost,
+        Err(PromiseDenial::Unknown { epoch: Epoch(2) }),
+        "the peer's member record may have been lost"
+    );
 }
 
 #[test]
@@ -171,7 +191,7 @@ fn out_of_range_timing_is_denied() {
 }
 
 #[test]
-fn a_promise_outlasts_the_lease_by_any_clocks() {
+fn promise_outlasts_lease_under_clock_drift() {
     let mut abstention = Abstention::new(at_ms(0));
     let bench = bench();
     abstention.promise(&request(), at_ms(10_000));
@@ -186,14 +206,22 @@ fn a_promise_outlasts_the_lease_by_any_clocks() {
 fn restarted_agent_abstains_as_if_it_had_promised() {
     let started = at_ms(10_000);
     let abstention = Abstention::new(started);
-    assert_eq!(abstention.until(None), BootTime::from_nanos(u64::MAX), "until it knows more");
+    assert_eq!(
+        abstention.until(None),
+        BootTime::from_nanos(u64::MAX),
+        "the agent abstains until it has replicated state"
+    );
     let with = bench();
     assert_eq!(
         abstention.until(Some(with.state())),
         started.plus(LeaseTiming::default().failover_wait())
     );
     let without = active("a b c", false);
-    assert_eq!(abstention.until(Some(without.state())), at_ms(0), "no failsafe, no wait");
+    assert_eq!(
+        abstention.until(Some(without.state())),
+        at_ms(0),
+        "the agent does not abstain without failsafe"
+    );
 }
 
 #[test]
@@ -275,7 +303,10 @@ fn only_later_seal_of_peer_or_holder_shows_lapse() {
     assert!(!lapsed(bench.state(), tenure, &[sealed("b", 2, 1, 100)]));
     assert!(!lapsed(bench.state(), tenure, &[sealed("d", 3, 2, 100)]));
     assert!(lapsed(bench.state(), tenure, &[sealed("b", 3, 2, 100)]));
-    assert!(lapsed(bench.state(), tenure, &[holder("a", 3, 2, 100, 2)]), "it has ended");
+    assert!(
+        lapsed(bench.state(), tenure, &[holder("a", 3, 2, 100, 2)]),
+        "the primary itself has stopped and sealed"
+    );
     let off = active("a b c", false);
     assert!(lapsed(off.state(), off.state().tenure.as_ref().unwrap(), &[]));
 }
@@ -299,7 +330,10 @@ fn leader_waits_for_peer_and_reports_it() {
     leader.receive("d", standby("d", 2, 500));
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"failsafe.peer-sealed"), "{plan:?}");
-    assert_eq!(plan.proposal, None, "it may be healthy by its peers: it is not closed");
+    assert_eq!(
+        plan.proposal, None,
+        "the epoch stays open because peers may be extending the lease"
+    );
     leader.receive("b", standby("b", 2, 500));
     let plan = leader.plan(&bench);
     assert!(matches!(plan.proposal, Some(Change::Close { .. })), "{plan:?}");
@@ -346,7 +380,7 @@ fn abstaining_member_does_not_accept_epoch() {
 }
 
 #[test]
-fn a_member_that_is_removed_is_no_peer_any_more() {
+fn removed_member_is_no_longer_a_peer() {
     let mut bench = bench();
     bench.ok(Change::BeginSyncChange {
         expect_epoch: Epoch(2),
@@ -361,7 +395,11 @@ fn a_member_that_is_removed_is_no_peer_any_more() {
     let by = "ops".to_owned();
     let begin = MembershipChange::BeginRemoval { expect_epoch, member: member.clone(), by };
     bench.ok(Change::Membership(begin));
-    assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b c"), "not yet");
+    assert_eq!(
+        bench.state().tenure.as_ref().unwrap().peers,
+        names("b c"),
+        "c stays a peer until its removal finishes"
+    );
     bench.ok(Change::Membership(MembershipChange::FinishRemoval { expect_epoch, member }));
     assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b"));
 }

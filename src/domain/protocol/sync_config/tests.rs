@@ -45,7 +45,7 @@ fn read_quorum_sizes() {
         assert_eq!(
             covered(&[any(5, w, n)], &sealed_standbys(evidence)),
             want,
-            "ANY {w} ({n}) by {evidence}"
+            "ANY {w} ({n}), sealed standbys: {evidence}"
         );
     }
 }
@@ -54,10 +54,14 @@ fn read_quorum_sizes() {
 fn stopped_primary_covers_its_epoch_and_older_ones() {
     for (held, want) in [(4, false), (5, true), (6, true)] {
         let evidence = [holder("a", 9, 1, 100, held)];
-        assert_eq!(covered(&[any(5, 1, "b c")], &evidence), want, "held {held}");
-        assert_eq!(covered(&[any(5, 0, "")], &evidence), want, "asynchronous, held {held}");
+        assert_eq!(covered(&[any(5, 1, "b c")], &evidence), want, "last primary in epoch {held}");
+        assert_eq!(
+            covered(&[any(5, 0, "")], &evidence),
+            want,
+            "asynchronous, last primary in epoch {held}"
+        );
     }
-    assert!(!covered(&[any(0, 1, "b c")], &[holder("a", 9, 0, 100, 0)]), "0 is no epoch");
+    assert!(!covered(&[any(0, 1, "b c")], &[holder("a", 9, 0, 100, 0)]), "0 is not a valid epoch");
 }
 
 #[test]
@@ -72,8 +76,15 @@ fn a_record_of_a_later_epoch_covers_older_ones() {
 fn pending_sync_change_requires_covering_the_weakest_mixture() {
     // ANY 2 (b c) to ANY 1 (c): c's walsender may run with W = 1 while b still has a priority.
     let change = [any(5, 2, "b c"), any(5, 1, "c")];
-    assert_eq!(configs_to_cover(&change)[2], any(5, 1, "b c"), "the number does not matter");
-    assert!(!covered(&change, &sealed_standbys("c")), "c alone covers both, and not their mixture");
+    assert_eq!(
+        configs_to_cover(&change)[2],
+        any(5, 1, "b c"),
+        "the weakest mixture of both configurations must be covered"
+    );
+    assert!(
+        !covered(&change, &sealed_standbys("c")),
+        "c covers each configuration, but not their mixture"
+    );
     assert!(covered(&change, &sealed_standbys("b c")));
     // When the old configuration is asynchronous, only the former primary gives coverage, also of
     // the mixture.
@@ -85,7 +96,7 @@ fn configurations_of_different_epochs_are_not_mixed() {
     let both = [any(5, 2, "b c"), any(6, 1, "c")];
     assert_eq!(configs_to_cover(&both), both);
     assert!(covered(&both, &sealed_standbys("c")));
-    assert!(!covered(&both, &sealed_standbys("b")), "every one has to be covered");
+    assert!(!covered(&both, &sealed_standbys("b")), "every configuration must be covered");
 }
 
 #[test]
@@ -139,7 +150,7 @@ proptest! {
                 if flushed >= w as usize {
                     prop_assert!(
                         read.intersection(&write).next().is_some(),
-                        "{read:?} misses {write:?} under {in_force:?}"
+                        "quorums {read:?} and {write:?} are disjoint under {in_force:?}"
                     );
                 }
             }
@@ -158,7 +169,10 @@ proptest! {
             subset(bits).iter().map(|x| sealed(x.as_str(), 9, 1, 100)).collect();
         evidence.push(holder("x", 9, wal_epoch, 100, held));
         if covered(std::slice::from_ref(&newer), &evidence) {
-            prop_assert!(covered(std::slice::from_ref(&older), &evidence), "{older:?} by {newer:?}");
+            prop_assert!(
+                covered(std::slice::from_ref(&older), &evidence),
+                "{newer:?} is covered, but the implied {older:?} is not"
+            );
         }
     }
 

@@ -82,7 +82,7 @@ fn member_record_shows_completed_adoption() {
 }
 
 #[test]
-fn the_primary_is_proven_or_named() {
+fn adopted_primary_is_detected_or_named_explicitly() {
     use LastRole::{Primary, Standby, Unclear};
     let rule = |list: &[(&str, AdoptableData)], named: Option<&str>| {
         let named = named.map(m);
@@ -154,7 +154,7 @@ fn every_member_must_report_its_data() {
     report_adoptable(&mut leader, "b", &blocked);
     assert_eq!(check(&leader), ["adopt.ready"]);
     leader.advance_ms(2_001);
-    assert_eq!(check(&leader).len(), 4, "old reports say nothing");
+    assert_eq!(check(&leader).len(), 4, "stale reports are ignored");
 }
 
 fn adoption(member: &str) -> Adoption {
@@ -232,7 +232,7 @@ fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
 }
 
 #[test]
-fn a_standby_is_never_named() {
+fn standby_cannot_be_named_as_adopted_primary() {
     use LastRole::{Primary, Standby, Unclear};
     let crashed = AdoptableData { standby: true, ..data(Unclear, 500) };
     for standby in [data(Standby, 500), crashed] {

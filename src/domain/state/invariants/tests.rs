@@ -180,8 +180,12 @@ fn random_commands_are_applied_often_enough() {
             bench = Bench::active("a b c d", 1);
         }
     }
-    assert!(applied > 60, "{applied} applied");
-    assert!(bench.state().next_event > 50, "{} events", bench.state().next_event);
+    assert!(applied > 60, "only {applied} commands were applied");
+    assert!(
+        bench.state().next_event > 50,
+        "only {} events were recorded",
+        bench.state().next_event
+    );
 }
 
 #[test]

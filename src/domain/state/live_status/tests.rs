@@ -82,7 +82,7 @@ fn dead_primary_is_not_open_despite_replicated_state() {
             .unwrap()
             .starts_with("no primary: a was primary on timeline 2")
     );
-    assert_eq!(status.commit_status(), None, "nobody commits");
+    assert_eq!(status.commit_status(), None, "there is no commit status without a primary");
 }
 
 #[test]
@@ -91,7 +91,11 @@ fn stopped_primary_is_reported_as_ended() {
     case.leader.receive("a", report("a", MemberCondition::Down));
     assert_eq!(case.live_status().primary(), PrimaryStatus::Ended(&m("a")));
     case.leader.receive("a", report("a", MemberCondition::Unknown));
-    assert_eq!(case.live_status().primary(), PrimaryStatus::Open(&m("a")), "unknown is not absent");
+    assert_eq!(
+        case.live_status().primary(),
+        PrimaryStatus::Open(&m("a")),
+        "a primary in an unknown state does not count as stopped"
+    );
 }
 
 #[test]
@@ -111,7 +115,7 @@ fn connection_without_acks_is_not_streaming() {
     assert!(status.commit_status().unwrap().is_blocked());
     let waits = |name, ms| status.commit_wait_alarm(&m(name), Duration::from_millis(ms)).is_some();
     assert!(waits("a", 0) && !waits("b", 0));
-    assert!(!waits("a", 5_000), "who has more patience sees the same a moment later");
+    assert!(!waits("a", 5_000), "a longer threshold has not been reached yet");
 
     // Standbys that lag but make progress count as streaming.
     for step in 1..=6 {
@@ -130,10 +134,10 @@ fn newer_ack_overrides_older_standby_report() {
     let MemberCondition::Standby(view) = &mut before.condition else { panic!() };
     view.streaming = None;
     case.leader.receive("b", before.clone());
-    assert!(!case.live_status().is_streaming(&m("b")), "it says so itself");
+    assert!(!case.live_status().is_streaming(&m("b")), "b reports that it is not streaming");
     case.advance_ms(300);
     case.report_primary(600, 600);
-    assert!(case.live_status().is_streaming(&m("b")), "it has confirmed something since");
+    assert!(case.live_status().is_streaming(&m("b")), "b has acknowledged WAL since its report");
     case.advance_ms(300);
     case.leader.receive("b", before);
     assert!(!case.live_status().is_streaming(&m("b")));
@@ -146,8 +150,16 @@ fn a_new_leader_waits_for_the_first_reports() {
     case.advance_ms(400);
     let status = case.live_status();
     assert_eq!(status.awaited_members(), [&m("a"), &m("b"), &m("c")]);
-    assert_eq!(status.primary(), PrimaryStatus::Open(&m("a")), "nothing speaks against it");
-    assert_eq!(status.commit_status(), None, "it cannot be seen yet");
+    assert_eq!(
+        status.primary(),
+        PrimaryStatus::Open(&m("a")),
+        "no report shows that the primary is down"
+    );
+    assert_eq!(
+        status.commit_status(),
+        None,
+        "the commit status is unknown before the first reports"
+    );
     case.advance_ms(5_000);
     assert_eq!(case.live_status().reachability(&m("b")), Reachability::NeverReported);
     assert!(matches!(case.live_status().primary(), PrimaryStatus::LeaseExpired(..)));

@@ -121,12 +121,16 @@ fn a_removal_loses_no_acknowledged_commit() {
     };
     let mut bench = Bench::active("a b c", 1);
     bench.ok(begin("c"));
-    assert_eq!(lost_holder(&bench, "b"), Some("takeover.read-quorum"), "c may have more");
+    assert_eq!(lost_holder(&bench, "b"), Some("takeover.read-quorum"), "c may have more WAL");
     bench.ok(change_sync(&bench, 1, "b"));
-    assert_eq!(lost_holder(&bench, "b"), Some("takeover.read-quorum"), "c may have more still");
+    assert_eq!(lost_holder(&bench, "b"), Some("takeover.read-quorum"), "c may still have more WAL");
     assert_eq!(bench.rejected(finish("c")).rule().name, "member.counts");
     bench.ok(finish_sync(&bench));
-    assert_eq!(lost_holder(&bench, "b"), None, "the barrier has shown that b has all of it");
+    assert_eq!(
+        lost_holder(&bench, "b"),
+        None,
+        "the barrier proved that b has all acknowledged WAL"
+    );
     bench.ok(finish("c"));
     assert_eq!(lost_holder(&bench, "b"), None);
     assert_eq!(lost_holder(&bench, "c"), Some("member.exists"));
@@ -219,7 +223,7 @@ fn removed_names_are_bounded() {
         bench.ok(finish(&name));
     }
     assert_eq!(bench.state().removed.len(), REMOVED_MAX);
-    assert!(!bench.state().removed.contains_key(&m("c")), "the oldest is forgotten");
+    assert!(!bench.state().removed.contains_key(&m("c")), "the oldest removed name is evicted");
 }
 
 fn remove_cluster(epoch: u64, forced: bool) -> Change {

@@ -48,9 +48,12 @@ fn node_ids_are_never_reused() {
     assert_eq!(nodes.next_id, 4);
     assert_eq!(rule(&apply(&mut nodes, &add(3, "x"))), "node.id-unused");
     assert_eq!(apply(&mut nodes, &remove(3)), CommandReply::Applied { operation: None });
-    assert!(nodes.is_removed(3) && !nodes.is_fully_removed(3), "it counts until it is out");
+    assert!(
+        nodes.is_removed(3) && !nodes.is_fully_removed(3),
+        "node 3 is not fully removed until it leaves the Raft membership"
+    );
     set_membership(&mut nodes, &[&[1, 2, 3], &[1, 2]], &[]);
-    assert!(nodes.change.is_some(), "a joint membership is not the end");
+    assert!(nodes.change.is_some(), "the change is incomplete during joint consensus");
     set_membership(&mut nodes, &[&[1, 2]], &[]);
     assert!(nodes.change.is_none() && nodes.is_fully_removed(3));
     assert_eq!(rule(&apply(&mut nodes, &add(3, "n3"))), "node.id-unused");
@@ -123,13 +126,17 @@ fn leader_takes_no_step_before_its_first_commit() {
     let group = RaftGroupView { leader: 1, configs, committed: false, ..RaftGroupView::default() };
     assert_eq!(next_step(&group, &nodes, WallMillis(0)), None);
     let group = RaftGroupView { committed: true, ..group };
-    assert_eq!(next_step(&group, &nodes, WallMillis(0)), None, "node 2 does not answer");
+    assert_eq!(next_step(&group, &nodes, WallMillis(0)), None, "node 2 is unreachable");
     let group = RaftGroupView { caught_up: [2].into(), ..group };
     assert_eq!(next_step(&group, &nodes, WallMillis(0)), Some(MembershipStep::RemoveVoter(3)));
     // A leader that is being removed transfers leadership, even during joint consensus, and never
     // removes itself.
     let own = RaftGroupView { leader: 3, ..group.clone() };
-    assert_eq!(next_step(&own, &nodes, WallMillis(0)), None, "1 and 2 could decide nothing");
+    assert_eq!(
+        next_step(&own, &nodes, WallMillis(0)),
+        None,
+        "nodes 1 and 2 would have no majority"
+    );
     let own = RaftGroupView { caught_up: [1, 2].into(), ..own };
     assert_eq!(next_step(&own, &nodes, WallMillis(0)), Some(MembershipStep::TransferLeadership));
     let joint = RaftGroupView { configs: vec![[1, 2, 3].into(), [1, 2].into()], ..own };
@@ -207,7 +214,7 @@ impl GroupModel {
             // A joint membership has at most two voter sets, one of which was already in effect.
             assert!(self.configs.len() <= 2);
         }
-        panic!("it never ends: {:?}", self.nodes);
+        panic!("the membership change did not complete: {:?}", self.nodes);
     }
 }
 

@@ -60,7 +60,7 @@ fn switchover_ends_with_one_primary_even_if_target_fails() {
     in_time.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
     assert_eq!(grantee(in_time.plan(&bench).proposal), "c");
     leader.advance_ms(2_000);
-    assert_eq!(grantee(leader.plan(&bench).proposal), "a", "a and b are equal");
+    assert_eq!(grantee(leader.plan(&bench).proposal), "a", "a and b have the same WAL");
 }
 
 /// The checkpoint before the shutdown may take any time as long as it makes progress.
@@ -133,11 +133,15 @@ fn data_loss_is_accepted_only_after_waiting_for_read_quorum() {
     assert_eq!(rules(&leader.plan(&bench)).last(), Some(&"takeover.read-quorum"));
     let mut proven = leader.clone();
     proven.receive("c", sealed_report(&sealed("c", 3, 2, 600)));
-    let Some(Change::Grant(grant)) = proven.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = proven.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((grant.member, grant.accept_data_loss), (m("c"), None));
     leader.advance_ms(1);
     leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
-    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
+        panic!("expected a grant")
+    };
     assert_eq!((grant.member.clone(), grant.accept_data_loss), (m("b"), Some(1)));
     bench.ok(Change::Grant(grant));
 }
@@ -207,7 +211,10 @@ fn operation_fails_if_new_primary_never_becomes_active() {
                 break;
             }
         }
-        assert!(bench.state().operation.is_none(), "the holder is there: {holder_is_there}");
+        assert!(
+            bench.state().operation.is_none(),
+            "the operation did not finish (primary reachable: {holder_is_there})"
+        );
         let finished = bench.state().finished.back().unwrap();
         assert!(matches!(finished.outcome, OperationOutcome::Failed { .. }));
     }
@@ -272,7 +279,7 @@ fn switchover_waits_for_client_slots() {
     assert_eq!(
         check(&leader, None, SlotPolicy::Required),
         missing("b"),
-        "it says what is waited for"
+        "the error names the missing replication slot"
     );
     assert_eq!(check(&leader, None, SlotPolicy::AllowLoss), Ok("b".to_owned()));
     // A slot left over from its time as primary is not a synchronized copy.
@@ -282,7 +289,7 @@ fn switchover_waits_for_client_slots() {
     assert_eq!(
         check(&leader, None, SlotPolicy::Required),
         Ok("c".to_owned()),
-        "who has it comes first"
+        "the standby that has the slot is preferred"
     );
     let absent = slots_missing_on(bench.state(), &leader.observed, &m("c"), leader.now);
     assert_eq!(absent.iter().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["own"]);

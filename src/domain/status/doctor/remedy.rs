@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn lasting_errors_get_specific_advice() {
+    fn persistent_errors_get_specific_hints() {
         for (error, advice) in [
             ("not accepting commands to avoid wraparound data loss (SQLSTATE 54000)", "VACUUM"),
             ("pg_controldata failed (exit status: 1): could not open file", "hactl reinit"),

@@ -325,7 +325,7 @@ fn reports_too_few_failover_candidates() {
     assert!(alone.finding("cluster.candidates").message.contains("only member"));
     let mut two = Fixture::healthy();
     two.state.members.remove(&m("c"));
-    assert!(two.passes("cluster.candidates"), "one of one is all that can be");
+    assert!(two.passes("cluster.candidates"), "the only standby is a candidate, which is enough");
 }
 
 #[test]
@@ -414,7 +414,10 @@ fn reports_unreachable_members() {
             .message
             .contains("unreachable since the Raft leader was elected")
     );
-    assert!(case.passes("member.follows"), "what it does is not known");
+    assert!(
+        case.passes("member.follows"),
+        "the replication state of an unreachable member is unknown"
+    );
 }
 
 #[test]
@@ -499,7 +502,7 @@ fn reports_low_disk_space() {
         r.alarms = vec![Alarm::new(AlarmCode::SpaceCritical, "full")];
     });
     assert_eq!(case.finding("member.space").severity, Severity::Problem);
-    assert!(case.passes("member.alarm"), "said once");
+    assert!(case.passes("member.alarm"), "low disk space is reported only once");
 }
 
 #[test]
@@ -529,7 +532,7 @@ fn reports_active_alarms() {
     // The leader evaluates this alarm itself.
     case = Fixture::healthy();
     case.state.alarms.insert(m("a"), vec![Alarm::new(AlarmCode::CommitsWait, "waiting")]);
-    assert!(case.passes("member.alarm"), "they do not wait any more");
+    assert!(case.passes("member.alarm"), "commits are no longer blocked");
     case.receive("a", primary("a", 2, "", None));
     let finding = case.finding("member.alarm");
     assert!(
