@@ -20,9 +20,10 @@ pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text
     WHERE schemaname = 'public' AND tablename NOT LIKE 'quorate%') tables";
 
 /// Creates a temporary directory that PostgreSQL can access, with an empty repository directory
-/// `site` in it.
+/// `site` in it. It is on the same file system as the clusters, so a restored data directory can be
+/// renamed into a node.
 pub fn repository_dir() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let dir = quorate_testkit::scratch::dir();
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(dir.path(), open).expect("chmod");
     std::fs::create_dir(dir.path().join("site")).expect("mkdir");
