@@ -104,14 +104,15 @@ impl<T: Transport> RpcClient<T> {
         self.addresses().all.len()
     }
 
-    /// Returns the pacing that scales RPC intervals with the number of clusters, as last reported
-    /// by the leader.
+    /// Returns the parameter that lengthens the agent's RPC intervals as the number of clusters
+    /// grows, as last reported by the control plane leader.
     pub fn pacing(&self) -> Pacing {
         self.addresses().pacing
     }
 
-    /// Returns the pacing that scales the backoff after a failed RPC. No slowdown applies until
-    /// every controller has been tried, because the leader may simply have changed.
+    /// Returns the parameter that lengthens the backoff after a failed RPC as the number of
+    /// clusters grows. No slowdown applies until every controller has been tried, because the
+    /// leader may simply have changed.
     pub fn retry_pacing(&self) -> Pacing {
         let addresses = self.addresses();
         if addresses.failures > addresses.all.len() { addresses.pacing } else { Pacing::default() }
@@ -121,10 +122,11 @@ impl<T: Transport> RpcClient<T> {
         self.controllers.lock_unpoisoned()
     }
 
-    /// Updates the controller list from the leader's state, whose age is given by its control plane
-    /// generation and Raft log index. Ignores an empty list, and one older than the last.
-    /// Configured addresses missing from the list are kept and tried last, because the Raft log may
-    /// be older than the controllers' configuration files.
+    /// Updates the client's list of controllers to the one that the leader reported. Ignores an
+    /// empty list, and one older than the last, judging by control plane generation (raised by each
+    /// recovery from quorum loss) and Raft log index. Configured addresses missing from the list
+    /// are kept and tried last, because the Raft log may be older than the controllers'
+    /// configuration files.
     pub fn update_controllers(&self, reported: Vec<ControllerInfo>, at: (Generation, u64)) {
         if reported.is_empty() {
             return;
@@ -204,7 +206,8 @@ impl<T: Transport> RpcClient<T> {
         (address, forwarding::encode(request, unreachable, deadline))
     }
 
-    /// Makes one call, without changing which controller is asked next.
+    /// Sends one RPC to the controller at `address`, without changing which controller later RPCs
+    /// go to.
     pub(super) async fn exchange<R: DeserializeOwned>(
         &self,
         address: String,

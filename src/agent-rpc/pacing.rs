@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use quorate_domain::state::observation::REPORT_TTL;
 
-/// RPC pacing, given by the number of clusters in the control plane (0 if unknown).
+/// The number of clusters in the control plane (0 if unknown), by which an agent lengthens the
+/// intervals between its repeated RPCs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pacing(pub u32);
 

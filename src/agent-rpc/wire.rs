@@ -152,7 +152,8 @@ pub struct RegisterReply {
 pub struct ReportRequest {
     pub cluster: ClusterName,
     pub member: MemberName,
-    /// The sending node. The report is rejected if the member is bound to another node.
+    /// The node that sends the status report. The report is rejected if the member is registered on
+    /// another node.
     pub node: NodeName,
     pub report: MemberReport,
     /// Highest control plane generation that the agent obeys. Each recovery from quorum loss
@@ -164,7 +165,8 @@ pub struct ReportRequest {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReportReply {
-    /// Whether the leader needs this member's settings catalog.
+    /// Whether the leader asks the agent to send the list of settings that this member's PostgreSQL
+    /// supports.
     #[serde(default)]
     pub wants_catalogue: bool,
 }
@@ -231,21 +233,24 @@ impl PollRequest {
 /// The leader's reply to an agent's long poll: the committed state of the requested clusters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PollReply {
-    /// Raft log index up to which the state is applied. Orders the replies.
+    /// Raft log index that the state in this poll reply reflects. The agent uses it to tell which
+    /// of two replies is newer.
     pub index: u64,
-    /// The requested clusters that exist, without their histories. Empty if the agent already has
-    /// this index.
+    /// Committed state of each requested cluster that exists, without its event history. Empty if
+    /// the agent already has the state at this Raft log index.
     pub clusters: BTreeMap<ClusterName, ClusterState>,
     /// The requested clusters that were removed. Empty if nothing changed.
     #[serde(default)]
     pub removed: BTreeSet<ClusterName>,
-    /// The leader's view of each cluster's members.
+    /// What the control plane leader last heard from each cluster's members, such as their LSNs and
+    /// the age of their reports.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
     /// Generation of the control plane that sent this state; it increases with each recovery from
     /// quorum loss. State of a higher generation is newer, regardless of the Raft log index.
     #[serde(default)]
     pub generation: Generation,
-    /// The voting controllers as of `index`. Empty from older versions.
+    /// The controllers that are Raft voters as of the Raft log index `index`. Empty if the leader
+    /// runs an older version.
     #[serde(default)]
     pub controllers: Vec<ControllerInfo>,
     /// Feature level: a number that says which features all controllers and agents support, for
@@ -256,7 +261,8 @@ pub struct PollReply {
     /// nothing changed.
     #[serde(default)]
     pub former: BTreeMap<ClusterName, BTreeSet<SystemId>>,
-    /// Access rules, without the audit log. `None` if the agent already has them.
+    /// The API access rules (tokens and authentication settings), without the audit log. `None` if
+    /// the agent already has them.
     #[serde(default)]
     pub access: Option<AccessState>,
     /// Total number of clusters in the control plane, with which agents scale their RPC intervals.
@@ -288,7 +294,7 @@ pub struct LeaseClaim {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewReply {
-    /// One renewal result per claimed lease, in the order of the request.
+    /// The result of each lease renewal that the agent requested, in the order of the request.
     pub renewals: Vec<Renewal>,
     /// The replying leader's control plane generation, which increases with each recovery from
     /// quorum loss.
@@ -300,7 +306,8 @@ pub struct RenewReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Renewal {
-    /// The lease is valid for its TTL, counted from when the renewal was sent.
+    /// The primary's lease was renewed. It is valid for its TTL, counted from when the renewal
+    /// request was sent.
     Acknowledged,
     /// The member that requested the renewal does not hold the primary's lease.
     Refused { why: String },
@@ -313,12 +320,13 @@ pub enum PromiseReply {
     /// The peer promises not to help choose a new primary for the requested time, counted from the
     /// request's arrival.
     Promised,
-    /// The peer refuses the failsafe promise, and may help choose a new primary at any time.
+    /// The peer refuses to help keep the primary running while no controller responds, and may help
+    /// choose a new primary at any time.
     Denied(PromiseDenial),
 }
 
-/// Callback that answers failsafe promise requests from primaries that cannot reach any controller.
-/// Must not block.
+/// Callback that answers a primary that cannot reach any controller and asks this node not to help
+/// replace it for a time. Must not block.
 pub type PromiseHandler = Arc<dyn Fn(&PromiseRequest) -> PromiseReply + Send + Sync>;
 
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, TransportError> {

@@ -146,7 +146,8 @@ fn apply_scan<D: Database, C: Clock>(
     alarms
 }
 
-/// Returns the alarm for a file system at this space level.
+/// Returns the disk space alarm, if any, for a file system whose free space is at this severity
+/// level.
 fn space_alarm(path: &str, space: &DiskSpace, level: SpaceLevel, hint: &str) -> Option<Alarm> {
     let (free, total) = (space.free_bytes / MIB, space.total_bytes / MIB);
     let (code, what) = match level {

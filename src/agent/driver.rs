@@ -57,10 +57,12 @@ pub enum Error {
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// A member's database: its directory, its process tree, and the connection to it.
+/// Everything that the agent can do with a member's PostgreSQL: its data directory, its process
+/// tree, and the connection to it.
 ///
-/// A driver implements one trait per subject, and thereby this one. A `D: Database` bound gives
-/// access to all methods. A caller that has a concrete type imports the traits that it uses.
+/// A type implements this trait by implementing all its supertraits, one per subject. A `D:
+/// Database` bound gives access to all methods. A caller that has a concrete type imports the
+/// traits that it uses.
 pub trait Database:
     DataStorage + ProcessControl + PrimaryRole + StandbyRole + DataImport + Monitoring + Maintenance
 {

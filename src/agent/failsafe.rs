@@ -1,9 +1,10 @@
-//! Failsafe: extends a primary's lease with promises from all its peers while no controller
-//! responds, and gives such promises to other primaries.
+//! Failsafe mode: while no controller responds, a primary's lease is extended as long as all other
+//! members promise not to help replace it. This module collects such promises, and gives them to
+//! other primaries.
 //!
 //! `domain::failsafe` decides who may do so, and when. This module queries all peers concurrently
-//! while the renewer keeps trying the controllers. The first acknowledgment or refusal from a
-//! controller ends failsafe mode.
+//! while the lease renewal task keeps trying the controllers. The first acknowledgment or refusal
+//! from a controller ends failsafe mode.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -31,7 +32,8 @@ use crate::driver::{Database, ServerStatus};
 use crate::lease_renewal::arm;
 use crate::shared::{MemberContext, MemberRuntime};
 
-/// Interval between checks for a primary's lease that failsafe mode must extend.
+/// Interval between checks for a primary whose lease must be extended through its peers because no
+/// controller responds (failsafe mode).
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum delay between two iterations of the failsafe loop, which extends a lease while no
 /// controller responds.
@@ -77,11 +79,12 @@ struct FailsafeLease {
     epoch: Epoch,
     guard: GuardId,
     timing: LeaseTiming,
-    /// Time at which the peers are next asked for failsafe promises.
+    /// Time at which the primary next asks its peers to promise not to help replace it.
     due: BootTime,
     /// The primary's last observed flush LSN.
     end: Option<Lsn>,
-    /// Peers to ask for failsafe promises, with their agent addresses if known.
+    /// The members that the primary asks to promise not to help replace it, with their agent
+    /// addresses if known.
     peers: Vec<(MemberName, Option<String>)>,
 }
 
@@ -135,7 +138,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// Returns the lease that failsafe may extend now, if any.
+/// Returns this primary's lease if it may now be extended through the other members instead of a
+/// controller (failsafe mode).
 fn extendable_lease<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     state: &ClusterState,
@@ -237,8 +241,8 @@ async fn try_join_all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result
     .await
 }
 
-/// Extends the lease after all peers have promised, counting from before the requests were sent.
-/// Returns whether it was extended.
+/// Extends the primary's lease after all peers have promised not to help replace it. The extension
+/// counts from before the requests were sent. Returns whether the lease was extended.
 async fn extend<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     candidate: &FailsafeLease,
@@ -300,8 +304,8 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
     true
 }
 
-/// Reports the end of failsafe mode if a controller has acknowledged the lease or the lease is
-/// gone. Returns whether failsafe mode continues.
+/// Reports the end of failsafe mode, in which peers extend the primary's lease, if a controller has
+/// renewed the lease or the lease is gone. Returns whether failsafe mode continues.
 fn report_if_ended<D: Database, C: Clock>(shared: &MemberContext<D, C>, now: BootTime) -> bool {
     let (over, alarmed, in_failsafe) = {
         let mut inner = shared.lock();

@@ -40,7 +40,8 @@ const CANDIDATE_REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 /// Timeout for sampling the activity of PostgreSQL's processes while a health probe is pending.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Monitoring target: one run of PostgreSQL in one role.
+/// The server whose health is probed: one PostgreSQL instance, from its start until it exits or
+/// changes role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MonitorTarget {
     guard: Option<GuardId>,

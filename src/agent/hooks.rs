@@ -151,7 +151,8 @@ pub(super) fn final_role(
     (if leased { HookRole::Stopped } else { HookRole::Fenced }, epoch)
 }
 
-/// Tracks the member's role and what has been reported to the hook.
+/// Tracks the member's current role and which role changes the operator's hook program has been
+/// told of.
 #[derive(Debug, Clone, Copy, Default)]
 struct RoleTracker {
     newest: Option<(HookRole, Epoch)>,
@@ -243,7 +244,8 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
 }
 
 impl<D: Database, C: Clock> MemberContext<D, C> {
-    /// Returns whether any hook is configured that the hook task runs.
+    /// Returns whether the operator has configured any of the hook programs that the background
+    /// hook task runs.
     pub(super) fn has_hooks(&self) -> bool {
         let hooks = self.database.hooks();
         hooks.has(Hook::RoleChange) || hooks.has(Hook::AfterBootstrap)

@@ -119,8 +119,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// Returns how often the claimed leases are renewed, and for how long a reply can still extend a
-/// lease.
+/// Returns how often this node's primaries renew their leases, and for how long after a request its
+/// reply can still extend a lease.
 fn schedule<D: Database, C: Clock>(
     members: &[Arc<MemberContext<D, C>>],
     cache: &StateCache,

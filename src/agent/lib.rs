@@ -131,7 +131,8 @@ impl<D: Database, C: Clock> Agent<D, C> {
         self.state_cache.watch()
     }
 
-    /// Returns the handler for failsafe requests from other agents.
+    /// Returns the handler for requests from primaries that cannot reach any controller and ask
+    /// this node not to help replace them (failsafe mode).
     pub fn failsafe_handler(&self) -> PromiseHandler {
         let members = self.members.clone();
         Arc::new(move |request| failsafe::handle_promise_request(&members, request))
@@ -153,9 +154,9 @@ impl<D: Database, C: Clock> Agent<D, C> {
         })
     }
 
-    /// Returns a callback that tells whether any member is primary, is being cloned, or has not
-    /// loaded its state yet. In the last case the agent may be about to reattach to a running
-    /// primary.
+    /// Returns a callback that tells whether any member of this node is primary, is being cloned,
+    /// or has not loaded its state yet. In the last case the agent may be about to reattach to a
+    /// running primary.
     pub fn leads(&self) -> LeadsFn {
         let members = self.members.clone();
         Arc::new(move || {

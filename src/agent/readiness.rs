@@ -29,8 +29,8 @@ const INSTALLATION_INTERVAL: Duration = Duration::from_secs(10);
 const INSTALLATION_BACKOFF: Duration = Duration::from_secs(60);
 /// Timeout of one failover readiness check, including all its SQL statements.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// A standby that cannot stream from a writable primary waits this long before it restarts. If the
-/// primary has failed, the failover stops (seals) the standby's replication before that.
+/// Time that a standby that cannot stream from a writable primary waits before it restarts. If the
+/// primary has failed, the failover stops the standby's replication before this time is up.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum age, in milliseconds, of a peer's last report to the leader for the peer to be included
 /// in failover readiness checks.

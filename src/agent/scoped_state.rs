@@ -14,7 +14,7 @@ use quorate_types::{BootTime, Epoch, GuardId, Lsn};
 use crate::driver::ServerStatus;
 use crate::hooks::HookRole;
 
-/// Keys of the problems that are cleared when the server exits.
+/// Keys of the member's reported problems that are cleared when PostgreSQL exits.
 pub(super) const POSTMASTER_PROBLEM_KEYS: &[&str] =
     &["handover", "lease", "maintenance", "settings"];
 
@@ -34,23 +34,26 @@ pub(super) struct PostmasterState {
     pub settings: SettingsReport,
     /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
-    /// On a primary: the first few unlogged tables.
+    /// Names of the first few unlogged tables that were found on a primary.
     pub unlogged_tables: Vec<String>,
     /// Why the standby must restart at once: it cannot stream with the binaries that it runs.
     pub restart_due: Option<String>,
     /// Whether the primary hangs and must be demoted.
     pub hung: bool,
-    /// The epoch and guard instance for which the agent renews the primary's lease.
+    /// The epoch (timeline ID) for which the agent renews the primary's lease, and the guard
+    /// process that supervises that primary.
     pub claim: Option<(Epoch, GuardId)>,
     pub lease: Option<HolderLease>,
-    /// Whether the lease is being extended by failsafe.
+    /// Whether the primary's lease is being extended through its peers because no controller
+    /// responds (failsafe mode).
     pub in_failsafe: bool,
-    /// Epoch whose lease a controller refused. Failsafe does not extend that lease.
+    /// Epoch (timeline ID) for which a controller refused to renew the primary's lease. That lease
+    /// is never extended through the peers in failsafe mode.
     pub refused: Option<Epoch>,
     /// Start LSN of each epoch in the timeline history, once PostgreSQL is promoted.
     pub lineage: Option<Lineage>,
-    /// The primary's epoch that ends with this PostgreSQL run, and whether PostgreSQL exited on its
-    /// own.
+    /// Set while a primary is stopping: the epoch (timeline ID) that it served, and whether
+    /// PostgreSQL exited on its own.
     pub ending: Option<(Epoch, bool)>,
 }
 

@@ -254,7 +254,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         self.state_cache.get().clusters.get(&self.member.cluster).cloned()
     }
 
-    /// Returns the local state on which the worker bases its decisions.
+    /// Returns a snapshot of the member's local state, from which the reconciliation loop chooses
+    /// its next action.
     pub fn local(&self) -> LocalState {
         let state = self.state();
         let inner = self.lock();
@@ -391,7 +392,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
 }
 
 impl MemberRuntime {
-    /// Returns the data state. A directory that is being created or replaced is not valid data yet.
+    /// Returns the state of the member's data directory. A directory that is being created or
+    /// replaced does not count as valid data yet.
     fn own_data(&self) -> DataDirState {
         match (self.record.data, &self.data) {
             (DataMark::Intact | DataMark::Copied { .. } | DataMark::Foreign, data) => data.clone(),
@@ -410,7 +412,8 @@ impl MemberRuntime {
         Some(known.filter(failed).cloned().unwrap_or(own))
     }
 
-    /// Returns the replay LSN of a standby that is being sealed and is still replaying.
+    /// Returns the replay LSN of a standby that is being cut off from its WAL sources (sealed) and
+    /// has not finished replaying.
     fn replaying(&self) -> Option<Lsn> {
         match (&self.process, &self.postmaster.status) {
             (
@@ -529,7 +532,8 @@ impl MemberRuntime {
         self.process = ProcessState::Exiting;
     }
 
-    /// Resets the per-server state after all its processes are proven to have exited.
+    /// Resets the agent's in-memory state about a PostgreSQL server after all its processes are
+    /// proven to have exited.
     pub fn finish_exit(&mut self) {
         if let Some((_, by_itself)) = std::mem::take(&mut self.postmaster).ending {
             self.epoch_memory.crashed = by_itself;

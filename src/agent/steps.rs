@@ -58,7 +58,8 @@ pub type MonotonicTime = Duration;
 /// Single operations on a running PostgreSQL: status queries, commands and timeline history files.
 /// Every call has its own timeout. A temporary failure is [`Error::NotReady`].
 pub trait Server: Send {
-    /// Interval at which the startup process of a sealed standby polls for WAL.
+    /// Interval at which PostgreSQL's startup process polls for WAL on a standby that is cut off
+    /// from all WAL sources (sealed).
     const SEALED_RETRY_INTERVAL: Duration;
 
     /// Returns the current time on this host.
@@ -141,7 +142,7 @@ pub trait Driver: Sync {
     /// Connection to the member's PostgreSQL server.
     type Server: Server;
 
-    /// Returns the guard of the running process tree.
+    /// Returns the ID of the guard process that supervises the running PostgreSQL.
     ///
     /// # Errors
     /// No process tree is running.
@@ -160,7 +161,8 @@ pub trait Driver: Sync {
     /// `private`, an unguessable name that other clients cannot claim.
     fn standby_name(&self, member: &MemberName, private: bool) -> String;
 
-    /// Gives access to the walsender state, which must be reset when the process tree exits.
+    /// Gives access to the agent's record of which `synchronous_standby_names` value the walsenders
+    /// use. It must be reset when PostgreSQL's process tree exits.
     fn walsenders<T>(&self, f: impl FnOnce(&mut WalsenderState) -> T) -> T;
 
     // ---- settings ----
@@ -173,8 +175,8 @@ pub trait Driver: Sync {
         promise: Epoch,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Writes the settings of a primary and reloads. `held` is whether writes are on hold. Returns
-    /// before every process has them.
+    /// Writes the PostgreSQL settings of a primary and reloads. `held` is whether client writes are
+    /// still blocked. Returns before every process has applied the settings.
     fn write_primary(
         &self,
         server: &mut Self::Server,
@@ -183,8 +185,8 @@ pub trait Driver: Sync {
         held: bool,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns the settings of a new session. Every process that the postmaster starts from now on
-    /// has them too.
+    /// Returns the failover-related settings as a new PostgreSQL session sees them. Every process
+    /// that the postmaster starts from now on has them too.
     fn effective_settings(&self) -> impl Future<Output = Result<EffectiveSettings>> + Send;
 
     // ---- other ----
@@ -217,8 +219,8 @@ pub trait Driver: Sync {
         received: Option<Lsn>,
     ) -> impl Future<Output = Result<Option<String>>> + Send;
 
-    /// Starts background work that standbys may be waiting for. Called when too few of them
-    /// acknowledge.
+    /// Starts a checkpoint and repairs the standbys' logins in the background, because standbys may
+    /// be waiting for either. Called when too few of them acknowledge the primary's WAL.
     fn unblock_standbys(&self);
 
     /// Returns the newest epoch that this data directory has followed as a standby, whether or not
@@ -253,7 +255,7 @@ pub trait Postmaster: Sync {
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
     fn sample_checkpoint(&self) -> impl Future<Output = CheckpointSample> + Send;
 
-    /// Returns the flag that is set while a clean shutdown is making progress.
+    /// Returns the flag that is set while a clean shutdown of PostgreSQL is making progress.
     fn stopping(&self) -> &AtomicBool;
 
     /// Requests a fast shutdown, which does not wait for clients.

@@ -77,8 +77,8 @@ const STARTUP_FAILURES_MAX: u32 = 5;
 /// Minimum time for which PostgreSQL must keep exiting during startup before the data directory may
 /// be discarded.
 const STARTUP_FAILURE_GRACE: Duration = Duration::from_secs(60);
-/// Timeout of one seal attempt, and the time without progress after which the process tree is
-/// killed.
+/// Timeout of one attempt to stop a standby's replication and replay (seal it), and the time
+/// without progress after which its process tree is killed.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 const SEAL_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle time after which a sealed standby (one cut off from all WAL sources) polls for WAL less
@@ -89,7 +89,8 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 const SHORT_OP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for checking an upstream standby just before streaming from it.
 const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Timeout of a start, seal, promotion or shutdown.
+/// Timeout for starting, promoting or shutting down PostgreSQL, or for stopping a standby's
+/// replication (sealing it).
 const LONG_OP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Message suffix that explains what happens to a removed member.
 const DATA_KEPT_MESSAGE: &str = "PostgreSQL is stopped and its data directory is kept";
@@ -122,7 +123,8 @@ struct Worker<RT, T, D, C> {
     client: RpcClient<T>,
     snapshots: watch::Receiver<Arc<AgentSnapshot>>,
     tree: watch::Receiver<ProcessTree>,
-    /// The data directory state sent in the last successful registration.
+    /// The state of the data directory when the member last registered successfully with the
+    /// control plane.
     registered: Option<DataDirState>,
     register_at: BootTime,
     failures: u32,
@@ -132,8 +134,8 @@ struct Worker<RT, T, D, C> {
     crashes: crashes::CrashHistory,
     /// The reconciliation action that is running, or else the most recent one.
     current_action: Option<Action>,
-    /// Standbys used as a base backup source since the last verified copy, with the time of use.
-    /// The next copy uses another source.
+    /// Standbys that served as a base backup source since the member's data was last verified, with
+    /// the time of use. The next base backup uses another source.
     used_sources: BTreeMap<MemberName, BootTime>,
     copy_failures: copy_failures::CopyFailures,
     /// System identifier of the existing data directory that this agent process took over
@@ -154,7 +156,7 @@ struct Worker<RT, T, D, C> {
     accept_at: BootTime,
     /// Whether PostgreSQL failed the last promotion.
     promotion_failed: bool,
-    /// Earliest time to retry a failed catch-up, which fetches WAL from another sealed member
+    /// Earliest time to retry after a failed attempt to fetch missing WAL from another standby
     /// during a failover.
     catch_up_at: BootTime,
     /// Next times to persist the durable LSN and the locations of external directories.
@@ -170,7 +172,7 @@ struct Worker<RT, T, D, C> {
 /// Worker state for the running server. Reset when its process tree is gone.
 #[derive(Default)]
 struct RunningServer {
-    /// The run state that was persisted for a restarted agent.
+    /// The running PostgreSQL's role and readiness, as last saved to disk for a restarted agent.
     state: Option<RunState>,
     /// Whether the data directory's volume identity has been persisted.
     volume_persisted: bool,
@@ -186,15 +188,15 @@ struct RunningServer {
     maintenance_inputs: Option<MaintenanceInputs>,
 }
 
-/// Inputs of a maintenance run: whether the member is primary, the spec revision, and the
-/// reachability of the other members.
+/// Inputs of a periodic maintenance run: whether the member is primary, the revision of the cluster
+/// configuration, and the reachability of the other members.
 type MaintenanceInputs = (bool, u64, Vec<(MemberName, bool)>);
 
 /// Progress of sealing a standby, which stops its WAL reception and waits for replay to end.
 #[derive(Debug, Clone, Copy)]
 struct SealProgress {
     promise: Epoch,
-    /// Time at which sealing the standby last made progress.
+    /// Time of the last progress in stopping the standby's replication and replay (sealing it).
     since: BootTime,
     /// Last observed replay LSN.
     replay: Lsn,

@@ -24,10 +24,11 @@ pub trait NodeSource: Send + Sync + 'static {
     fn view(&self) -> Arc<NodeView> {
         self.watch_view().get()
     }
-    /// Proposes a command and waits until it is applied and visible in this node's view.
+    /// Proposes a command through Raft, and waits until it is applied and visible in this node's
+    /// view of the state.
     async fn propose(&self, command: Command) -> Result<CommandReply, ProposeError>;
-    /// Returns once a quorum has confirmed this node's leadership after the call began, and its
-    /// view contains everything committed before.
+    /// Raft read barrier: returns once a quorum has confirmed this node's leadership after the call
+    /// began, and this node has applied everything committed before.
     async fn read_barrier(&self) -> Result<(), ProposeError>;
     /// Serializes the locally applied state as a snapshot file.
     fn snapshot(&self) -> Result<Vec<u8>, ProposeError> {
@@ -45,7 +46,7 @@ pub trait NodeSource: Send + Sync + 'static {
     fn proxies(&self) -> Arc<ProxyRegistry> {
         Arc::default()
     }
-    /// Returns the timing settings that a new node must share with the others.
+    /// Returns the Raft and lease timing settings that a new node must share with the others.
     fn join_settings(&self) -> JoinSettings {
         JoinSettings::default()
     }
@@ -179,7 +180,7 @@ pub struct JoinSettings {
     pub timing: BTreeMap<String, u64>,
 }
 
-/// Failure of a proposal or a read barrier.
+/// Failure to propose a command through Raft, or to confirm Raft leadership for a read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader. Nothing was proposed.

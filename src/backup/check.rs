@@ -36,7 +36,8 @@ pub struct Options {
     pub retention: Duration,
     /// Maximum download rate of the repository check, in bytes per second.
     pub bytes_per_second: Option<u64>,
-    /// How long an object may take to arrive in one repository after another has listed it.
+    /// Time by which an upload may reach one backup repository later than another, before the check
+    /// reports the object as missing.
     pub upload_delay: Duration,
 }
 

@@ -230,8 +230,8 @@ impl Repositories {
             && self.repositories.iter().any(|other| !self.is_avoided(other))
     }
 
-    /// Returns the error for a repository that is not even asked, because it is unresponsive and
-    /// `enough` others are available.
+    /// Decides whether to skip a repository because it is unresponsive and `enough` others are
+    /// available. If so, returns the error to report in place of its response.
     fn skip_error(&self, repository: &Repository, enough: usize) -> Option<StoreError> {
         let others = || self.repositories.iter().filter(|other| !self.is_avoided(other)).count();
         let is_unresponsive =
@@ -248,8 +248,8 @@ impl Repositories {
         )
     }
 
-    /// Runs one request per repository and returns the results in order. In quorum-only mode,
-    /// unresponsive repositories are abandoned once `enough` requests have succeeded.
+    /// Runs one request per repository and returns the results in order. If this view waits only
+    /// for a quorum, unresponsive repositories are abandoned once `enough` requests have succeeded.
     async fn fan_out<T, F>(&self, enough: usize, requests: Vec<F>) -> Vec<Result<T, StoreError>>
     where
         F: Future<Output = Result<T, StoreError>>,

@@ -133,8 +133,8 @@ impl RetainedSet {
         self.backups.entry(backup.id.clone()).or_default().insert(reason);
     }
 
-    /// Marks the WAL along a replay path as retained, from `from` to `until` or to the end of the
-    /// path.
+    /// Marks WAL as retained along `path`, the timelines that a restore replays, from `from` to
+    /// `until` or to the end.
     fn keep_wal(
         &mut self,
         path: &[(Timeline, Range<Lsn>)],
@@ -254,7 +254,8 @@ pub fn compute_retained(
 pub struct ExpiryPlan {
     /// Objects to remove now: they have been unneeded for the whole grace period.
     pub remove: BTreeSet<String>,
-    /// All unneeded objects, and since when. They are stored for the next run.
+    /// All repository objects that retention no longer needs, and since when. The list is stored
+    /// for the next expiry run.
     pub marks: BTreeMap<String, WallMillis>,
 }
 

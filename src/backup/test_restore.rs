@@ -166,8 +166,8 @@ pub(crate) async fn check_names(repositories: &Repositories) -> Result<Vec<Strin
     Ok(list_names(repositories).await?.1)
 }
 
-/// Returns an object name for a repository check report that sorts after the previous report's,
-/// whatever the hosts' clocks say.
+/// Returns the object name for a new repository check report. The name sorts after the previous
+/// report's, even if the hosts' clocks disagree.
 pub(crate) fn check_name(ended: WallMillis, previous: Option<&String>) -> String {
     let previous = previous.and_then(|name| name.strip_prefix(CHECK_PREFIX)?.parse::<u64>().ok());
     format!("{CHECK_PREFIX}{:013}", ended.0.max(previous.map_or(0, |at| at.saturating_add(1))))
@@ -205,7 +205,8 @@ pub fn failed(records: &[TestRestoreRecord]) -> BTreeSet<String> {
     failed
 }
 
-/// Conclusions from the test restores so far.
+/// What the test restore results imply: the last verified backup, any damage found, and when the
+/// next backup and test restore are due.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TestRestoreVerdict {
     /// The last backup that was verified, and when.

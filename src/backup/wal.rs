@@ -36,8 +36,8 @@ use tracing::warn;
 use crate::encryption::keys::signature::unsigned_digest;
 use crate::{Error, Keys, ObjectInfo, Repositories};
 
-/// The folder of timeline histories. They are signed but not encrypted: they hold only numbers,
-/// which help in a disaster.
+/// Folder of a backup repository that holds the timeline history files. They are signed but not
+/// encrypted: they hold only numbers, which help in disaster recovery.
 const HISTORY_FOLDER: &str = "timeline";
 /// Prefix of the signature line that ends a signed timeline history file. PostgreSQL, and Quorate
 /// versions that do not sign, treat the line as a comment.
@@ -65,7 +65,7 @@ pub async fn history_text(
     repositories.read_as(&name, None, |object| open_history(repositories, &name, &object)).await
 }
 
-/// The history file in an object under `timeline/`.
+/// Verifies a repository object under `timeline/` and returns the timeline history file in it.
 ///
 /// # Errors
 /// The object is damaged or forged.
@@ -127,8 +127,8 @@ async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Re
     }
 }
 
-/// Returns the digests of all intact timeline history files in the repositories. They are stored
-/// with the first encryption key of backup format 2.
+/// Returns the digests of all intact timeline history files in the backup repositories. The digests
+/// are stored alongside the first encryption key of backup format version 2.
 pub(crate) async fn history_digests(repositories: &Repositories) -> Result<Vec<String>, Error> {
     let mut digests = Vec::new();
     for ObjectInfo { name, .. } in repositories.list(HISTORY_FOLDER, "").await? {
@@ -218,8 +218,9 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Writes WAL from `from` to `to` into a `pg_wal` directory in PostgreSQL's layout. Each page
-    /// holds its address, and the other bytes identify the timeline that wrote them.
+    /// Writes synthetic test WAL from `from` to `to` into a `pg_wal` directory in PostgreSQL's
+    /// layout. Each page holds its address, and the other bytes identify the timeline that wrote
+    /// them.
     fn write(wal: &Path, name: u32, writer_timeline: u32, from: u64, to: u64) {
         let mut at = from;
         while at < to {

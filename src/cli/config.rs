@@ -181,8 +181,8 @@ pub(super) async fn edit_config(
     set_options(context, &assignments, &resets, &args.change).await
 }
 
-/// Separates assignments from the keys that `patronictl` would remove: those set to nothing or to
-/// `null`.
+/// Splits the `KEY=VALUE` arguments of `hactl edit-config` into keys to set and keys to remove. As
+/// in `patronictl`, an empty value or `null` removes the key.
 fn split_resets(all: impl Iterator<Item = String>) -> (Vec<String>, Vec<String>) {
     let (mut assignments, mut resets) = (Vec::new(), Vec::new());
     for assignment in all {

@@ -20,13 +20,14 @@ pub(super) enum Failure {
     },
     /// A request to the control plane failed.
     Client(quorate_client::Error),
-    /// There is no leader. The text lists the unreachable controllers.
+    /// The command failed because the control plane has no Raft leader. The text lists the
+    /// unreachable controllers.
     Leaderless(String),
     /// The error was already printed, so only the exit code remains.
     AlreadyReported(u8),
     /// A confirmation is required, but there is no terminal.
     NoTerminal,
-    /// The operation had not completed at the deadline.
+    /// `hactl` timed out waiting for a cluster operation, which is still running.
     StillRunning(u64),
     /// A revision of the cluster configuration was committed, but not all members had applied it at
     /// the deadline.

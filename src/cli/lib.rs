@@ -232,7 +232,7 @@ struct CommandContext {
     format: Format,
     /// Timeout for a response, or for the requested operation to complete.
     timeout: Duration,
-    /// The controllers' responses, if none of them was the leader.
+    /// Each controller's state, recorded if the command found no Raft leader.
     controller_states: Option<ControllerStates>,
 }
 
@@ -273,7 +273,8 @@ impl CommandContext {
         }
     }
 
-    /// Returns the leader's status. Without a leader, returns what any node knows, and `true`.
+    /// Fetches the cluster status from the Raft leader, or from any node if there is no leader. The
+    /// returned flag is `true` in the second case.
     async fn status(&mut self, cluster: &str) -> Result<(v1::Status, bool), Failure> {
         let client = self.client.clone();
         match inspect::leaderless::await_leader(&client, self.client.status(cluster)).await? {

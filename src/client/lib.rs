@@ -36,7 +36,7 @@ const LEADER_HEADER: &str = "quorate-leader";
 /// busy.
 pub const NO_ANSWER: &str = "it did not answer in time";
 
-/// A gRPC connection to one node, as passed to call closures.
+/// A gRPC connection to the control API of one node.
 pub type Connection = ControlPlaneClient<Channel>;
 
 /// An error response from an endpoint.
@@ -107,8 +107,8 @@ fn with_flags(spec: &Option<v1::ClusterSpec>) -> Option<v1::ClusterSpec> {
 enum CallKind {
     Read,
     Change,
-    /// A change with a request ID. It may be retried once the control plane is known to deduplicate
-    /// it.
+    /// The call changes state and carries a request ID, so it may be retried once the control plane
+    /// is known to deduplicate requests by ID.
     Once,
 }
 
@@ -128,9 +128,9 @@ enum NextStep {
 /// node that is called through it.
 const RELAY_SEPARATOR: &str = " for ";
 
-/// Returns the endpoint by which a client of `endpoint` reaches the node at `address`. If
-/// `endpoint` is a Unix socket, the call goes through that socket, because the other nodes cannot
-/// authenticate a local client.
+/// Returns the endpoint for calling the node at `address` from a client that is connected to
+/// `endpoint`. If `endpoint` is a Unix socket, the call is relayed through it, because the other
+/// nodes cannot authenticate a local client.
 pub fn beyond(endpoint: &str, address: &str) -> String {
     let socket = endpoint.split(RELAY_SEPARATOR).next().unwrap_or(endpoint);
     match socket.starts_with(SOCKET) {
@@ -139,7 +139,8 @@ pub fn beyond(endpoint: &str, address: &str) -> String {
     }
 }
 
-/// Returns the address of the node that `endpoint` ultimately reaches.
+/// Returns the address of the node that answers calls to `endpoint`, which may be relayed through a
+/// local Unix socket.
 pub fn node_of(endpoint: &str) -> &str {
     endpoint.split_once(RELAY_SEPARATOR).map_or(endpoint, |(_, address)| address)
 }
@@ -699,8 +700,9 @@ impl Client {
         Ok(ControlPlaneClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 
-    /// Decides how to proceed after an error. An error without Quorate's details comes from the
-    /// connection or an intermediary, so a change may have been applied.
+    /// Decides whether to retry a control API call after an error. An error without Quorate's error
+    /// details comes from the connection or an intermediary, so the requested change may have been
+    /// applied.
     fn classify_error(&mut self, kind: CallKind, endpoint: &str, status: &Status) -> NextStep {
         let refusal = refusal_from_status(endpoint, status);
         let Some(info) = refusal.infos.first() else {

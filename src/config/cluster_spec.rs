@@ -31,8 +31,8 @@ const IMMUTABLE_KEYS: [(&str, &str); 3] = [
     ),
 ];
 
-/// Returns all keys that a cluster configuration document may have, and those that are refused with
-/// a reason.
+/// Returns all option names that the cluster configuration parser recognizes, including those that
+/// it rejects with a specific reason.
 pub fn spec_keys() -> impl Iterator<Item = &'static str> {
     let fixed = IMMUTABLE_KEYS.iter().map(|(key, _)| *key);
     SPEC_OPTIONS.iter().map(|key| standard_spec_key(key.name)).chain(fixed).chain(["strict"])

@@ -89,7 +89,7 @@ pub enum Type {
     Sections,
 }
 
-/// What applies if an option is not set.
+/// The default of a configuration option, which applies if it is not set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultValue {
     Required,
@@ -140,7 +140,8 @@ impl Spelling {
         self.aliases.push((name, former));
     }
 
-    /// Returns the option `name` as it was written.
+    /// Returns the name under which the operator wrote the option `name`: its former name if that
+    /// was used.
     pub(crate) fn of<'a>(&self, name: &'a str) -> &'a str {
         self.aliases.iter().find(|(new, _)| *new == name).map_or(name, |(_, former)| *former)
     }

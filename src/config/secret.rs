@@ -106,8 +106,8 @@ impl Secret {
         bytes.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
-    /// Derives the secret from which the standbys' unguessable `application_name` values are made;
-    /// see [`Self::standby_name_token`].
+    /// Derives the secret from which each standby's unguessable replication `application_name` is
+    /// generated; see [`Self::standby_name_token`].
     pub fn standby_names_secret(&self, control_plane: &str) -> Self {
         Self(self.derive(&["names", control_plane]).0)
     }
@@ -129,9 +129,9 @@ impl Secret {
     }
 
     /// Derives the unguessable part of the `application_name` by which a primary of `cluster`
-    /// identifies standby `member`. Others can read it, so nothing else may depend on it. Call this
-    /// on the result of [`Self::standby_names_secret`], which survives a rotation of the shared
-    /// secret.
+    /// identifies standby `member`. The token is not confidential, so it must not be used for
+    /// anything else. Call this on the result of [`Self::standby_names_secret`], which survives a
+    /// rotation of the shared secret.
     pub fn standby_name_token(&self, cluster: &ClusterName, member: &MemberName) -> Password {
         self.derive(&["standby-name", cluster.as_str(), member.as_str()])
     }

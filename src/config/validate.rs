@@ -92,7 +92,7 @@ pub(super) fn check_uniqueness(config: &Config, problems: &mut Vec<ConfigProblem
     }
 }
 
-/// Returns a uniqueness check for the ports of this machine.
+/// Returns a checker that reports a port that is configured twice on this machine.
 pub(super) fn unique_ports() -> UniqueCheck<u16> {
     UniqueCheck::new("port", "use a different port for each listener on this host")
 }

@@ -11,16 +11,18 @@ use std::time::Duration;
 use quorate_types::BootTime;
 use quorate_types::lock::MutexExt;
 
-/// Minimum interval between the starts of read barriers for renewals.
+/// Minimum interval between two Raft read barriers (leadership checks) for lease renewals.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Start time of the latest read barrier, which may be in the future.
+/// Start time of the latest Raft read barrier (leadership check), which may be scheduled in the
+/// future.
 #[derive(Debug, Default)]
 pub(super) struct BarrierBatcher(Mutex<BootTime>);
 
 impl BarrierBatcher {
-    /// Returns how long a lease renewal that arrived at `now` waits to share a Raft read barrier
-    /// with others. The first after an idle period does not wait.
+    /// Returns how long a lease renewal that arrived at `now` is delayed so that it can share one
+    /// Raft leadership check (read barrier) with others. The first renewal after an idle period is
+    /// not delayed.
     pub(super) fn delay(&self, now: BootTime) -> Duration {
         let mut next_start = self.0.lock_unpoisoned();
         if *next_start <= now {

@@ -21,8 +21,8 @@ struct Inner {
     last_applied: Arc<AppliedState>,
     /// Raft log index of the last change that concerns every agent.
     common: watch::Sender<u64>,
-    /// Raft log index of the last change to the set of clusters, for agents that ask for a cluster
-    /// that does not exist.
+    /// Raft log index at which a cluster was last added or removed. It is used for agents that ask
+    /// for a cluster that does not exist.
     cluster_set: watch::Sender<u64>,
     clusters: BTreeMap<ClusterName, watch::Sender<u64>>,
 }

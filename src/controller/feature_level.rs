@@ -17,24 +17,26 @@ use tracing::{info, warn};
 
 use crate::{Consensus, LeaderMemory};
 
-/// Interval between attempts to raise the control plane's feature level, while this node supports a
-/// higher one than is in use.
+/// Interval between attempts to enable newer features across the control plane (raise its feature
+/// level), while this node supports more than is in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The leader's state between attempts to raise the feature level.
+/// The Raft leader's state between attempts to raise the feature level, the version number that
+/// enables features once all nodes support them.
 #[derive(Debug, Default)]
 pub(super) struct LevelRaiser {
     checked_at: Option<BootTime>,
-    /// The highest feature level proposed to Raft so far. It may take effect at any time.
+    /// The highest feature level (version of the enabled feature set) proposed to Raft so far. The
+    /// proposal may be committed at any time.
     proposed: FeatureLevel,
-    /// The last logged reason why the feature level was not raised.
+    /// The last logged reason why newer features could not be enabled across the control plane.
     wait_reason: String,
 }
 
 impl LevelRaiser {
-    /// Raises the control plane's feature level if all nodes support a higher one. `anchor`
-    /// identifies the leadership and Raft membership under which this attempt started.
+    /// Enables newer features, by raising the control plane's feature level, if all nodes support
+    /// them. `anchor` identifies the Raft term and membership under which this attempt started.
     pub(super) async fn try_raise<R: Consensus>(
         &mut self,
         raft: &R,
@@ -104,13 +106,15 @@ impl LevelRaiser {
     }
 }
 
-/// Returns the feature level in use as the Raft leader of `term` knows it. It is unknown until the
-/// leader has applied an entry of its own term, because an earlier entry may have raised the level.
+/// Returns the feature level (version of the enabled feature set) as the Raft leader of `term`
+/// knows it. It is unknown until the leader has applied an entry of its own term, because an
+/// earlier entry may have raised the level.
 fn level_in_use(applied: &AppliedState, term: u64) -> Option<FeatureLevel> {
     (applied.term == term).then_some(applied.state.level)
 }
 
-/// Returns the highest feature level that all members of the Raft group support.
+/// Returns the highest feature level (version of the feature set) that all nodes of the Raft group
+/// support.
 async fn common_level<R: Consensus>(raft: &R) -> Result<FeatureLevel, String> {
     let answers = raft.peer_levels(None).await;
     let metrics = raft.metrics();

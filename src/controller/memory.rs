@@ -41,8 +41,8 @@ pub(super) struct Leadership {
     pub(super) catalogs: BTreeMap<ClusterName, Arc<SettingsCatalog>>,
 }
 
-/// How long a member's refused registration is shown as a finding. The member retries much more
-/// often.
+/// How long the Raft leader keeps reporting that a member's registration was refused. The member
+/// retries at a much shorter interval.
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
 
 impl Leadership {
@@ -58,7 +58,8 @@ impl Leadership {
         }
     }
 
-    /// Returns the recently refused registrations of a cluster as findings.
+    /// Returns a diagnostic finding for each member of a cluster whose registration was recently
+    /// refused.
     pub(super) fn refusal_findings(&self, cluster: &ClusterName, now: BootTime) -> Vec<Finding> {
         let own = self.refused.iter().filter(|((c, _), _)| c == cluster);
         let recent = own.filter(|(_, (at, _))| now.since(*at) <= REFUSAL_TTL);
@@ -78,12 +79,12 @@ impl LeaderMemory {
         self.inner.lock_unpoisoned()
     }
 
-    /// Updates the controller's in-memory state to match its Raft role: fresh for a new term, empty
-    /// without leadership. Returns `true` if a leadership begins.
+    /// Resets the controller's in-memory state when its Raft role changes: fresh for a new term as
+    /// leader, empty otherwise. Returns `true` if this node has just become the leader.
     ///
-    /// The ledger of lease renewals starts now, not when the election was won. A renewal that
-    /// arrived in between was recorded in the state that is replaced here, so the new ledger must
-    /// wait out that lease too, like those from before the election.
+    /// The record of primary lease renewals starts now, not when the election was won. A renewal
+    /// that arrived in between was recorded in the state that is discarded here, so the leader must
+    /// wait for that lease to expire too, like those from before the election.
     pub(super) fn sync_with_role(&self, role: &Role, clock: &impl Clock) -> bool {
         let mut inner = self.lock();
         match &*inner {
@@ -126,9 +127,9 @@ impl LeaderMemory {
         true
     }
 
-    /// Checks whether a parameter catalog is needed from a member with this PostgreSQL major
-    /// version, which is 0 if it is not running. With mixed versions the older one is used, because
-    /// it knows fewer parameters.
+    /// Checks whether the Raft leader should ask a member for its catalog of PostgreSQL parameters,
+    /// given the member's major version (0 if it is not running). With mixed versions the older
+    /// one's catalog is used, because it has fewer parameters.
     pub(super) fn needs_catalog(&self, cluster: &ClusterName, major: u32) -> bool {
         let inner = self.lock();
         let Some(leadership) = &*inner else { return false };
@@ -144,9 +145,9 @@ impl LeaderMemory {
         true
     }
 
-    /// Returns the highest feature level that the agents of all members currently support, or an
-    /// error naming a member that does not report. An old report does not count, because the member
-    /// may come back with an older version.
+    /// Returns the highest feature level (version of the feature set) that the agents of all
+    /// members currently support, or an error naming a member that does not report. An old report
+    /// does not count, because the member may come back with an older version.
     pub(super) fn common_agent_level(
         &self,
         state: &ControlState,

@@ -28,9 +28,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
 /// fraction of the lease duration.
 const INFORMATIONAL_WRITE_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Ratio of the pause after a planner scan of all clusters to the scan's duration, so that scans
-/// use a twentieth of a core. The interval between scans is capped regardless. Each cluster is also
-/// examined on every report of a member.
+/// Delay after the planner has scanned all clusters, as a multiple of the scan's duration, so that
+/// full scans use a twentieth of a CPU core. The delay has an upper limit. Each cluster is also
+/// examined whenever one of its members reports.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of clusters planned while holding the lock on the leader's memory.
@@ -317,8 +317,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
     }
 }
 
-/// Checks whether a planner finding is the reason for a proposed change, rather than only reporting
-/// a problem.
+/// Checks whether a diagnostic from the planner explains a change that it proposes, rather than
+/// only reporting a problem.
 fn is_decisive(finding: &Finding) -> bool {
     !matches!(
         finding,

@@ -32,8 +32,9 @@ use crate::{Consensus, LeaderMemory};
 const CLAIMS_MAX: usize = 10_000;
 /// Maximum time for which the controller holds an agent's long poll before it replies.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Upper bound for a read barrier. The caller's own timeout, which follows from its lease, normally
-/// cancels the request first.
+/// Maximum wait for a Raft read barrier, in which a quorum confirms that this node is still the
+/// leader. The calling agent's own timeout, which follows from its lease, normally cancels the
+/// request first.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the Raft proposal that registers a cluster member.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -105,8 +106,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         Self { address, ..self }
     }
 
-    /// Sets the callback that names the proxies for which a primary must still wait while draining.
-    /// It is called again on each notification from `updates`.
+    /// Sets the callback that names the proxies for which a primary must still wait while it drains
+    /// its clients. It is called again on each notification from `updates`.
     pub fn with_proxies(self, awaited: AwaitedProxies, updates: watch::Receiver<()>) -> Self {
         Self { proxies: Some((awaited, updates)), ..self }
     }
@@ -530,8 +531,8 @@ impl Drop for PendingRenewals {
     }
 }
 
-/// Acknowledges a primary's lease renewal if its member, guard process and epoch match the
-/// replicated state, and the epoch is not closed (ended by the control plane).
+/// Acknowledges a primary's lease renewal if its member, fencing process (guard) and epoch match
+/// the replicated state, and the control plane has not ended that epoch.
 fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
     let refused = |reason: String| Renewal::Refused { why: reason };
     let Some(cluster) = applied.state.cluster(&claim.cluster) else {

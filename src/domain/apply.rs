@@ -33,7 +33,8 @@ use crate::state::{
 pub use recovery::recover;
 pub use spec::check_spec;
 
-/// Maximum number of synchronous configurations in force at once.
+/// Maximum number of synchronous configurations (values of `synchronous_standby_names`) whose
+/// acknowledged commits a failover may have to preserve at once.
 pub const SYNCS_MAX: usize = 32;
 /// Maximum number of PostgreSQL crash timestamps kept per cluster, for the limit on crash
 /// failovers.
@@ -793,8 +794,9 @@ fn record_health(
 
 // ---- synchronous configurations ----
 
-/// Adds the synchronous configuration of a newer epoch. Drops each older configuration that is the
-/// only one of its epoch and whose read quorum is met whenever that of the new one is. This keeps
+/// Adds the synchronous configuration of a newer epoch to those that a failover must satisfy. Drops
+/// each older configuration that is the only one of its epoch and whose read quorum (enough
+/// standbys to have every acknowledged commit) is met whenever that of the new one is. This keeps
 /// the list short however many promotions fail in a row.
 fn add_sync(state: &mut ClusterState, sync: SyncConfig) {
     let all = state.syncs.clone();

@@ -79,8 +79,8 @@ pub fn spec(list: &str, synchronous: SynchronousMode, write_quorum: u32) -> Clus
     ClusterSpec { synchronous, write_quorum, write_quorum_min, ..ClusterSpec::new(members) }
 }
 
-/// Builds the failover report of a sealed member: it accepts no WAL of epochs below `promised`, and
-/// has WAL up to `(wal_epoch, lsn)`.
+/// Builds the report of a member that has stopped streaming for a failover: it accepts no WAL of
+/// epochs below `promised`, and has WAL up to `(wal_epoch, lsn)`.
 pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedState {
     SealedState {
         member: m(name),
@@ -94,8 +94,8 @@ pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedStat
     }
 }
 
-/// Builds the failover report of a sealed member that was primary in epoch `held` and has not been
-/// rewound or re-cloned since.
+/// Builds the report of a member that has stopped for a failover, was primary in epoch `held`, and
+/// has not been rewound or re-cloned since.
 pub fn holder(name: &str, promised: u64, wal_epoch: u64, lsn: u64, held: u64) -> SealedState {
     SealedState { held: Epoch(held), ..sealed(name, promised, wal_epoch, lsn) }
 }
@@ -152,7 +152,8 @@ pub fn standby(name: &str, epoch: u64, lsn: u64) -> MemberReport {
     report(name, MemberCondition::Standby(view))
 }
 
-/// Builds the status report of a standby that is sealed for a failover.
+/// Builds the status report of a standby that has stopped streaming for a failover and knows its
+/// final LSN.
 pub fn sealed_report(s: &SealedState) -> MemberReport {
     let view = StandbyView {
         streaming: None,
@@ -329,8 +330,8 @@ pub fn numbered(bench: &Bench, config: SyncConfig) -> SyncConfig {
     SyncConfig { seq: bench.state().next_sync, ..config }
 }
 
-/// Builds the command that grants the test cluster's next epoch to member `to`, matching the
-/// current state.
+/// Builds the command that chooses member `to` as primary of the test cluster's next epoch,
+/// matching the current state.
 pub fn grant(bench: &Bench, to: &str, evidence: Vec<SealedState>, sync: SyncConfig) -> Change {
     let state = bench.state();
     let stopped = state.tenure.as_ref().is_some_and(|t| t.stopped);

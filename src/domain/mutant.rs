@@ -13,9 +13,11 @@
 pub enum Mutant {
     /// Injected fault: a primary may run an epoch again after it reported that it had stopped.
     StopNotFinal,
-    /// A new leader does not wait a full lease period from its election.
+    /// Injected fault: a new Raft leader does not wait a full lease period from its election before
+    /// it considers the primary's lease expired.
     NoFullWindow,
-    /// Injected fault: granting an epoch replaces the synchronous configurations in force.
+    /// Injected fault: choosing a new primary discards the earlier synchronous configurations,
+    /// although a later failover may still need them.
     GrantReplacesSyncs,
     /// Injected fault: a failover ignores that a member with a WAL record of a later epoch has
     /// every commit acknowledged under an older synchronous configuration.
@@ -29,20 +31,25 @@ pub enum Mutant {
     /// Injected fault: WAL with an epoch that is not in the cluster's timeline history is treated
     /// as a prefix of that history.
     ForeignEpochIsPrefix,
-    /// A clone counts in quorums as soon as it is finished.
+    /// Injected fault: a cloned standby counts in failover quorums as soon as the copy is finished,
+    /// before it has caught up.
     CopyCountsAtOnce,
-    /// A data directory that is being replaced counts in quorums.
+    /// Injected fault: a data directory that is being re-cloned or rewound counts in failover
+    /// quorums.
     ReplacedCounts,
     /// Injected fault: failover candidates are ranked by LSN alone, ignoring the epoch.
     OrderByPosition,
-    /// A change of the synchronous configuration replaces the old one at once.
+    /// Injected fault: a new synchronous configuration replaces the old one at once, instead of
+    /// both being in force during the change.
     NoJointChange,
-    /// Injected fault: the grant of an epoch is not checked against the synchronous configurations
-    /// in force.
+    /// Injected fault: the command that chooses a new primary is not checked against the
+    /// synchronous configurations in force.
     NoCompareAndSet,
-    /// Injected fault: a failover grants the next epoch without a read quorum.
+    /// Injected fault: a failover chooses the next primary without a read quorum (enough standbys
+    /// to have every acknowledged commit).
     NoReadQuorum,
-    /// A sealed standby may keep receiving WAL of an older epoch.
+    /// Injected fault: a standby that has reported its final LSN for a failover may keep receiving
+    /// WAL from the old primary.
     NoSeal,
     /// Injected fault: a new primary opens for writes without a barrier (a WAL record that its
     /// synchronous standbys must flush first).
@@ -56,14 +63,16 @@ pub enum Mutant {
     /// Injected fault: in a failover's read quorum, the member that was last chosen as primary
     /// counts as the former primary only if it had learned of that choice.
     GranteeIsNoHolder,
-    /// A member is removed although it is in a synchronous configuration.
+    /// Injected fault: a member is removed from the cluster although it is still a synchronous
+    /// standby.
     CountingMemberLeaves,
     /// Injected fault: a member with diverged WAL discards its data before the new primary is open
     /// for writes, even if a failover still needs that data.
     RewindAtOnce,
-    /// Members promote without a lease.
+    /// Injected fault: a member is promoted without holding a lease.
     NoLease,
-    /// A lease expiry that was determined in another Raft term is accepted.
+    /// Injected fault: a failover accepts that the old primary's lease has expired although that
+    /// was determined in another Raft term.
     ExpiryOfAnyTerm,
     /// Injected fault: proof that the old primary has stopped is accepted from any guard process,
     /// not only from the one that ran that primary.
@@ -71,7 +80,8 @@ pub enum Mutant {
     /// Injected fault: the Raft leader ignores lease renewals that it has not answered yet when it
     /// computes lease expiry.
     PendingNotCounted,
-    /// The leader waits exactly one lease by its own clock, as if all clocks ran at the same rate.
+    /// Injected fault: the Raft leader waits exactly one lease period by its own clock before a
+    /// failover, as if all clocks ran at the same rate.
     NoClockFactor,
     /// Injected fault: the primary does not check its lease against the clock before it acts.
     LeaseNeverEnds,
@@ -84,7 +94,8 @@ pub enum Mutant {
     /// Injected fault: a primary opens for writes with the newest synchronous configuration, not
     /// with the one under which standbys flushed its barrier WAL record.
     OpensWithNewest,
-    /// A member with diverged WAL streams anyway.
+    /// Injected fault: a standby whose WAL has diverged streams from the primary without being
+    /// rewound.
     FollowsDiverged,
     /// Injected fault: a standby's seal (its promise to reject older WAL) from an earlier failover
     /// counts for the next one.
@@ -92,46 +103,57 @@ pub enum Mutant {
     /// Injected fault: an early failover (before the old lease expires) checks only the newest
     /// synchronous configuration, not all that are in force.
     NewestIsSilenced,
-    /// An asynchronous primary is treated as unable to acknowledge commits.
+    /// Injected fault: a failover treats a primary with asynchronous replication as unable to
+    /// acknowledge commits.
     AsyncIsSilenced,
-    /// A primary that no standby can connect to stays primary while it renews its lease.
+    /// Injected fault: a primary that no standby can connect to stays primary while it renews its
+    /// lease.
     UnreachablePrimaryKept,
     /// Injected fault: every short network outage causes an early failover (before the primary's
     /// lease expires).
     NoDamping,
 
     // ---- failed promotions ----
-    /// A member whose promotion failed is ranked like any other.
+    /// Injected fault: a member whose promotion failed is ranked like any other failover candidate.
     FailedPromotionKeepsRank,
-    /// No standby fetches the WAL that only a member which cannot be promoted has.
+    /// Injected fault: in a failover, no standby fetches the WAL that exists only on a member that
+    /// cannot be promoted.
     NoCatchUp,
-    /// A standby catches up from a member although its own WAL has diverged from that member's.
+    /// Injected fault: in a failover, a standby fetches missing WAL from a member although its own
+    /// WAL has diverged from that member's.
     CatchUpDiverged,
 
     // ---- Raft ----
-    /// A restarted leader resumes leading without an election.
+    /// Injected fault: a restarted Raft leader resumes leading without an election.
     LeaderRestored,
     /// Injected fault: a controller gives a Raft vote before the vote is on disk.
     VoteNotSynced,
-    /// Raft log entries are reported as stored before they are on disk.
+    /// Injected fault: Raft log entries are reported as stored before they are on disk.
     AppendNotSynced,
-    /// A controller whose store was wiped takes part again under its old identity.
+    /// Injected fault: a controller whose Raft store was wiped takes part again under its old
+    /// identity.
     OtherStoreAdmitted,
-    /// A Pre-Vote is treated as granted without asking the other controllers.
+    /// Injected fault: a Raft Pre-Vote is treated as granted without asking the other controllers.
     PreVoteGranted,
-    /// A controller replies without a quorum confirming that it is still the leader.
+    /// Injected fault: a controller replies without a quorum confirming that it is still the Raft
+    /// leader.
     BarrierSkipped,
-    /// A read barrier also serves requests that arrived after it started.
+    /// Injected fault: a Raft leadership check (read barrier) also serves requests that arrived
+    /// after it started.
     BarrierShared,
-    /// The leader does not resend its Raft log to a follower that was reverted to a snapshot.
+    /// Injected fault: the leader does not resend its Raft log to a follower that was reverted to a
+    /// snapshot.
     RevertedNotResent,
-    /// A reverted controller votes for a candidate that lacks committed entries.
+    /// Injected fault: a controller whose store was reverted to an earlier state votes for a Raft
+    /// candidate that lacks committed entries.
     RevertedVotes,
-    /// A late reply to an earlier heartbeat confirms a read barrier.
+    /// Injected fault: a late reply to an earlier heartbeat counts toward a Raft leadership check
+    /// (read barrier).
     LateReplyConfirms,
 
     // ---- controller, agent and RPC ----
-    /// A re-elected leader counts leases from the start of its previous term.
+    /// Injected fault: a re-elected Raft leader counts the primaries' leases from the start of its
+    /// previous term.
     LedgerKept,
     /// Injected fault: the agent counts its lease from the renewal's reply, not from before it sent
     /// the request.
@@ -142,17 +164,18 @@ pub enum Mutant {
     /// Injected fault: lease renewals do not move the guard's kernel timer, which kills PostgreSQL
     /// before the lease ends.
     GuardNotArmed,
-    /// The exit of the postmaster is taken as proof that its whole process tree has exited.
+    /// Injected fault: the exit of the postmaster is taken as proof that its whole process tree has
+    /// exited.
     DeathIsProof,
     /// Injected fault: a member does not record that its data directory is being replaced.
     ReplacingNotMarked,
-    /// A primary that hangs keeps its lease.
+    /// Injected fault: a primary that hangs keeps its lease.
     FrozenKeepsLease,
-    /// An agent contacts only the first controller that it tried.
+    /// Injected fault: an agent contacts only the first controller that it tried.
     AsksOneController,
     /// Injected fault: the agent discards controller replies that take longer than a fixed timeout.
     LateReplyDropped,
-    /// Followers do not forward requests to the leader.
+    /// Injected fault: Raft followers do not forward agents' requests to the leader.
     NoForwarding,
 
     // ---- failsafe ----
@@ -173,18 +196,21 @@ pub enum Mutant {
     OldPeersAsked,
 
     // ---- behind the agent's interface to the database ----
-    /// The guard's timer uses CLOCK_MONOTONIC, which stops while a machine is suspended.
+    /// Injected fault: the timer that kills PostgreSQL before its lease expires uses
+    /// CLOCK_MONOTONIC, which stops while a machine is suspended.
     GuardCountsMonotonic,
-    /// PostgreSQL restarts automatically after a crash (`restart_after_crash`).
+    /// Injected fault: PostgreSQL restarts automatically after a crash (`restart_after_crash`).
     ReopensAfterCrash,
-    /// `synchronous_standby_names` is set after the promotion instead of before.
+    /// Injected fault: `synchronous_standby_names` is set after the promotion instead of before.
     NamesAfterPromotion,
-    /// A promotion takes the next free timeline, not that of its epoch, and this is not checked.
+    /// Injected fault: a promotion takes the next free timeline, not that of its epoch, and this is
+    /// not checked.
     TimelineNotEpoch,
     /// Injected fault: a barrier (the WAL record that confirms new synchronous standbys) does not
     /// wait until every walsender has the new configuration.
     WalsendersNotRefreshed,
-    /// The epoch that a standby followed is used in place of the epoch of its last WAL record.
+    /// Injected fault: the epoch that a standby followed is used in place of the epoch of its last
+    /// WAL record.
     FollowedEpochCounts,
     /// Injected fault: the agent acts on the member's durable record before the record is fsynced.
     RecordNotSynced,
@@ -196,7 +222,8 @@ pub enum Mutant {
     /// Injected fault: a member counts in quorums although its WAL ends before an LSN that it was
     /// known to have flushed.
     RegressedCounts,
-    /// A server that streams under a member's name and slot is always taken for the member.
+    /// Injected fault: a server that streams under a member's name and replication slot is always
+    /// taken for that member.
     CloneCounts,
 }
 

@@ -55,8 +55,9 @@ pub use successors::{Successor, successors};
 
 /// How long to wait for an epoch's initial synchronous standbys before choosing others.
 pub const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which a promoted member that still waits for synchronous standbys to flush its
-/// barrier WAL record accepts any reachable standby, including those that need a rewind first.
+/// Time after which a promoted member that cannot open for writes, because its synchronous standbys
+/// have not confirmed its WAL, accepts any reachable standby as synchronous, including those that
+/// need a rewind first.
 pub const SYNC_WIDEN_DELAY: Duration = Duration::from_secs(5);
 /// Minimum time for which a failed promotion lowers a member's rank. The penalty also lasts until a
 /// primary is active.
@@ -79,9 +80,11 @@ pub const FAILOVER_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a failover waits for a read quorum before it uses the operator's acceptance of data
 /// loss.
 pub const DATA_LOSS_DELAY: Duration = Duration::from_secs(5);
-/// How long a leaving member may still count in quorums before its removal is aborted.
+/// How long a member that is being removed may remain a synchronous standby before its removal is
+/// aborted.
 pub const REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a rolling restart waits for the next primary to have the slots that clients use.
+/// How long a rolling restart waits for the next primary to have the replication slots that clients
+/// use.
 pub const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum lag of a switchover target, in bytes.
 pub const SWITCHOVER_LAG_BYTES_MAX: u64 = 16 * 1024 * 1024;

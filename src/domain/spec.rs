@@ -84,9 +84,9 @@ pub struct SpecRevision {
     pub revision: u64,
     /// Creation time, by the proposer's wall clock.
     pub at: WallMillis,
-    /// User who requested the change.
+    /// User who requested this revision of the cluster configuration.
     pub by: String,
-    /// Changes from the previous revision, as stored in the history.
+    /// Changes from the previous revision of the cluster configuration, as stored in the history.
     pub changes: Vec<SpecChange>,
     /// Reason for an automatic revision (a rollback).
     #[serde(default)]
@@ -144,13 +144,15 @@ pub struct PendingSetting {
     pub running: String,
     /// The setting's value after PostgreSQL restarts.
     pub wanted: String,
-    /// Action required before the restart; empty if a restart is enough.
+    /// What the operator must do before restarting PostgreSQL for this setting; empty if a restart
+    /// is enough.
     #[serde(default)]
     pub first: String,
 }
 
 impl PendingSetting {
-    /// Returns the running and wanted values, with secrets redacted.
+    /// Returns the running and wanted values of a setting that is pending a restart, with secrets
+    /// redacted.
     pub fn redacted_values(&self) -> (&str, &str) {
         (redacted_value(&self.name, &self.running), redacted_value(&self.name, &self.wanted))
     }
@@ -232,7 +234,7 @@ impl ClusterSpec {
         }
     }
 
-    /// Returns the total size in bytes of all operator-supplied text.
+    /// Returns the total size in bytes of all operator-supplied text in the cluster configuration.
     pub fn size_bytes(&self) -> usize {
         let parameters = self.parameters.iter().map(|(k, v)| k.len() + v.len());
         let lines = self.hba.iter().chain(&self.ident).map(String::len);

@@ -68,7 +68,8 @@ pub struct ControlState {
     /// Clusters that were removed, oldest first.
     #[serde(default)]
     pub removed_clusters: VecDeque<RemovedCluster>,
-    /// Feature level that every controller and agent supports, and that may be used.
+    /// Version of the feature set that every controller and agent supports, and that may therefore
+    /// be used.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     pub level: FeatureLevel,
     /// API access control and its audit log.
@@ -183,7 +184,8 @@ pub struct ClusterState {
     /// next epoch is granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catch_up: Option<crate::protocol::catch_up::CatchUp>,
-    /// When `primary_end` was recorded, by the proposer's wall clock.
+    /// When the primary's last known LSN (`primary_end`) was recorded, by the proposer's wall
+    /// clock.
     #[serde(default)]
     pub primary_end_at: WallMillis,
     /// Set after a manual recovery of the control plane, while the recovered cluster state may
@@ -238,7 +240,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the tenure if it is granted and not closed.
+    /// Returns the record of the member that may currently be primary, unless none was chosen or it
+    /// has been deposed.
     pub fn open_tenure(&self) -> Option<&Tenure> {
         self.tenure.as_ref().filter(|t| t.closed.is_none())
     }
@@ -276,7 +279,8 @@ fn first_revision() -> u64 {
 pub struct ClusterSpec {
     /// Timing of the lease protocol.
     pub timing: LeaseTiming,
-    /// `initdb` runs only once all of these have reported that they hold no data.
+    /// The cluster's initial members. `initdb` runs only once all of them have reported that they
+    /// hold no data.
     pub bootstrap_members: Vec<MemberName>,
     /// Synchronous replication mode.
     pub synchronous: SynchronousMode,
@@ -415,12 +419,13 @@ pub enum SynchronousMode {
 pub enum ClusterPhase {
     /// Members are registering; no data exists.
     AwaitingMembers,
-    /// This member is creating the data directory.
+    /// The new cluster is waiting for one member to create its data directory with `initdb`.
     Bootstrapping {
         /// The member that runs `initdb`.
         member: MemberName,
     },
-    /// This member is adopting existing data that has never been primary under this control plane.
+    /// The new cluster is taking over a member's existing data directory, which has never been
+    /// primary under this control plane.
     Adopting {
         /// The member that has the primary's data.
         member: MemberName,
@@ -430,7 +435,7 @@ pub enum ClusterPhase {
         /// Start LSN of each timeline of the data being adopted.
         lineage: Lineage,
     },
-    /// Data exists, and `initdb` never runs again.
+    /// The cluster has data, and `initdb` never runs again.
     Running,
 }
 
@@ -444,7 +449,8 @@ pub struct Member {
     /// Address at which other agents reach this member's agent, as `host:port`, if known.
     #[serde(default)]
     pub agent_address: Option<String>,
-    /// Breaks ties between equally advanced candidates; greater is better.
+    /// Failover priority of the member, which breaks ties between candidates with equal WAL;
+    /// greater is better.
     #[serde(default)]
     pub priority: i32,
     /// Tags that restrict how the member is used.
@@ -514,8 +520,9 @@ pub enum TenureStage {
     Promoted,
     /// The promoted primary is open for writes.
     Active {
-        /// Start time of the active postmaster, in microseconds since 1970 by its own clock. Any
-        /// other postmaster, even of the same member, is not active.
+        /// Start time of the postmaster that was opened for writes, in microseconds since 1970 by
+        /// its own clock. Any other postmaster, even of the same member, does not count as the
+        /// active primary.
         postmaster_start_us: i64,
     },
 }
@@ -532,22 +539,25 @@ pub struct EpochClosure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CloseReason {
-    /// The first epoch of a new or adopted data directory, which never has a primary.
+    /// The epoch is the first of a new or adopted data directory, and is closed from the start
+    /// because it never has a primary.
     Initial,
-    /// PostgreSQL crashed, and its agent proved the stop.
+    /// The primary's epoch ended because PostgreSQL crashed, and its agent proved that it had
+    /// stopped.
     Crashed,
     /// The primary's agent abandoned the epoch because the promotion failed or PostgreSQL hung.
     GivenUp,
-    /// No lease renewal arrived within the suspicion timeout.
+    /// The primary was deposed because no lease renewal arrived within the suspicion timeout.
     LeaseLost,
     /// A switchover stopped the primary cleanly.
     Switchover,
     /// The operator requested a failover.
     Failover,
-    /// The control plane was manually recovered from a possibly stale state.
+    /// The primary's epoch ended because the control plane was manually recovered from a possibly
+    /// stale state.
     Recovered,
-    /// Commits waited because the standbys could not connect to the primary. Needs
-    /// `FeatureLevel::THIRD`.
+    /// The primary was deposed because its standbys could not connect to it, so commits waited.
+    /// Needs `FeatureLevel::THIRD`.
     Unreachable,
 }
 
@@ -602,7 +612,8 @@ pub enum OperationKind {
         guards: BTreeMap<MemberName, GuardId>,
         /// The member that is currently restarting.
         at: Option<MemberName>,
-        /// The next primary, set once it is the primary's turn.
+        /// The member that a rolling restart switches over to, set once it is the primary's turn to
+        /// restart.
         target: Option<MemberName>,
     },
     /// Job that restarts a standby.

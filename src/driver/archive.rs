@@ -54,7 +54,8 @@ pub(super) enum ArchiveMode {
 /// Oldest WAL that must be retained for the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WalRetention {
-    /// The WAL archive progress was not reported yet, so the retained WAL may be the only copy.
+    /// The amount of WAL to retain for the archive is unknown: no archive progress was reported
+    /// yet, so the local WAL may be the only copy.
     Unknown,
     Nothing,
     From(Lsn),
@@ -251,8 +252,8 @@ impl PgDatabase {
         self.save_archive_record(record).await
     }
 
-    /// Reads the status of the backup process. If it is unreadable, the previous status stays, so
-    /// no WAL is released.
+    /// Reads the status of the backup process. If it is unreadable, the previous status is kept, so
+    /// that no WAL retained for backups becomes removable.
     pub(super) async fn read_backup_status(&self) {
         let dir = self.settings.state_dir.clone();
         let read = move || {

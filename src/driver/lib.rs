@@ -110,8 +110,9 @@ pub struct PgDatabase {
     virtual_ip: Option<virtual_ip::VirtualIp>,
     /// Whether connections between members require TLS.
     tls_required: AtomicBool,
-    /// This and the following sequencers keep writes to each file in order: the member's record,
-    /// its run state, PostgreSQL's settings, the archive record and the list of managed slots.
+    /// Keeps writes to the member's durable record in request order. The following fields do the
+    /// same for its run state, PostgreSQL's settings, the archive record and the list of managed
+    /// slots.
     record_writes: Arc<WriteSequencer>,
     run_state_writes: Arc<WriteSequencer>,
     settings_writes: Arc<WriteSequencer>,
@@ -125,7 +126,8 @@ pub struct PgDatabase {
     hooks: Arc<hooks::HookRunner>,
 }
 
-/// State that the driver keeps between calls. None of it is needed for safety.
+/// In-memory state that the PostgreSQL driver caches between calls. None of it is needed for
+/// safety.
 #[derive(Default)]
 struct DriverState {
     process: ProcessCache,
@@ -153,7 +155,7 @@ struct DriverState {
     /// Whether, when its rewind was requested, the data directory was marked as being on a foreign
     /// timeline: one that no promotion by Quorate created.
     foreign: bool,
-    /// A rewind that is prepared and only has to run, with its epoch.
+    /// A `pg_rewind` job whose preparation is complete and that only has to run, with its epoch.
     prepared_rewind: Option<(Epoch, rewind::RewindJob, rewind::PreparedRewind)>,
     /// Whether a rewind whose caller stopped waiting has changed the data directory.
     rewind_changed_data: bool,
@@ -180,10 +182,11 @@ struct ProcessCache {
     started: bool,
     /// The running standby's upstream, and the progress of streaming from it.
     following: Option<FollowProgress>,
-    /// Whether PostgreSQL is known to have been sealed (accepting no WAL from older epochs) ever
-    /// since it started.
+    /// Whether this PostgreSQL server is known to have been cut off from older primaries' WAL
+    /// (sealed for a failover) ever since it started.
     only_sealed: bool,
-    /// Configuration to install once the running standby has reached its primary.
+    /// PostgreSQL configuration files to install once the running standby has connected to its
+    /// primary.
     conf_once_streaming: Option<parameters::conf::ConfigFiles>,
     /// Whether the running server is known to accept connections, and to be a primary.
     known_status: monitoring::observe::LastObservation,
@@ -195,15 +198,16 @@ struct ProcessCache {
     installed: Option<parameters::conf::ConfigFiles>,
     /// Time of the last reload request, by the server's clock; 0 if none since it started.
     reloaded_us: i64,
-    /// Whether files were written that the running server has not been told to reload yet.
+    /// Whether configuration files were written that the running PostgreSQL has not been told to
+    /// reload yet.
     reload_due: bool,
     /// The server's role when this agent reattached to it.
     role_at_reattach: Option<RunRole>,
-    /// Replication slots of the other members.
+    /// State of the replication slots that this server keeps for the other members.
     slots: quorate_agent::steps::slots::SlotState,
     /// State of the failover readiness checks.
     readiness: monitoring::readiness::ReadinessCache,
-    /// Replication slots of other tools.
+    /// State of the replication slots that belong to backup tools and logical consumers.
     external_slots: slots::external::ExternalSlotState,
     /// State of the check whether PostgreSQL would restart successfully.
     restart_check: parameters::restart_check::RestartCheck,

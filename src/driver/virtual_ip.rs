@@ -31,7 +31,8 @@ pub(super) struct VirtualIp(Arc<(Mutex<VirtualIpState>, Condvar)>);
 
 #[derive(Default)]
 struct VirtualIpState {
-    /// Whether the member is a primary that accepts writes.
+    /// Whether the local member is a primary that accepts writes, so that this host should hold the
+    /// virtual IP.
     open: bool,
     /// Lease deadline that limits the virtual IP's lifetime: PostgreSQL is killed at this time
     /// unless the lease is renewed.

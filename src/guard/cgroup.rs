@@ -1,8 +1,10 @@
-//! Fencing through a delegated cgroup v2, for hosts that do not permit PID namespaces.
+//! Fencing of PostgreSQL through a delegated cgroup v2, for hosts that do not permit PID
+//! namespaces.
 //!
-//! When the kernel timer kills the guard, a process must write to `cgroup.kill`. This is the
-//! *watcher*, a forked process that keeps the file open and waits for the guard to die. It is
-//! weaker than a PID namespace, where the kernel does the killing: a stopped watcher does nothing.
+//! When the kernel timer kills the guard, PostgreSQL's supervisor, a process must write to
+//! `cgroup.kill`. This is the *watcher*, a forked process that keeps the file open and waits for
+//! the guard to die. It is weaker than a PID namespace, where the kernel does the killing: a
+//! stopped watcher does nothing.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -101,7 +103,8 @@ pub fn is_populated(events: &File) -> io::Result<bool> {
     }
 }
 
-/// The process that writes to `cgroup.kill` when the guard dies. It is killed on drop.
+/// The process that kills PostgreSQL through `cgroup.kill` when the guard, its supervisor process,
+/// dies. The watcher is killed on drop.
 pub struct CgroupWatcher {
     pid: i32,
     pidfd: OwnedFd,

@@ -1,4 +1,5 @@
-//! The agent's client for the guard's socket.
+//! The agent's client for the Unix socket of the guard, the process that supervises and fences
+//! PostgreSQL.
 #![allow(clippy::disallowed_methods)] // talks to a real process: real time, a task of its own
 
 use std::collections::BTreeMap;
@@ -28,7 +29,7 @@ use crate::spec::StartSpec;
 use crate::status::{FencingKind, GuardStatus, TreeState};
 use crate::{LOG_FILE, SOCKET_FILE, cgroup, socket};
 
-/// Timeout for the guard's reply to a request from the agent.
+/// Timeout for a request from the agent to the guard, the process that fences PostgreSQL.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for asking the guard to start PostgreSQL, which includes writing the guard's record to
 /// disk and executing the program.
@@ -42,24 +43,27 @@ const LOG_BYTES_MAX: u64 = 256 * 1024;
 /// add.
 const REPLY_BYTES_MAX: usize = 4096;
 
-/// An error in the communication between the agent and the guard.
+/// An error in the communication between the agent and the guard, the process that fences
+/// PostgreSQL.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The guard refused the request.
+    /// The guard (PostgreSQL's fencing process) refused the agent's request.
     #[error(transparent)]
     Refused(#[from] GuardRefusal),
-    /// The request timed out. The guard may or may not have executed it.
+    /// A request to the guard (PostgreSQL's fencing process) timed out. It may or may not have been
+    /// executed.
     #[error("the guard did not respond within {after:?}")]
     TimedOut { after: Duration },
-    /// The connection closed. It is unknown whether the guard is alive or executed the request.
+    /// The connection to the guard (PostgreSQL's fencing process) closed. It is unknown whether the
+    /// guard is alive or executed the request.
     #[error("lost the connection to the guard")]
     Lost,
-    /// Another guard, or its init (the postmaster's parent process), is running in the run
-    /// directory. Attach to that guard instead.
+    /// A new guard (PostgreSQL's fencing process) cannot start, because another guard, or the
+    /// postmaster's parent process, is running in the run directory. Attach to that guard instead.
     #[error("another guard is running in {}", run_dir.display())]
     AnotherGuard { run_dir: PathBuf },
-    /// The PostgreSQL processes of a previous guard are not proven to have exited. See
-    /// [`prove_empty`].
+    /// A new guard (PostgreSQL's fencing process) cannot start, because PostgreSQL processes of the
+    /// previous one may still be running. See [`prove_empty`].
     #[error("PostgreSQL processes of a previous guard may still be running; see {}", log.display())]
     EarlierTree { log: PathBuf },
     #[error("the guard failed to start (exit code {code:?}); see {}", log.display())]
@@ -104,8 +108,8 @@ struct ClientState {
     pending: Mutex<PendingRequests>,
     tree: watch::Sender<TreeState>,
     next_id: AtomicU32,
-    /// Set when the guard reports that all processes of its tree have exited. It remains valid
-    /// after the connection is lost.
+    /// Set when the guard process reports that all PostgreSQL processes under it have exited. It
+    /// remains valid after the connection to the guard is lost.
     tree_exited: AtomicBool,
     proof: Mutex<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>>,
 }
@@ -119,8 +123,9 @@ impl Drop for ReaderTask {
     }
 }
 
-/// A connection to a guard. Cloning is cheap, and requests from all clones run concurrently.
-/// Dropping the last clone closes the connection without affecting the guard or its process tree.
+/// A connection to a guard, the process that supervises and fences PostgreSQL. Cloning is cheap,
+/// and requests from all clones run concurrently. Dropping the last clone closes the connection
+/// without affecting the guard or PostgreSQL.
 #[derive(Clone)]
 pub struct GuardClient {
     guard_id: GuardId,
@@ -129,8 +134,9 @@ pub struct GuardClient {
 }
 
 impl GuardClient {
-    /// Starts a new guard (`binary guard ...`) and waits up to `deadline` for it to respond. The
-    /// connection is its only tie to this process.
+    /// Starts a new guard, PostgreSQL's fencing process, as `binary guard ...`, and waits up to
+    /// `deadline` for it to respond. The returned connection is the guard's only tie to this
+    /// process.
     pub async fn spawn(
         binary: &Path,
         run_dir: &Path,
@@ -181,8 +187,9 @@ impl GuardClient {
         }
     }
 
-    /// Connects to the guard in `run_dir`, displacing any previous client. Returns `None` if no
-    /// guard is running. Use [`prove_empty`] to check for leftover processes.
+    /// Connects to the guard (PostgreSQL's fencing process) in `run_dir`, displacing any previous
+    /// client. Returns `None` if no guard is running. Use [`prove_empty`] to check for leftover
+    /// PostgreSQL processes.
     pub async fn attach(run_dir: &Path, deadline: Duration) -> Result<Option<GuardClient>, Error> {
         match timeout(deadline, Self::attach_inner(run_dir)).await {
             Ok(result) => result,
@@ -229,9 +236,9 @@ impl GuardClient {
         &self.guard_id
     }
 
-    /// Starts the process tree and waits until the postmaster has been executed. A guard starts
-    /// only one tree. After a refusal, the start can be retried if [`GuardClient::status`] reports
-    /// `Idle`.
+    /// Asks the guard process to start PostgreSQL, and waits until the postmaster has been
+    /// executed. A guard starts PostgreSQL only once. After a refusal, the start can be retried if
+    /// [`GuardClient::status`] reports `Idle`.
     pub async fn start(&self, spec: &StartSpec) -> Result<GuardStatus, Error> {
         let request = Request::Start(Box::new(spec.clone()));
         let status = match self.shared.request(request, START_TIMEOUT).await? {
@@ -242,8 +249,8 @@ impl GuardClient {
         Ok(status)
     }
 
-    /// Extends the kernel timer to `deadline`, at which the whole tree is killed. Returns the
-    /// deadline now in force.
+    /// Extends the kernel's fencing timer to `deadline`, at which all PostgreSQL processes are
+    /// killed. Returns the deadline now in force.
     pub async fn arm(&self, deadline: BootTime) -> Result<BootTime, Error> {
         match self.shared.request(Request::Arm(deadline), REQUEST_TIMEOUT).await? {
             (Reply::Armed(in_force), _) => Ok(in_force),
@@ -256,13 +263,14 @@ impl GuardClient {
         self.expect_done(Request::Signal(sig)).await
     }
 
-    /// Kills every process of the tree. Use [`GuardClient::wait_empty`] to wait until they have
-    /// exited.
+    /// Kills the postmaster and all other PostgreSQL processes. Use [`GuardClient::wait_empty`] to
+    /// wait until they have exited.
     pub async fn kill(&self) -> Result<(), Error> {
         self.expect_done(Request::Kill).await
     }
 
-    /// Queries the status of the guard and its process tree.
+    /// Queries the status of the guard (the fencing process) and of the PostgreSQL processes under
+    /// it.
     pub async fn status(&self) -> Result<GuardStatus, Error> {
         match self.shared.request(Request::Status, REQUEST_TIMEOUT).await? {
             (Reply::Status(status), _) => Ok(*status),
@@ -270,7 +278,8 @@ impl GuardClient {
         }
     }
 
-    /// Asks the guard to exit. It refuses while a process of its tree is alive.
+    /// Asks the guard (the fencing process) to exit. It refuses while any PostgreSQL process under
+    /// it is alive.
     pub async fn exit(&self) -> Result<(), Error> {
         self.expect_done(Request::Exit).await
     }
@@ -282,8 +291,8 @@ impl GuardClient {
         }
     }
 
-    /// Subscribes to the tree state that the guard pushes. The state stays `Lost` once the
-    /// connection has closed.
+    /// Subscribes to the state of the PostgreSQL process tree, as pushed by the guard process that
+    /// supervises it. The state stays `Lost` once the connection has closed.
     pub fn watch(&self) -> watch::Receiver<TreeState> {
         self.shared.tree.subscribe()
     }
@@ -337,8 +346,8 @@ impl GuardClient {
         }
     }
 
-    /// Fetches from the guard, and caches, the file descriptor used to prove that its process tree
-    /// is empty. Returns `None` if the tree is already empty.
+    /// Fetches from the guard process, and caches, the file descriptor that shows when all
+    /// PostgreSQL processes have exited. Returns `None` if they already have.
     async fn fetch_proof(&self) -> Result<Option<(FencingKind, Arc<AsyncFd<OwnedFd>>)>, Error> {
         let (kind, fd) = match self.shared.request(Request::PidFd, REQUEST_TIMEOUT).await {
             Ok((Reply::PidFd(kind), Some(fd))) => (kind, fd),
@@ -459,9 +468,10 @@ async fn read_replies(shared: Arc<ClientState>) {
     shared.tree.send_replace(TreeState::Lost);
 }
 
-/// Proves that the process tree of a dead guard is empty, using the boot ID, PIDs and start times
-/// in `guard.json` in `run_dir`. Waits up to `deadline`. With `kill`, it first kills the guard and
-/// the init if they remain. Otherwise it kills nothing.
+/// Verifies that all PostgreSQL processes have exited after their guard (fencing process) has died,
+/// using the boot ID, PIDs and start times in `guard.json` in `run_dir`. Waits up to `deadline`.
+/// With `kill`, it first kills the guard and the postmaster's parent process if they remain.
+/// Otherwise it kills nothing.
 pub async fn prove_empty(
     run_dir: &Path,
     kill: bool,

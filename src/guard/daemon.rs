@@ -11,17 +11,19 @@ use quorate_types::GuardId;
 use crate::server::GuardServer;
 use crate::{init, sys};
 
-/// Exit codes of the process that launches the guard. 0 means that the guard is ready.
+/// Exit codes of the command that launches the guard, PostgreSQL's fencing process. 0 means that
+/// the guard is ready.
 pub mod exit_code {
     /// Exit code for a guard startup failure that has no code of its own. The guard's log file has
     /// the cause.
     pub const FAILED: i32 = 1;
-    /// Invalid arguments.
+    /// Exit code of `hanode guard` for invalid arguments.
     pub const USAGE: i32 = 64;
-    /// Another guard or its init holds the lock of the run directory.
+    /// Exit code of `hanode guard` if the run directory is locked by another guard process or by
+    /// the postmaster's parent process.
     pub const LOCKED: i32 = 65;
-    /// The guard cannot start, because the PostgreSQL processes of a previous guard are not proven
-    /// to have exited.
+    /// Exit code of `hanode guard` if it cannot start because PostgreSQL processes of a previous
+    /// guard process may still be running.
     pub const EARLIER_TREE: i32 = 66;
 }
 

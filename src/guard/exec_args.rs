@@ -1,4 +1,4 @@
-//! Converts a start request into the C strings and arrays that system calls take.
+//! Converts a request to start PostgreSQL into the C strings and arrays that system calls take.
 
 use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -17,7 +17,7 @@ pub struct ExecArgs {
     /// User and groups that the child process switches to before exec.
     pub credentials: Option<Credentials>,
     pub working_dir: CString,
-    /// File for standard output and error.
+    /// File that receives the postmaster's standard output and error.
     pub log_file: CString,
     /// File mode creation mask.
     pub umask: libc::mode_t,
@@ -48,7 +48,8 @@ impl CStringArray {
 }
 
 impl ExecArgs {
-    /// Converts `spec`. Fails if a string contains a NUL.
+    /// Converts the PostgreSQL start parameters in `spec` to C strings for exec. Fails if a string
+    /// contains a NUL.
     pub fn new(spec: &StartSpec, oom_score_adj: Option<&str>) -> io::Result<ExecArgs> {
         let c = |s: &OsStr| CString::new(s.as_bytes());
         let argv = spec.argv.iter().map(|s| CString::new(s.as_str()));

@@ -1,4 +1,5 @@
-//! Proves that the process tree of a previous guard has exited.
+//! Verifies that all PostgreSQL processes started by a previous guard (fencing process) have
+//! exited.
 
 use std::fs::File;
 use std::io;
@@ -21,9 +22,9 @@ const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// guard itself may still be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeExitProof {
-    /// No guard has started PostgreSQL in this run directory, and no guard that could start it is
-    /// alive. This relies on the directory's files: it does not prove that the directory was not
-    /// wiped.
+    /// PostgreSQL was never started in this run directory, and no guard (fencing process) that
+    /// could start it is alive. This relies on the directory's files: it does not prove that the
+    /// directory was not wiped.
     NeverRan,
     /// The PostgreSQL process tree was started, and all its processes have exited.
     Empty,
@@ -39,7 +40,8 @@ pub enum TreeExitProof {
 /// then be treated as alive.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
-    /// The previous guard is alive and could still start PostgreSQL.
+    /// PostgreSQL cannot be considered stopped, because its previous guard (fencing process) is
+    /// alive and could still start it.
     #[error("a guard is still running (PID {pid})")]
     GuardAlive { pid: i32 },
     /// Some PostgreSQL processes of the previous guard were still running when the wait timed out.
@@ -55,15 +57,16 @@ pub enum ProofError {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// Finds the process tree of a previous guard in `run_dir` and waits up to `wait` for it to exit.
-/// With `kill`, the guard and the init are killed first, each identified by boot ID, PID and start
-/// time. Blocks the thread.
+/// Finds the PostgreSQL processes of a previous guard (fencing process) in `run_dir` and waits up
+/// to `wait` for them to exit. With `kill`, the guard and the postmaster's parent process are
+/// killed first, each identified by boot ID, PID and start time. Blocks the thread.
 pub fn prove(run_dir: &Path, kill: bool, wait: Duration) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, kill, wait, is_locked)
 }
 
-/// Checks that a previous guard's process tree has exited, for a new guard that already holds the
-/// run directory's lock. Unlike `prove`, it neither waits nor kills.
+/// Checks that the PostgreSQL processes of a previous guard (fencing process) have exited, for a
+/// new guard that already holds the run directory's lock. Unlike `prove`, it neither waits nor
+/// kills.
 pub fn prove_holding_lock(run_dir: &Path) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, false, Duration::ZERO, |_| Ok(false))
 }

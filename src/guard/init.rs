@@ -1,4 +1,5 @@
-//! The init: the first process of the tree, forked from the guard without exec.
+//! The init process: the postmaster's parent, forked without exec from the guard, which fences
+//! PostgreSQL.
 //!
 //! It starts the postmaster, reaps orphans, reports the postmaster's exit status, and exits. It
 //! dies with the guard (`PR_SET_PDEATHSIG`), and in a PID namespace every other process dies with
@@ -13,17 +14,20 @@ use crate::socket;
 use crate::status::FencingKind;
 use crate::sys::{self, Forked};
 
-/// Maximum size of a message between the guard and the init, in bytes.
+/// Maximum size in bytes of a message between the guard (the fencing process) and its child, the
+/// init process that runs the postmaster.
 pub const MESSAGE_BYTES_MAX: usize = 8;
 /// Message from the guard to the init process: the init is recorded in `guard.json` and may start
 /// the postmaster.
 pub const GO: [u8; 1] = [1];
 /// File descriptor number of the init process's control socket to the guard.
 const CONTROL_FD: i32 = 3;
-/// Descriptor number of the run directory's lock file in the init.
+/// File descriptor number of the run directory's lock file in the init process, the postmaster's
+/// parent.
 const LOCK_FD: i32 = 4;
 
-/// A message from the init to the guard.
+/// A message from the init process (the postmaster's parent) to the guard, the process that fences
+/// PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitMessage {
     /// The postmaster was executed. Its pidfd is passed with the message.
@@ -57,8 +61,9 @@ impl InitMessage {
     }
 }
 
-/// Runs the init in a newly forked process. `control` is connected to the guard. `lock` is the
-/// locked file, kept open so that the lock is held until both the guard and the init have exited.
+/// Runs the init process, the postmaster's parent, after it has been forked. `control` is connected
+/// to the guard (the fencing process). `lock` is the locked file, kept open so that the lock is
+/// held until both processes have exited.
 pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &ExecArgs, kind: FencingKind) -> ! {
     set_name(c"quorate-init");
     let Some(control) = close_other_fds(&control, lock) else { exit(10) };

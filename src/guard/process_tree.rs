@@ -1,4 +1,5 @@
-//! The guard's process tree: starting it, fencing it and detecting its exit.
+//! The PostgreSQL process tree under the guard process: starting it, fencing it and detecting its
+//! exit.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -14,15 +15,16 @@ use crate::spec::StartSpec;
 use crate::status::{FencingKind, ProcessExit, TreeState};
 use crate::sys::{self, Forked};
 
-/// Guard state needed to start a process tree.
+/// The state that the guard (the fencing process) needs to start PostgreSQL.
 pub struct StartContext<'a> {
-    /// Directory that holds the guard's record.
+    /// Directory that holds `guard.json`, the record of the processes that supervise PostgreSQL.
     pub run_dir: &'a Path,
     /// Contents of `guard.json` from before the process tree is started.
     pub record: &'a GuardRecord,
     /// The run directory's lock file, which the init process keeps open.
     pub lock: BorrowedFd<'a>,
-    /// The guard's original `oom_score_adj`.
+    /// The `oom_score_adj` that the guard process had before it exempted itself from the OOM
+    /// killer.
     pub oom_score_adj: Option<&'a str>,
 }
 
@@ -61,14 +63,14 @@ impl PendingInit {
         }
     }
 
-    /// Kills and reaps an init that has not started anything.
+    /// Kills and reaps a forked init process that has not started the postmaster yet.
     fn abandon(self) {
         let _ = sys::pidfd_send_signal(self.pidfd.as_fd(), libc::SIGKILL);
         sys::wait_child(self.pid, true);
     }
 }
 
-/// Starts a tree with the strongest working fencing method that `spec` permits. On failure, no
+/// Starts PostgreSQL with the strongest working fencing method that `spec` permits. On failure, no
 /// process is left running. A failure of the postmaster itself is reported later by
 /// [`ProcessTree::read_control`].
 pub fn start(spec: &StartSpec, context: &StartContext<'_>) -> Result<ProcessTree, GuardRefusal> {
@@ -230,8 +232,9 @@ impl ProcessTree {
         self.state
     }
 
-    /// Returns the descriptors to poll for the init's messages, the init's exit and the watcher's
-    /// exit. All are `None` once the init has exited.
+    /// Returns the descriptors to poll for messages from the init process (the postmaster's
+    /// parent), for its exit, and for the exit of the cgroup watcher process. All are `None` once
+    /// the init has exited.
     pub fn poll_fds(&self) -> [Option<BorrowedFd<'_>>; 3] {
         let alive = !self.init_dead;
         [
@@ -241,8 +244,8 @@ impl ProcessTree {
         ]
     }
 
-    /// Checks whether the init has exited but other processes may remain, which only polling can
-    /// detect.
+    /// Checks whether the postmaster's parent process has exited while other PostgreSQL processes
+    /// may remain. Only polling can detect their exit.
     pub fn is_exiting(&self) -> bool {
         self.init_dead && !matches!(self.state, TreeState::Empty(_))
     }
@@ -256,7 +259,8 @@ impl ProcessTree {
         }
     }
 
-    /// Receives one message from the init, or `None` if none is pending.
+    /// Receives one message from the init process, the postmaster's parent. Returns `None` if none
+    /// is pending.
     pub fn read_control(&mut self) -> Option<InitMessage> {
         let mut buf = [0u8; init::MESSAGE_BYTES_MAX];
         let (n, passed) = socket::recv_with_fd(self.control.as_fd(), &mut buf).ok()?;
@@ -281,8 +285,9 @@ impl ProcessTree {
         Some(message)
     }
 
-    /// Reaps the init and kills any remaining processes. Call it when the init's pidfd becomes
-    /// readable, and repeatedly until the state is `Empty`.
+    /// Reaps the init process (the postmaster's parent) and kills any remaining PostgreSQL
+    /// processes. Call it when the init's pidfd becomes readable, and repeatedly until the state is
+    /// `Empty`.
     pub fn reap(&mut self) {
         if !self.init_dead {
             self.init_dead = true;
@@ -325,8 +330,8 @@ impl ProcessTree {
     }
 }
 
-/// Kills and reaps the processes that were reparented to the guard when the init died. Returns true
-/// if none remain.
+/// Kills and reaps the PostgreSQL processes that were reparented to this process when the
+/// postmaster's parent died. Returns true if none remain.
 fn kill_orphans() -> bool {
     // The children of a killed process are reparented to us too, so the caller must repeat this.
     let children = fs::read_to_string("/proc/thread-self/children").unwrap_or_default();

@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 8;
 /// Request ID used for events, which are not replies to a request.
 pub const EVENT_ID: u32 = 0;
 
-/// A request from the client to the guard.
+/// A request from the agent to the guard, the process that supervises and fences PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     /// Start the PostgreSQL process tree.
@@ -39,7 +39,8 @@ pub enum Request {
     Signal(i32),
     /// Kill the whole PostgreSQL process tree.
     Kill,
-    /// Report the status of the guard and its tree.
+    /// Request for the status of the guard (the fencing process) and of the PostgreSQL processes
+    /// under it.
     Status,
     /// Request the file descriptor used to prove that all PostgreSQL processes have exited.
     PidFd,
@@ -47,10 +48,10 @@ pub enum Request {
     Exit,
 }
 
-/// A reply or event from the guard.
+/// A reply or event from the guard, the process that supervises and fences PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// Successful reply to `Signal`, `Kill` and `Exit`.
+    /// Reply that a `Signal`, `Kill` or `Exit` request has succeeded.
     Done,
     /// The guard's status, in reply to a `Start` or `Status` request.
     Status(Box<GuardStatus>),
@@ -68,11 +69,11 @@ pub enum Reply {
 /// Error for a packet that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecodeError {
-    /// The header is truncated or belongs to another protocol.
+    /// The packet's header is truncated or belongs to another protocol.
     Header,
-    /// Unknown message kind or version. Holds the request ID.
+    /// The packet has an unknown message kind or protocol version. Holds the request ID.
     Unsupported(u32),
-    /// Invalid payload. Holds the request ID.
+    /// The packet's payload is invalid. Holds the request ID.
     Payload(u32),
 }
 

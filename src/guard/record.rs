@@ -1,4 +1,5 @@
-//! `guard.json`: the record of a guard's processes, which the agent reads if the guard has died.
+//! `guard.json`: identifies the guard (PostgreSQL's fencing process) and the postmaster's parent
+//! process. The agent reads it if the guard has died.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use crate::status::FencingKind;
 use crate::{RECORD_FILE, sys};
 
-/// Contents of `guard.json`. It is written when the guard starts, and again after the init is
-/// forked but before the init may start anything. So no process tree ever runs without being
-/// recorded.
+/// Contents of `guard.json`, which identifies the processes that supervise PostgreSQL. It is
+/// written when the guard (the fencing process) starts, and again after the postmaster's parent is
+/// forked but before that may start anything. So PostgreSQL never runs without being recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardRecord {
     pub guard_id: GuardId,
@@ -24,9 +25,9 @@ pub struct GuardRecord {
     pub guard_pid: i32,
     /// Start time of the guard, in clock ticks since boot.
     pub guard_starttime: u64,
-    /// PID of the guard's init process. `None` until a process tree is started.
+    /// PID of the init process, the postmaster's parent. `None` until PostgreSQL is started.
     pub init_pid: Option<i32>,
-    /// Start time of the init, in clock ticks since boot.
+    /// Start time of the init process (the postmaster's parent), in clock ticks since boot.
     pub init_starttime: Option<u64>,
     /// Method used to fence PostgreSQL. `None` until a process tree is started.
     pub fencing: Option<FencingKind>,
@@ -66,8 +67,8 @@ impl GuardRecord {
         }
     }
 
-    /// Rejects inconsistent records. An invalid PID would be mistaken for a process that has
-    /// exited.
+    /// Rejects a `guard.json` with inconsistent contents. An invalid PID would be mistaken for a
+    /// process that has exited.
     fn validate(&self) -> io::Result<()> {
         let init_ok = match (self.init_pid, self.init_starttime) {
             (None, None) => true,
@@ -97,7 +98,8 @@ impl GuardRecord {
 mod tests {
     use super::*;
 
-    /// A guard outlives the daemon that started it, so an upgraded daemon reads its record.
+    /// The format of `guard.json` must stay readable across versions: the fencing process that
+    /// writes it outlives the daemon, so an upgraded daemon reads it.
     #[test]
     fn the_record_of_release_b3ad1af_is_read() {
         let file = include_str!("../../tests/released/b3ad1af/guard.json");

@@ -1,4 +1,4 @@
-//! Reasons for which the guard refuses a request.
+//! Reasons for which the guard, PostgreSQL's fencing process, refuses a request from the agent.
 
 use std::io;
 
@@ -7,13 +7,13 @@ use quorate_types::BootTime;
 /// The step at which the guard failed to start PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartStage {
-    /// Creating the init process.
+    /// Creating the init process, which becomes the postmaster's parent.
     Clone,
     /// Writing the user and group maps of a user namespace.
     UserMap,
     /// Preparing or entering the cgroup.
     Cgroup,
-    /// Communicating with the init.
+    /// Communicating with the init process, the postmaster's parent.
     Init,
     /// Writing `guard.json`.
     Record,
@@ -67,24 +67,27 @@ impl StartStage {
     }
 }
 
-/// A request that the guard did not execute. Nothing has changed, except as documented for
-/// [`GuardRefusal::Failed`].
+/// The reason why the guard (PostgreSQL's fencing process) did not execute a request. Nothing has
+/// changed, except as documented for [`GuardRefusal::Failed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GuardRefusal {
     /// The packet cannot be decoded.
     #[error("the guard could not decode the request")]
     Malformed,
-    /// The guard is too old to know this request.
+    /// The guard (PostgreSQL's fencing process) runs an older version that does not know this
+    /// request.
     #[error("the guard does not support this request")]
     Unsupported,
-    /// A guard starts only one process tree.
+    /// The start request is refused: this guard process has already started PostgreSQL, and does so
+    /// only once.
     #[error("this guard has already started PostgreSQL; each start needs a new guard")]
     AlreadyStarted,
-    /// The guard has not started a process tree, or the postmaster is not running.
+    /// The request is refused because PostgreSQL has not been started or its postmaster is not
+    /// running.
     #[error("the postmaster is not running under this guard")]
     NotRunning,
-    /// The guard's PostgreSQL processes have exited and it cannot start others, so it cannot serve
-    /// a lease any more.
+    /// The request is refused because PostgreSQL has exited. A guard (fencing process) cannot start
+    /// it a second time, so it has no lease left to enforce.
     #[error("the guard's PostgreSQL processes have exited")]
     TreeEnded,
     /// The guard refuses to exit while any of its PostgreSQL processes is running.

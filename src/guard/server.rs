@@ -1,5 +1,5 @@
-//! The guard's event loop. It locks the run directory, then serves one client and supervises one
-//! process tree.
+//! The event loop of the guard, PostgreSQL's fencing process. It locks the run directory, then
+//! serves one client and supervises one PostgreSQL process tree.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +23,7 @@ use crate::status::{GuardStatus, TreeState};
 use crate::timer::FenceTimer;
 use crate::{LOCK_FILE, SOCKET_FILE, exit_proof, socket, sys};
 
-/// A guard with no client and no running tree exits after this time.
+/// The guard (the fencing process) exits after this long with no client and no running PostgreSQL.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval between checks of whether all processes have exited, for a process tree without a PID
 /// namespace.
@@ -31,7 +31,8 @@ const EXIT_POLL_INTERVAL_MS: i32 = 5;
 /// Maximum number of requests served before the other descriptors are polled again.
 const MAX_REQUESTS_PER_POLL: u32 = 16;
 
-/// The guard process. It is single-threaded and blocks only in `poll(2)`.
+/// The guard process, which supervises and fences PostgreSQL. It is single-threaded and blocks only
+/// in `poll(2)`.
 pub struct GuardServer {
     run_dir: PathBuf,
     record: GuardRecord,

@@ -1,4 +1,4 @@
-//! Parameters of a start request to the guard.
+//! Parameters with which the guard (the fencing process) is asked to start PostgreSQL.
 
 use std::ffi::CString;
 use std::io;

@@ -1,23 +1,26 @@
-//! Status types of the guard and its process tree.
+//! Status types of the guard (the fencing process) and of the PostgreSQL processes under it.
 
 use std::fmt;
 
 use quorate_types::{BootTime, GuardId};
 use serde::{Deserialize, Serialize};
 
-/// How a process tree is killed when its guard dies, strongest first.
+/// The fencing method: how all PostgreSQL processes are killed when their supervisor, the guard,
+/// dies. Listed strongest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FencingKind {
-    /// A PID namespace. The init dies with the guard, and the kernel then kills every process in
-    /// the namespace. No Quorate code has to run.
+    /// Fencing with a PID namespace. The namespace's init process dies with the guard, PostgreSQL's
+    /// supervisor, and the kernel then kills every process in the namespace. No Quorate code has to
+    /// run.
     PidNamespace,
-    /// A delegated cgroup v2. A watcher process writes to `cgroup.kill` when the guard dies.
-    /// Fencing fails if both the guard and the watcher are stopped, although the postmaster still
-    /// dies.
+    /// Fencing with a delegated cgroup v2. A watcher process writes to `cgroup.kill` when the
+    /// guard, PostgreSQL's supervisor, dies. Fencing fails if both the guard and the watcher are
+    /// stopped, although the postmaster still dies.
     Cgroup,
-    /// Only the postmaster is guaranteed to die with the guard. Orphaned backends may keep running,
-    /// and after the guard's death the tree cannot be proven empty.
+    /// Best-effort fencing: only the postmaster is guaranteed to die with its supervisor, the
+    /// guard. Orphaned backends may keep running, and after the guard's death their exit cannot be
+    /// verified.
     BestEffort,
 }
 
@@ -71,20 +74,22 @@ impl fmt::Display for ProcessExit {
     }
 }
 
-/// Lifecycle state of a guard's single process tree. It only moves forward through this list.
+/// Lifecycle state of the one PostgreSQL process tree that a guard (fencing process) runs. It only
+/// moves forward through this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TreeState {
-    /// The guard has not started a process tree yet.
+    /// PostgreSQL has not been started yet.
     Idle,
-    /// The init exists, but the postmaster has not been executed yet.
+    /// PostgreSQL is starting: the postmaster's parent process exists, but the postmaster has not
+    /// been executed yet.
     Starting,
     /// The postmaster is running.
     Running,
     /// The postmaster has exited. Other processes of the tree may remain for a few milliseconds.
     PostmasterExited(ProcessExit),
-    /// All processes of the tree have exited. Holds the postmaster's exit status, or `None` if it
-    /// never ran or was killed together with the init before it was reaped.
+    /// All PostgreSQL processes have exited. Holds the postmaster's exit status, or `None` if it
+    /// never ran or was killed together with its parent before it was reaped.
     Empty(Option<ProcessExit>),
     /// The client's connection to the guard closed, so the process tree's state is unknown and it
     /// may be alive. The guard never sends this state.
@@ -96,14 +101,15 @@ pub enum TreeState {
 pub struct GuardStatus {
     pub guard_id: GuardId,
     pub guard_pid: i32,
-    /// PID of the init in the guard's namespace, kept after the init exits. `None` before a start.
+    /// PID of the init process (the postmaster's parent) as seen from outside its PID namespace. It
+    /// is kept after the init exits, and is `None` before PostgreSQL is started.
     pub init_pid: Option<i32>,
     /// PID of the postmaster in the guard's namespace. It differs from `postmaster.pid`, which
     /// holds the PID inside the tree's namespace.
     pub postmaster_pid: Option<i32>,
     pub tree: TreeState,
-    /// Time at which the kernel will kill the guard. `None` if the timer was never armed or the
-    /// tree is empty.
+    /// Fencing deadline, at which the kernel will kill the guard process and with it PostgreSQL.
+    /// `None` if the timer was never armed or all PostgreSQL processes have exited.
     pub deadline: Option<BootTime>,
     /// Method used to fence PostgreSQL. `None` until a process tree is started.
     pub fencing: Option<FencingKind>,

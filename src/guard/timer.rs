@@ -1,4 +1,4 @@
-//! The fencing deadline: a kernel timer that kills the guard.
+//! The fencing deadline: a kernel timer that kills the guard process, and with it PostgreSQL.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::refusal::GuardRefusal;
 /// A fencing deadline further ahead than this is rejected as a likely unit error.
 const DEADLINE_AHEAD_MAX: Duration = Duration::from_secs(3600);
 
-/// The current deadline and its kernel timer. The kernel sends SIGKILL on expiry, so even a stopped
-/// or stuck guard dies.
+/// The current fencing deadline and its kernel timer. The kernel sends SIGKILL on expiry, so
+/// PostgreSQL's supervisor, the guard, dies even if it is stopped or stuck.
 pub struct FenceTimer {
     timer: Timer,
     in_force: Option<BootTime>,
@@ -28,7 +28,7 @@ impl FenceTimer {
         Ok(FenceTimer { timer: Timer::new(ClockId::CLOCK_BOOTTIME, event)?, in_force: None })
     }
 
-    /// Returns the time at which the guard will be killed.
+    /// Returns the fencing deadline, at which the kernel kills this process and with it PostgreSQL.
     pub fn in_force(&self) -> Option<BootTime> {
         self.in_force
     }

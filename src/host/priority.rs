@@ -4,9 +4,11 @@
 //! or a failover step takes a few milliseconds and must not queue behind them. Without
 //! `CAP_SYS_NICE`, the priority stays unchanged.
 
-/// Nice value of the guard: far above ordinary processes, but not the highest priority.
+/// Nice value of the guard, PostgreSQL's fencing process: its priority is far above that of
+/// ordinary processes, but not the highest.
 pub const GUARD_NICE: i32 = -15;
-/// Nice value of the daemon, which also serves untrusted clients.
+/// Nice value of the node daemon. The daemon also serves untrusted clients, so its priority is
+/// below that of the fencing process.
 pub const DAEMON_NICE: i32 = -10;
 
 /// Checks whether this thread has the default nice value and scheduling policy.

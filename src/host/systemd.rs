@@ -46,7 +46,7 @@ const LISTEN_FDS_START: RawFd = 3;
 /// Maximum number of file descriptors taken over from systemd. The daemon never stores more.
 const STORED_FDS_MAX: RawFd = 64;
 
-/// Named descriptors that the service manager stored for an earlier run of the daemon.
+/// Named file descriptors that systemd stored for an earlier run of the daemon.
 #[derive(Debug, Default)]
 pub struct StoredFds(Vec<(String, OwnedFd)>);
 
@@ -120,8 +120,8 @@ impl ServiceManager {
         self.send(&format!("MAINPID={}\nREADY=1", std::process::id()));
     }
 
-    /// Stores a descriptor with the manager; the next daemon finds it in [`StoredFds`]. Requires
-    /// `FileDescriptorStoreMax` in the unit.
+    /// Stores a file descriptor with systemd, so that the restarted daemon finds it in
+    /// [`StoredFds`]. Requires `FileDescriptorStoreMax` in the unit.
     pub fn store_fd(&self, name: &str, descriptor: BorrowedFd<'_>) {
         let Some((socket, address)) = &self.socket else { return };
         let address = match (address.as_pathname(), address.as_abstract_name()) {
@@ -154,9 +154,9 @@ impl ServiceManager {
         self.send(&format!("STOPPING=1\nSTATUS={status}"));
     }
 
-    /// Sends keep-alives twice per watchdog interval, and never returns. Runs on the main runtime,
-    /// so that the keep-alives stop if that runtime hangs. Does nothing if no watchdog is
-    /// configured.
+    /// Sends keep-alives to systemd's watchdog twice per watchdog interval, and never returns. Runs
+    /// on the main runtime, so that the keep-alives stop if that runtime hangs. Does nothing if no
+    /// watchdog is configured.
     pub async fn run_watchdog(&self) {
         let Some(interval) = self.watchdog.filter(|_| self.socket.is_some()) else {
             return std::future::pending().await;

@@ -30,8 +30,8 @@ struct Inner<T> {
 
 type Shared<T> = Arc<Mutex<Inner<T>>>;
 
-/// A borrow of the value, which locks the channel. Do not hold it across an await or while
-/// borrowing from the same channel again.
+/// A borrow of the watch channel's value, which locks the channel. Do not hold it across an await
+/// or while borrowing from the same channel again.
 pub struct Ref<'a, T>(MutexGuard<'a, Inner<T>>);
 
 impl<T> Deref for Ref<'_, T> {

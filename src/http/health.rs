@@ -14,7 +14,8 @@ use crate::snapshot::{NodeSnapshot, SyncState};
 /// Default maximum lag of a standby that passes `/readiness`, in bytes.
 pub(crate) const READY_LAG_BYTES: u64 = 1 << 20;
 
-/// A health check on a member.
+/// A condition on a cluster member that an HTTP health check endpoint tests, such as being the
+/// primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HealthCheck {
     Primary,

@@ -89,7 +89,7 @@ pub(crate) enum PatroniRole {
     /// The member is the primary: it accepts writes and its lease is valid.
     Primary,
     Replica,
-    /// Promoted, but not accepting writes yet.
+    /// The member has been promoted, but does not accept writes yet.
     Promoted,
     /// The member was accepting writes, but its lease has expired.
     Demoted,

@@ -15,7 +15,8 @@ const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 /// Content type of the Prometheus text format. Prometheus rejects a scrape without it.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// `/liveness` fails when the node's view has not been refreshed for this long, in milliseconds.
+/// `/liveness` fails when the node's snapshot of its state has not been refreshed for this long, in
+/// milliseconds.
 const LIVENESS_TIMEOUT_MS: u128 = 10_000;
 
 /// Paths of the JSON endpoints that are not health checks.
@@ -34,10 +35,10 @@ const WRITE_ENDPOINTS: &[(&str, &str)] = &[
 /// Configuration of one HTTP port of a node.
 #[derive(Debug, Clone, Default)]
 pub struct HttpPort {
-    /// The member that this port's endpoints describe.
+    /// The cluster member whose status this HTTP port serves.
     pub member: Option<(ClusterName, MemberName)>,
-    /// On a node with several members, one text per member that names the member's own HTTP port or
-    /// says that it has none.
+    /// Hints that direct HTTP clients to the right port on a node with several members. Each names
+    /// one member's own HTTP port, or says that it has none.
     pub member_ports: Vec<String>,
     /// Whether the port serves the metrics of the node and of all its members.
     pub is_node_port: bool,

@@ -12,10 +12,11 @@ use quorate_domain::state::observation::{MemberCondition, StandbyView};
 use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
 
-/// After this long without a response from a controller, information that only controllers have is
-/// no longer reported. An election takes much less time.
+/// After this long without a response from a controller, the HTTP endpoints stop reporting
+/// information that only controllers have. A Raft election takes much less time.
 const CONTROLLER_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member that has not reported to the leader for this long has an unknown state.
+/// A member's state is shown as unknown once it has sent no status report to the Raft leader for
+/// this long.
 const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node's state at the time of an HTTP request.
@@ -35,7 +36,8 @@ pub struct NodeSnapshot {
     pub members: Arc<Vec<LocalMember>>,
     /// Time of the agent's last response from a controller.
     pub last_contact: Option<BootTime>,
-    /// The clusters of the local members, as far as the agent has received them.
+    /// The clusters that have a member on this node, as far as the node's agent has received their
+    /// state from the control plane.
     pub clusters: BTreeMap<ClusterName, ClusterSnapshot>,
     /// The replicated state, if the node is a controller.
     pub control_state: Option<Arc<ControlState>>,
@@ -77,7 +79,7 @@ pub struct RaftSnapshot {
     pub term: u64,
     /// Index of the last applied Raft log entry.
     pub applied: u64,
-    /// Whether this controller is the established leader.
+    /// Whether this controller is the established Raft leader.
     pub is_leader: bool,
     /// Whether this controller knows of a Raft leader.
     pub has_leader: bool,
@@ -94,7 +96,7 @@ pub struct RaftSnapshot {
 pub struct VoterSnapshot {
     /// Node name.
     pub name: String,
-    /// Whether the voter responds to the leader.
+    /// Whether this voting controller responds to the Raft leader.
     pub reachable: bool,
     /// Time since the voter last responded to the Raft leader.
     pub contact_age: Option<Duration>,
@@ -107,7 +109,7 @@ pub struct VoterSnapshot {
 pub struct LeaderClusterStatus {
     /// Number of standbys streaming from the primary.
     pub streaming: usize,
-    /// Time since the leader last acknowledged a lease renewal.
+    /// Time since the Raft leader last acknowledged a renewal of the primary's lease.
     pub lease_age: Option<Duration>,
     /// The range to which backups can restore the cluster, or `None` if it has no backups.
     pub backups: Option<BackupCoverage>,

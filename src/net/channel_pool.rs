@@ -18,7 +18,8 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{CallerCredentials, Channel, DialOptions, Error, NodeIdentity, UntrustedPeer, dial};
 
-/// Interval between reconnects while the shared secret is being rotated.
+/// Interval at which pooled connections are re-established while the nodes' shared secret is being
+/// rotated, to learn whether the peer has the new secret.
 const ROTATION_RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Amount added to an unresponsive gRPC connection's timeout with each consecutive reconnect, up to
@@ -26,8 +27,8 @@ const ROTATION_RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 const STALL_BACKOFF: Duration = Duration::from_secs(1);
 const STALL_BACKOFF_MAX: Duration = Duration::from_secs(4);
 
-/// A node's connections to other nodes, one per address and lane. Separate lanes avoid head-of-line
-/// blocking between kinds of traffic.
+/// A node's pooled gRPC connections to other nodes, one per address and kind of traffic (lane).
+/// Separate lanes avoid head-of-line blocking.
 pub struct ChannelPool<L> {
     identity: NodeIdentity,
     options: DialOptions,
@@ -44,7 +45,7 @@ struct PooledChannel {
     credentials_version: u64,
     created_at: Instant,
     /// Distinguishes this pooled connection from later ones that replace it for the same address
-    /// and lane.
+    /// and kind of traffic.
     id: Arc<()>,
     last_response_at: Option<Instant>,
     /// Start time of the earliest RPC that has timed out since this connection's last response.
@@ -183,7 +184,7 @@ enum CallOutcome {
     /// The caller dropped the call, at or before its deadline.
     Dropped,
     Responded,
-    /// Authentication failed. A new connection may succeed.
+    /// The RPC failed authentication. It may succeed on a new connection.
     Unauthenticated,
     TimedOut,
 }

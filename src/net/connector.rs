@@ -29,7 +29,7 @@ pub(super) struct NodeConnector {
     options: DialOptions,
 }
 
-/// The identity of the connecting side.
+/// Whether the side that opens a TLS connection is a node or an API client.
 #[derive(Clone)]
 enum ClientKind {
     /// The connecting side is a node. Its peer may run a Quorate version without TLS.

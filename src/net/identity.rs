@@ -20,9 +20,9 @@ use crate::peer_secrets::PeerSecrets;
 use crate::tls_policy::TlsPolicy;
 use crate::{AUTHORIZATION_HEADER, Error, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 
-/// Metadata key: name of the control plane.
+/// gRPC metadata key for the name of the caller's control plane.
 const CONTROL_PLANE_HEADER: &str = "quorate-control-plane";
-/// Metadata key for the secret node token.
+/// gRPC metadata key for the secret token with which nodes authenticate to each other.
 const TOKEN_HEADER: &str = "quorate-token";
 /// Error message for a node that uses plaintext when TLS is required.
 const PLAINTEXT_REJECTED: &str = "this control plane requires encryption between nodes: the caller runs an older version, or \
@@ -33,8 +33,8 @@ const RETIRED_SECRET_REJECTED: &str =
 /// Path prefix of the services that only nodes may call.
 const INTERNAL_SERVICE_PREFIX: &str = "/quorate.internal.";
 
-/// How long connections authenticated with a retired secret remain accepted. Every node reconnects
-/// within this time.
+/// How long connections between nodes remain accepted after the shared secret that authenticated
+/// them was rotated out. Every node reconnects within this time.
 const RETIRED_SECRET_GRACE: Duration = Duration::from_secs(60);
 
 /// The credentials that nodes present to each other. Over TLS this is a certificate. Over plaintext
@@ -55,7 +55,8 @@ struct NodeCredentials {
     certificates: Option<NodeCertificates>,
     /// Certificate presented to API clients instead of the node's own.
     custom_certificate: Option<CustomCertificate>,
-    /// The previous certificates, and when they were retired.
+    /// The node's certificates from before its credentials last changed, and when they were
+    /// retired.
     retired: Option<(NodeCertificates, Instant)>,
     /// Version of the node's credentials, incremented on every change.
     version: u64,
@@ -76,7 +77,8 @@ impl NodeIdentity {
         Self::from_tokens(control_plane, [token])
     }
 
-    /// Like `new`, with one token per secret and the preferred secret first.
+    /// Creates a node's credentials like `new`, but with one token per shared secret, the preferred
+    /// secret first.
     ///
     /// # Errors
     /// Fails if the name or a token is not valid gRPC metadata.
@@ -111,7 +113,8 @@ impl NodeIdentity {
         })
     }
 
-    /// Adds certificates, which enables TLS to other nodes that have them.
+    /// Adds certificates to the node's credentials, which enables TLS to other nodes that have
+    /// them.
     #[must_use]
     pub fn with_certificates(self, keys: NodeCertificates) -> Self {
         self.credentials.write_unpoisoned().certificates = Some(keys);
@@ -157,7 +160,8 @@ impl NodeIdentity {
         custom.filter(|_| host != Some(NODE_SERVER_NAME)).unwrap_or_else(|| keys.server_config())
     }
 
-    /// Returns the version of the credentials, and whether a secret rotation is in progress.
+    /// Returns the change counter of the node's credentials, and whether a rotation of the shared
+    /// secret is in progress.
     pub(super) fn version(&self) -> (u64, bool) {
         self.with_credentials(|credentials| {
             (
@@ -241,7 +245,7 @@ impl NodeIdentity {
 /// The credentials that a client attaches to each call.
 #[derive(Debug, Clone)]
 pub enum CallerCredentials {
-    /// A node of the control plane.
+    /// The caller authenticates as a node of the control plane.
     Node(NodeIdentity),
     /// An API client without credentials.
     Anonymous,

@@ -295,12 +295,14 @@ impl CertificateAuthority {
     }
 }
 
-/// Selects among a node's certificates by CA name. The preferred one comes first.
+/// Selects which of a node's TLS certificates to present, by the names of the CAs that the peer
+/// trusts. The preferred certificate comes first.
 #[derive(Debug)]
 struct CertResolver(Vec<(DistinguishedName, Arc<CertifiedKey>)>);
 
 impl CertResolver {
-    /// Returns the first certificate whose CA the peer trusts, or else the preferred one.
+    /// Returns the first of the node's certificates whose CA the peer trusts, or else the one from
+    /// the preferred shared secret.
     fn select(&self, is_trusted: impl Fn(&DistinguishedName) -> bool) -> Option<Arc<CertifiedKey>> {
         let trusted = self.0.iter().find(|(authority, _)| is_trusted(authority));
         trusted.or(self.0.first()).map(|(_, certified)| certified.clone())
@@ -400,8 +402,8 @@ impl TimeProvider for FixedClock {
     }
 }
 
-/// Accepts any node of the control plane at any address, because a holder of the secret could issue
-/// a certificate for any address anyway.
+/// TLS certificate verifier that accepts any node of the control plane at any address, because
+/// anyone with the shared secret could issue a certificate for any address anyway.
 #[derive(Debug)]
 struct NodeCertVerifier {
     roots: Arc<RootCertStore>,
@@ -411,8 +413,8 @@ struct NodeCertVerifier {
     allow_cross_signed: bool,
 }
 
-/// Length of the secret's ID at the end of a CA's name. The CAs of one control plane differ only in
-/// this suffix.
+/// Length of the shared secret's ID at the end of the name of the CA derived from it. The CAs of
+/// one control plane differ only in this suffix.
 const ID_CHARS: usize = 16;
 
 impl NodeCertVerifier {

@@ -23,8 +23,8 @@ pub enum PeerTransport {
     Plain,
     /// A TCP connection encrypted with TLS.
     Encrypted {
-        /// ID of the secret with which the peer authenticated as a node of this control plane, if
-        /// it did.
+        /// ID of the shared secret with which the peer authenticated as a node of this control
+        /// plane, if it did.
         node: Option<u64>,
     },
     /// The local Unix socket, which only root and the daemon's user may open.

@@ -11,7 +11,7 @@ use crate::node_certificates::VerifiedPeer;
 /// plane has.
 const NODES_MAX: usize = 4096;
 
-/// The ID of the secret that each peer last presented.
+/// The ID of the shared secret that each peer node used in its last TLS handshake.
 #[derive(Debug, Default)]
 pub struct PeerSecrets(Mutex<BTreeMap<String, u64>>);
 

@@ -109,7 +109,8 @@ pub async fn serve(
     serve_incoming(incoming, services, identity, shutdown).await
 }
 
-/// Like `serve`, for local clients on a Unix socket. They cannot use the internal services.
+/// Serves gRPC like `serve`, but to local clients on a Unix socket. They cannot use the internal
+/// services.
 ///
 /// # Errors
 /// Fails if the server stops unexpectedly.

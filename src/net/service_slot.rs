@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use quorate_types::lock::MutexExt;
 use tonic::Status;
 
-/// Holds a service that exists only while the controller participates in the Raft group. A failed
-/// store is reopened, and its services are replaced with it. Clones share the slot.
+/// Holds a gRPC service that exists only while the controller participates in the Raft group. When
+/// a failed Raft store is reopened, the service is replaced. Clones share the slot.
 pub struct ServiceSlot<S>(Arc<Mutex<Option<S>>>);
 
 impl<S> Clone for ServiceSlot<S> {

@@ -21,7 +21,7 @@ pub struct TlsPolicy {
 
 #[derive(Debug)]
 struct PlaintextPeer {
-    /// Number of open connections from this node to the peer.
+    /// Number of open plaintext connections from this node to the peer.
     open: usize,
     /// Time of the peer's last plaintext call, or at which a plaintext connection to it was last
     /// opened or closed.
@@ -70,7 +70,7 @@ impl TlsPolicy {
     }
 }
 
-/// Guard that counts an open plaintext connection.
+/// Counts one open plaintext connection to a peer until dropped.
 pub(super) struct PlaintextGuard {
     policy: Arc<TlsPolicy>,
     peer: String,

@@ -25,7 +25,8 @@ const PROXY_DRAIN_TIMEOUT: Duration = Duration::from_secs(61);
 /// Time without any progress after which PostgreSQL is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each member's credentials derived from the shared secret.
+/// The passwords and server certificate of each local member, derived from the nodes' shared
+/// secret.
 pub(super) type Keyrings = Vec<(MemberConfig, Keyring)>;
 
 /// Handles to the node's running agent. All are empty on a node that runs no agent.

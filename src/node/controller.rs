@@ -41,8 +41,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Once a controller has run this long, the backoff for reopening a failed Raft store is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
-/// How long the controller must run before its alarm is cleared, so that even a brief failure is
-/// visible.
+/// How long a restarted controller must run before the alarm about its failure is cleared, so that
+/// even a brief failure is visible.
 const ALARM_CLEAR_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for all tasks to drop their references to a failed Raft store, so that it can be
 /// reopened.
@@ -77,7 +77,7 @@ pub(super) struct ControllerRunner {
     pub(super) proxies: Arc<ProxyRegistry>,
 }
 
-/// How a period of participation in the Raft group ended.
+/// Why the controller stopped participating in the Raft group: shutdown or failure.
 enum RunOutcome {
     /// The node shut down cleanly.
     Shutdown,
@@ -87,7 +87,7 @@ enum RunOutcome {
 }
 
 impl ControllerRunner {
-    /// Runs until the node shuts down or the controller fails permanently.
+    /// Runs the node's controller until the node shuts down or the controller fails permanently.
     pub(super) async fn run(self) -> Result<(), Error> {
         let dir = self.config.node.data_dir.join("raft");
         let disk = StoreDisk::new(&dir);
@@ -380,8 +380,8 @@ async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
     opened.await.unwrap_or(Err(Error::Core(quorate_raft::FatalReason::Panicked)))
 }
 
-/// Closes a failed store once all other references are dropped. Returns false on timeout. The store
-/// cannot be reopened while it is still open.
+/// Closes a failed Raft store once all other references to it are dropped. Returns false on
+/// timeout. The store cannot be reopened while it is still open.
 async fn close_store(engine: Arc<KvRocks>) -> bool {
     let released = async {
         while Arc::strong_count(&engine) > 1 {

@@ -7,7 +7,7 @@ use quorate_store::rescue;
 /// An error that prevents a node from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The configuration does not fit this machine.
+    /// The node's configuration file fails the checks against this host.
     #[error("{file}: the configuration does not match this host:{}", format_problems(problems))]
     Machine { file: String, problems: Vec<quorate_config::ConfigProblem> },
     /// The shared secret cannot be used.
@@ -42,7 +42,7 @@ pub enum Error {
          ID; add the host again with `hactl node add`, which assigns a new ID"
     )]
     Removed { name: String, id: u64 },
-    /// The Raft core stopped.
+    /// The Raft consensus task stopped with a fatal error, so the daemon must be restarted.
     #[error("{0}; hanode is exiting and must be restarted")]
     Core(quorate_raft::FatalReason),
     /// A task of the agent exited.

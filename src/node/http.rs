@@ -232,7 +232,8 @@ async fn bind_with_retry(endpoint: &ListenerConfig, alarms: &NodeAlarms) -> List
     }
 }
 
-/// Builds the HTTP server's snapshot from the node's view.
+/// Builds the snapshot that an HTTP request is served from, out of the node's latest published
+/// state.
 fn build_snapshot(view: &NodeView, now: BootTime, wall: WallMillis) -> NodeSnapshot {
     let is_controller = view.node_id != 0;
     NodeSnapshot {

@@ -46,7 +46,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between TCP probes of a streaming standby whose node has never answered a probe.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The isolation status of each primary on this node.
+/// Whether each primary on this node is cut off from the network.
 pub(super) type Primaries = BTreeMap<ClusterName, (Epoch, IsolationStatus)>;
 
 /// Whether a primary is cut off from the network: [`PrimaryContact`], with absolute times.
@@ -57,7 +57,8 @@ pub(super) enum IsolationStatus {
     CutOff,
 }
 
-/// The agent's state of a primary that holds a lease.
+/// What the agent knows about a local primary that holds a lease, as input for detecting that it is
+/// cut off from the network.
 #[derive(Debug, Clone)]
 struct LeasedPrimary {
     cluster: ClusterName,
@@ -118,8 +119,8 @@ impl LeasedPrimary {
 /// Tracks which synchronous standbys one primary can reach, to detect that the primary is cut off.
 #[derive(Debug, Default)]
 struct IsolationMonitor {
-    /// The primary's lease during which the probe results `unreachable` and `is_cut_off` were
-    /// obtained.
+    /// The primary's lease at the time of the last standby probes. Their results, `unreachable` and
+    /// `is_cut_off`, apply to this lease.
     lease: Option<HolderLease>,
     unreachable: BTreeSet<String>,
     is_cut_off: bool,
@@ -347,7 +348,8 @@ mod tests {
         BootTime::from_nanos(0).plus(Duration::from_millis(10_000 + ms))
     }
 
-    /// A primary whose last acknowledged renewal was sent at `sent`, with the standbys `b` and `c`.
+    /// Builds a test primary whose last acknowledged lease renewal was sent at `sent`, with the
+    /// standbys `b` and `c`.
     fn primary(sent: u64, is_streaming: Option<bool>) -> LeasedPrimary {
         let timing = LeaseTiming::default();
         let standby = |name: &str| SyncStandby { address: Some(name.to_owned()), is_streaming };

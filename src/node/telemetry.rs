@@ -20,7 +20,8 @@ use tracing_subscriber::EnvFilter;
 /// Log filter used if `HANODE_LOG` is not set.
 const DEFAULT_FILTER: &str = "info,openraft=error";
 
-/// Initializes logging to standard error, in this format, and to the returned journal.
+/// Initializes logging to standard error in the given format, and to the returned in-memory buffer
+/// of recent log lines.
 pub fn start(format: LogFormat) -> Journal {
     let journal = Journal::default();
     let filter =

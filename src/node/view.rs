@@ -19,13 +19,13 @@ use quorate_types::BootTime;
 
 use crate::Raft;
 
-/// Maximum age of the view. Changes to the replicated state, the Raft role and the agent's snapshot
-/// appear immediately. The leader's observations and the contacts between controllers have no
-/// change notification, so they are polled.
+/// Maximum age of the node's published state snapshot. Changes to the replicated state, the Raft
+/// role and the agent's state appear immediately. The Raft leader's observations of the clusters
+/// and the contacts between controllers have no change notification, so they are polled.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Copying the leader's observations of a thousand clusters takes milliseconds. The interval
-/// between copies is this many times the duration of a copy, which limits it to a fiftieth of a
-/// core, but never longer than `COPY_INTERVAL_MAX`.
+/// Ratio of the interval between copies of the Raft leader's cluster observations to the duration
+/// of one copy, which takes milliseconds for a thousand clusters. It limits copying to a fiftieth
+/// of a core, but the interval never exceeds `COPY_INTERVAL_MAX`.
 const COPY_INTERVAL_FACTOR: u32 = 50;
 const COPY_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
@@ -232,7 +232,7 @@ pub(super) fn leader(
     ControllerInfo { id, name, address, is_leader: true, ..ControllerInfo::default() }
 }
 
-/// Builds the view's entries for these Raft members, with their replication metrics.
+/// Describes these Raft members, with their replication metrics, for the node's state snapshot.
 fn controller_infos(
     metrics: &quorate_raft::RaftNodeMetrics,
     members: &BTreeMap<u64, Peer>,
@@ -269,8 +269,8 @@ fn agent_view(
     AgentView { snapshot, received_at, has_primary: (agent.has_primary)(), members }
 }
 
-/// Builds the replicated state and its Raft log index from the snapshot that this node's agent has
-/// of that state.
+/// Returns the replicated cluster state and its Raft log index, built from the copy that this
+/// node's agent has received.
 fn state_from_snapshot(snapshot: &AgentSnapshot, before: &NodeView) -> (u64, Arc<ControlState>) {
     let known =
         before.agent.as_ref().map(|agent| (agent.snapshot.generation, agent.snapshot.index));

@@ -46,7 +46,7 @@ pub mod text {
     }
 
     enum_text! {
-        /// Writes a [`v1::ClusterPhase`].
+        /// Serializes a [`v1::ClusterPhase`] as text.
         cluster_phase: ClusterPhase, "CLUSTER_PHASE_";
         /// Serializes a [`v1::TenureStage`], the stage of a primary's term of office, as text.
         tenure_stage: TenureStage, "TENURE_STAGE_";
@@ -55,33 +55,33 @@ pub mod text {
         failsafe: Failsafe, "FAILSAFE_";
         /// Serializes a [`v1::CloseReason`], the reason why a primary's term was ended, as text.
         close_reason: CloseReason, "CLOSE_REASON_";
-        /// Writes a [`v1::MemberRole`].
+        /// Serializes a [`v1::MemberRole`] as text.
         member_role: MemberRole, "MEMBER_ROLE_";
-        /// Writes a [`v1::Reachability`].
+        /// Serializes a [`v1::Reachability`] as text.
         reachability: Reachability, "REACHABILITY_";
-        /// Writes a [`v1::Fencing`].
+        /// Serializes a [`v1::Fencing`] as text.
         fencing: Fencing, "FENCING_";
-        /// Writes a [`v1::DataState`].
+        /// Serializes a [`v1::DataState`] as text.
         data_state: DataState, "DATA_STATE_";
-        /// Writes a [`v1::SyncMode`].
+        /// Serializes a [`v1::SyncMode`] as text.
         sync_mode: SyncMode, "SYNC_MODE_";
-        /// Writes a [`v1::SpaceLevel`].
+        /// Serializes a [`v1::SpaceLevel`] as text.
         space_level: SpaceLevel, "SPACE_LEVEL_";
-        /// Writes a [`v1::Standing`].
+        /// Serializes a [`v1::Standing`] as text.
         standing: Standing, "STANDING_";
-        /// Writes a [`v1::Severity`].
+        /// Serializes a [`v1::Severity`] as text.
         severity: Severity, "SEVERITY_";
-        /// Writes a [`v1::AccessRole`].
+        /// Serializes a [`v1::AccessRole`] as text.
         access_role: AccessRole, "ACCESS_ROLE_";
-        /// Writes a [`v1::Encryption`].
+        /// Serializes a [`v1::Encryption`] as text.
         encryption: Encryption, "ENCRYPTION_";
-        /// Writes a [`v1::OperationKind`].
+        /// Serializes a [`v1::OperationKind`] as text.
         operation_kind: OperationKind, "OPERATION_KIND_";
-        /// Writes a [`v1::OperationState`].
+        /// Serializes a [`v1::OperationState`] as text.
         operation_state: OperationState, "OPERATION_STATE_";
-        /// Writes a [`v1::ProxyAction`].
+        /// Serializes a [`v1::ProxyAction`] as text.
         proxy_action: ProxyAction, "PROXY_ACTION_";
-        /// Writes a [`v1::ProxyOutcome`].
+        /// Serializes a [`v1::ProxyOutcome`] as text.
         proxy_outcome: ProxyOutcome, "PROXY_OUTCOME_";
     }
 

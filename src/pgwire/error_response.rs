@@ -84,12 +84,12 @@ impl ErrorResponse {
         )
     }
 
-    /// The session's server is no longer the primary.
+    /// Builds the error for a client session whose server is no longer the primary.
     pub fn primary_changed(message: String) -> Self {
         Self::new("57P01", message, "Reconnect to be routed to the current primary.")
     }
 
-    /// The server of a read-only session is no longer a standby.
+    /// Builds the error for a read-only session whose server is no longer a standby.
     pub fn no_longer_standby(message: String) -> Self {
         Self::new("57P01", message, "Reconnect to be routed to a standby.")
     }
@@ -104,7 +104,8 @@ impl ErrorResponse {
         Self::new("08007", message, hint)
     }
 
-    /// The transaction was lost in a change of primary. The session continues.
+    /// Builds the error for a transaction that was lost in a failover or switchover. The client's
+    /// session continues.
     pub fn transaction_lost() -> Self {
         let message = "the transaction was aborted because the primary changed";
         Self::new("40001", message, "Retry the transaction.")

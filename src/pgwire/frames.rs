@@ -132,8 +132,9 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..<_>::default() })]
 
-        /// However the stream is split, the same messages are seen, the selected ones are complete,
-        /// and each byte is forwarded once and in order.
+        /// Tests that, however a protocol stream is split into reads, the scanner sees the same
+        /// messages, gets the complete body of those it inspects, and forwards each byte once and
+        /// in order.
         #[test]
         fn scanning_is_independent_of_read_boundaries(
             messages in prop::collection::vec(

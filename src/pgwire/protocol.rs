@@ -69,7 +69,7 @@ pub mod field {
     pub const MESSAGE: u8 = b'M';
     pub const DETAIL: u8 = b'D';
     pub const HINT: u8 = b'H';
-    /// The context, such as a call stack.
+    /// The error field for the context in which the error occurred, such as a call stack.
     pub const WHERE: u8 = b'W';
     pub const FILE: u8 = b'F';
     pub const LINE: u8 = b'L';

@@ -14,7 +14,8 @@ pub enum TokenKind {
     QuotedName,
     /// A string constant in any notation.
     String,
-    /// Any other single byte: a digit, punctuation or part of an operator.
+    /// A single-byte SQL token that is not a word or a quoted text: a digit, punctuation or part of
+    /// an operator.
     Symbol,
 }
 

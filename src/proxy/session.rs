@@ -159,7 +159,7 @@ enum StartedSession {
     Dedicated(Box<DedicatedSession>),
     /// Uses transaction pooling.
     Pooled(MessageStream, Box<pool::AdmittedClient>),
-    /// Uses TLS passthrough to its server.
+    /// A client whose TLS connection is passed through to the server without being decrypted.
     Tunnel(MessageStream, Box<TlsTunnel>),
 }
 

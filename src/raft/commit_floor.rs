@@ -21,13 +21,13 @@ use crate::types::{LogId, Peer};
 
 /// Maximum time that a starting controller delays Raft requests for a peer that is down.
 const STARTUP_DELAY_MAX: Duration = Duration::from_millis(300);
-/// Timeout for asking peers at startup for their newest committed Raft entry. Replies that arrive
-/// after the startup delay still count.
+/// Timeout for asking peers at startup for their newest committed Raft entry. A reply is still used
+/// if it arrives after this node has stopped waiting and begun to serve Raft requests.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether a test has enabled a deliberate bug (mutant) that loses Raft votes or entries. The
-/// election checks that protect against a store restored from an old snapshot would hide such a
-/// bug.
+/// Whether a test has enabled a deliberate bug that loses Raft votes or entries. If so, the
+/// election checks that protect against a store restored from an old snapshot are skipped, because
+/// they would hide the bug.
 pub(super) fn is_testing_durability() -> bool {
     use Mutant::{AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced};
     [AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced].into_iter().any(without)
@@ -55,7 +55,8 @@ impl CommitFloor {
         });
     }
 
-    /// Whether a candidate whose log ends here may have every committed entry.
+    /// Whether a Raft candidate whose log ends at `last` may be supported: its log must reach the
+    /// newest entry known to be committed.
     pub(super) fn admits_candidate(&self, last: Option<LogId>) -> bool {
         last >= self.get()
     }

@@ -74,7 +74,8 @@ pub(super) enum FormationDecision {
     Create,
     /// Join the existing group and wait for its leader.
     Join,
-    /// Wait for these members to respond.
+    /// Neither create nor join the Raft group until the controllers with these node IDs have
+    /// responded.
     Wait(Vec<u64>),
 }
 

@@ -23,8 +23,8 @@ pub struct Options {
     /// Controllers beyond the initial members that this node has learned of. A node with an empty
     /// store must query them too before it creates or joins the Raft group.
     pub learned: BTreeMap<u64, Peer>,
-    /// Whether this node may found the group. Must be false if it joins a group, or knows of an
-    /// earlier group with nodes other than `members`.
+    /// Whether this node may create a new Raft group. Must be false if it joins an existing group,
+    /// or knows of an earlier group with nodes other than `members`.
     pub may_found: bool,
     /// Name of the control plane. Peers with another name are rejected.
     pub control_plane: String,

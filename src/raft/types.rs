@@ -121,9 +121,11 @@ pub enum Proposal {
     /// Raises the feature level, which enables newer features after a rolling upgrade. Never sent
     /// to versions that predate feature levels.
     Level(RaiseLevelCommand),
-    /// Changes access control. Requires feature level 1.
+    /// A command that changes API access control. Requires feature level 1 (the compatibility
+    /// number for rolling upgrades).
     Access(AccessCommand),
-    /// A command with the API caller that requested it. Requires feature level 1.
+    /// A command together with the API caller that requested it. Requires feature level 1 (the
+    /// compatibility number for rolling upgrades).
     Asked(Asked),
 }
 
@@ -161,7 +163,7 @@ impl Proposal {
         }
     }
 
-    /// Returns the ID that the next event will get in the cluster that this command targets.
+    /// Returns the ID of the next event in the history of the cluster that this command changes.
     fn next_event_id(&self, state: &ControlState) -> Option<u64> {
         let Self::Cluster(command) = self else { return None };
         state.cluster(&command.cluster).map(|cluster| cluster.next_event)

@@ -19,8 +19,8 @@ const RESERVE_BYTES: u64 = 64 * MIB;
 /// On a small file system, the Raft store's reserve file takes the file system's total size divided
 /// by this.
 const RESERVE_DIVISOR: u64 = 20;
-/// Free disk space below which the Raft store's reserve file is deleted, if nothing else on the
-/// disk would consume the freed space.
+/// Free disk space below which the Raft store's reserve file is deleted to keep the Raft log
+/// writable. Applies only if no other files on the disk grow and would consume the freed space.
 const RELEASE_BELOW_BYTES: u64 = 16 * MIB;
 /// Free disk space that must remain after the Raft store's reserve file is re-created.
 const KEEP_ABOVE_BYTES: u64 = 128 * MIB;

@@ -95,15 +95,16 @@ impl DiskSpace {
         }
     }
 
-    /// Checks whether this dedicated WAL disk is too full for a rewind, so that its WAL must first
-    /// be moved to the data disk. A rewind needs extra space for as much WAL as is written before
-    /// the next checkpoint.
+    /// Checks whether this dedicated WAL disk is too full for `pg_rewind`, so that its WAL must
+    /// first be moved to the data disk. A rewind needs extra space for as much WAL as is written
+    /// before the next checkpoint.
     pub fn is_short_for_wal(&self) -> bool {
         self.free_bytes < self.critical_bytes() + 2 * CRITICAL_BYTES_MIN
     }
 
-    /// Returns the level with hysteresis: it improves on `before` only with a quarter more free
-    /// space than the threshold, so that it does not flap.
+    /// Returns the severity of the free disk space, with hysteresis so that it does not flap: it
+    /// improves on the previous severity, `before`, only once free space is a quarter above the
+    /// threshold.
     pub fn level_with_hysteresis(&self, before: SpaceLevel) -> SpaceLevel {
         let now = self.level();
         if now <= before {
@@ -133,9 +134,9 @@ impl Disks {
         levels.min().unwrap_or(SpaceLevel::Enough)
     }
 
-    /// Checks whether there is enough space for a rewind. Space cannot be freed on a dedicated WAL
-    /// disk, so if that is full, the data disk must temporarily hold its WAL and as much again from
-    /// the primary.
+    /// Checks whether a member has enough disk space for `pg_rewind`. If its dedicated WAL disk is
+    /// full, where no space can be freed, the data disk must temporarily hold that WAL and as much
+    /// again from the primary.
     pub fn have_space_for_rewind(&self) -> bool {
         let full = |space: &DiskSpace| space.level() == SpaceLevel::Critical;
         match (self.data, self.wal.filter(DiskSpace::is_short_for_wal)) {

@@ -177,9 +177,9 @@ pub struct UpstreamInfo {
     pub in_recovery: bool,
     /// The `quorate.role` setting.
     pub role: Option<String>,
-    /// The server's `quorate.epoch` setting. An epoch numbers a primary's term. The server has
-    /// promised to accept no WAL from older epochs, and as a standby it replicates from the primary
-    /// of this one.
+    /// The server's `quorate.epoch` setting, which is the term number of a primary. The server
+    /// accepts no WAL from primaries of earlier terms, and as a standby it replicates from the
+    /// primary of this one.
     pub epoch: Option<u64>,
     /// Whether the upstream server's walreceiver is connected.
     pub receives: bool,

@@ -36,7 +36,7 @@ pub struct MaintenanceInput {
     pub obsolete_slots: Vec<String>,
     /// Status of all other members, for maintaining their replication slots.
     pub peers: Vec<PeerStatus>,
-    /// The synchronous configuration that the primary runs with; `None` on a standby.
+    /// The synchronous replication configuration that the primary runs with; `None` on a standby.
     pub sync: Option<SyncConfig>,
     pub spec: ClusterSpec,
     /// Revision of the cluster configuration.
@@ -60,7 +60,7 @@ pub struct MaintenanceResult {
     pub settings: SettingsReport,
     /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
-    /// On a primary: the first few unlogged tables.
+    /// Names of the first few unlogged tables that were found on a primary.
     pub unlogged_tables: Vec<String>,
     /// Reason that a standby must restart, if any.
     pub restart: Option<String>,

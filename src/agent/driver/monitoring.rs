@@ -20,7 +20,7 @@ use super::{Error, Result};
 /// Role and replication status that PostgreSQL reports.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ServerStatus {
-    /// Running, but not accepting connections yet.
+    /// PostgreSQL is running, but not accepting connections yet.
     Starting,
     Standby {
         /// Replay LSN.
@@ -39,8 +39,8 @@ pub enum ServerStatus {
         flushed: Lsn,
         /// Connected standbys, each identified by the slot that it holds.
         standbys: BTreeMap<MemberName, StandbyProgress>,
-        /// How the primary's current settings differ from its confirmed synchronous configuration,
-        /// if they do.
+        /// How the primary's current settings differ from the synchronous replication configuration
+        /// that the agent last applied and verified, if they do.
         drift: Option<String>,
     },
 }

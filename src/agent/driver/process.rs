@@ -1,4 +1,5 @@
-//! Process control and fencing: the guard, the postmaster and the hook programs.
+//! Process control and fencing: the postmaster, the guard process that kills it when its lease
+//! expires, and the operator's hook programs.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -33,9 +34,10 @@ pub enum ProcessTree {
     None,
     /// The postmaster runs.
     Running,
-    /// The postmaster or the guard has exited, but other processes may remain.
+    /// The postmaster, or the guard process that supervises it, has exited, but other PostgreSQL
+    /// processes may remain.
     Exiting {
-        /// Description of how the postmaster or the guard exited, for display.
+        /// Description of how the postmaster or its supervising guard process exited, for display.
         how: String,
     },
 }
@@ -84,8 +86,8 @@ pub trait ProcessControl: Send + Sync + 'static {
         &self,
     ) -> impl Future<Output = Result<std::result::Result<AttachedTree, ExitProof>>> + Send;
 
-    /// Starts a guard, and PostgreSQL under it. Returns once the postmaster runs, which may be
-    /// before it accepts connections.
+    /// Starts PostgreSQL under a new guard process, which supervises and fences it. Returns once
+    /// the postmaster runs, which may be before it accepts connections.
     fn start(
         &self,
         mode: &StartMode,

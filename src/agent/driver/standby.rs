@@ -10,7 +10,7 @@ use quorate_types::{Epoch, Lsn, SystemId};
 
 use super::{Error, Result};
 
-/// End of a sealed standby's WAL.
+/// The final end of WAL of a standby that has stopped receiving WAL for a failover (is sealed).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedWalEnd {
     /// Epoch of the last WAL record.
@@ -19,7 +19,8 @@ pub struct SealedWalEnd {
     pub lsn: Lsn,
     /// Start LSN of each epoch in the standby's timeline history.
     pub lineage: Lineage,
-    /// Evidence of unreadable WAL, if complete records that cannot be replayed follow `lsn`.
+    /// Evidence that the standby has unreadable WAL, if its end of replay, `lsn`, is followed by
+    /// complete records that it cannot replay.
     pub unreadable: Option<String>,
 }
 
@@ -28,7 +29,7 @@ pub struct SealedWalEnd {
 pub enum RewindOutcome {
     /// The rewind succeeded: the data directory is now in the primary's timeline history.
     Done,
-    /// Nothing was changed, so the rewind can be retried.
+    /// `pg_rewind` changed nothing in the data directory, so it can be retried.
     Untouched { reason: String },
     /// A rewind is impossible, so the member must be re-cloned.
     Impossible { reason: String },

@@ -1,4 +1,5 @@
-//! Storage of a member: its record, its run state, its data directory and its disks.
+//! What a member keeps on disk: the agent's durable record of it, the saved role of its running
+//! PostgreSQL, its data directory and its file systems.
 
 use std::future::Future;
 
@@ -13,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Result;
 
-/// Role and readiness of the running PostgreSQL, stored next to its guard so that a restarted agent
-/// knows what it reattaches to.
+/// Role and readiness of the running PostgreSQL, saved next to the files of its supervising guard
+/// process so that a restarted agent knows what it reattaches to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunState {
     /// The guard process instance whose PostgreSQL this run state describes.
@@ -71,11 +72,14 @@ pub struct DiskUsage {
     pub data_path: String,
     /// Path of `pg_wal`. `disks.wal` describes it if it is on another file system.
     pub wal_path: String,
-    /// Set-aside data directories, oldest first. A size that is not known yet is 0.
+    /// Old data directories that were renamed and kept when the member's data was replaced, oldest
+    /// first. A size that is not known yet is 0.
     pub aside: Vec<SetAsideDir>,
-    /// Steps that disable anything that would start a competing server on the data directory.
+    /// Steps that would keep the host's services from automatically starting a competing PostgreSQL
+    /// server on the data directory.
     pub autostart_steps: Vec<String>,
-    /// Reason that `autostart_steps` may be incomplete, if any.
+    /// Reason that the steps for disabling PostgreSQL's automatic start (`autostart_steps`) may be
+    /// incomplete, if any.
     pub autostart_error: Option<String>,
     /// Description of a stalled PostgreSQL start, if any.
     pub stuck_start: Option<String>,
@@ -83,17 +87,19 @@ pub struct DiskUsage {
 
 /// Reads and writes what a member keeps on disk.
 pub trait DataStorage: Send + Sync + 'static {
-    /// Loads the durable member record, if there is one.
+    /// Loads the member record, the agent's durable state for this member, if there is one.
     fn load_record(&self) -> impl Future<Output = Result<Option<MemberRecord>>> + Send;
 
-    /// Writes the durable member record, and returns once it is on disk.
+    /// Writes the member record, the agent's durable state for this member, and returns once it is
+    /// on disk.
     fn save_record(&self, record: &MemberRecord) -> impl Future<Output = Result<()>> + Send;
 
-    /// Writes the run state next to the guard. It need not be synced, because it is useless after a
-    /// reboot.
+    /// Saves the running PostgreSQL's role and readiness, for a restarted agent. The file need not
+    /// be synced, because it is useless after a reboot.
     fn save_run(&self, run: &RunState) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns the path of the member record for display, or an empty string if it is not a file.
+    /// Returns the path of the file with the agent's durable state for this member, for display, or
+    /// an empty string if that state is not kept in a file.
     fn record_path(&self) -> String {
         String::new()
     }
@@ -102,8 +108,8 @@ pub trait DataStorage: Send + Sync + 'static {
     fn inspect(&self) -> impl Future<Output = Result<DataDirState>> + Send;
 
     /// Returns the identity of the volume that holds or will hold the data directory, and whether
-    /// the directory has any content. The default implementation says that it has, so that only
-    /// [`DataStorage::inspect`] can find it empty.
+    /// the directory has any content. The default implementation always reports content, so that
+    /// only [`DataStorage::inspect`] can find the directory empty.
     fn data_location(&self) -> impl Future<Output = Result<(VolumeIdentity, bool)>> + Send {
         async { Ok((VolumeIdentity::default(), true)) }
     }

@@ -44,18 +44,18 @@ pub enum Error {
     )]
     Unacknowledged {
         lsn: Lsn,
-        /// Number of standbys that had to acknowledge the LSN.
+        /// Number of standbys that had to acknowledge the LSN that the primary was waiting for.
         wanted: usize,
-        /// Members that acknowledged the LSN in time.
+        /// The standbys that acknowledged the primary's LSN before the timeout.
         acknowledged: BTreeSet<MemberName>,
         deadline: Duration,
     },
     /// More acknowledgments are required than there are standbys that can give one.
     #[error("not enough synchronous standbys: {wanted} required, {given} available")]
     Impossible {
-        /// Number of standbys that must acknowledge the barrier's LSN.
+        /// Number of standbys that must acknowledge the LSN that the primary waits for.
         wanted: usize,
-        /// Number of standbys that can acknowledge the barrier's LSN.
+        /// Number of standbys that are available to acknowledge the LSN that the primary waits for.
         given: usize,
     },
     /// A call to the member's PostgreSQL failed.
@@ -75,7 +75,8 @@ impl From<Error> for driver::Error {
     }
 }
 
-/// A standby whose acknowledgment counts toward the barrier.
+/// A standby that counts when the primary waits for enough standbys to flush WAL of its timeline
+/// (the barrier).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BarrierStandby {
     /// The standby's member name. Its timeline history was verified in this epoch.
@@ -86,7 +87,7 @@ pub struct BarrierStandby {
     pub name: String,
 }
 
-/// Walsenders that may have started before a setting took effect.
+/// Walsenders that may have started before a new `synchronous_standby_names` took effect.
 ///
 /// They are identified by a list taken when it took effect. Start time alone is not enough, because
 /// the wall clock can be set back.

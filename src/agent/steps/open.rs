@@ -8,11 +8,11 @@ use super::settings::apply_primary_settings;
 use super::walsenders::{NAMES_CHANGED, WalsenderConfig, ensure_config_applied};
 use super::{Driver, Result, Server, validate_sync_config};
 
-/// Lifts the hold on writes. `sync` is the configuration that the primary must be running with.
+/// Lets the primary accept client writes. `sync` is the synchronous replication configuration that
+/// it must be running with.
 ///
 /// # Errors
-/// [`crate::driver::Error::Unconfirmed`]: it may be running with another one. Nothing was
-/// changed.
+/// [`crate::driver::Error::Unconfirmed`]: it may be running with another one. Nothing was changed.
 pub async fn open_writes<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,

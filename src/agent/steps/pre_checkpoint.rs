@@ -15,8 +15,9 @@ use quorate_types::BootTime;
 use super::{Checkpoints, Postmaster, Result, timed_out};
 use crate::driver::{Error, PendingShutdown};
 
-/// A checkpoint that takes longer than this leaves much for the next one to write. This is also how
-/// long a poll waits before it reports progress.
+/// Duration above which a pre-shutdown checkpoint is assumed to leave much for the next checkpoint
+/// to write. Also the time that a poll for the checkpoints' completion waits before it reports
+/// progress.
 const SLOW_CHECKPOINT_THRESHOLD: Duration = Duration::from_secs(1);
 /// Maximum number of consecutive checkpoints before a shutdown. Under a steady write load, more
 /// would not shorten the shutdown checkpoint.
@@ -24,7 +25,8 @@ const CHECKPOINTS_MAX: u32 = 4;
 /// Timeout of one checkpoint, and the maximum time that the checkpointer may make no progress.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3600);
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a completed series of pre-shutdown checkpoints remains useful.
+/// Time for which completed pre-shutdown checkpoints still shorten the shutdown, and so need not be
+/// repeated.
 const RESULT_TTL: Duration = Duration::from_secs(3);
 
 /// End time and result of the series of pre-shutdown checkpoints, once it has finished.

@@ -1,7 +1,9 @@
-//! Promotes a sealed standby to the timeline whose ID equals its epoch.
+//! Promotes a standby that receives no more WAL (is sealed) to the timeline whose ID equals its
+//! epoch.
 //!
-//! The caller already has the grant and the first lease renewal of the new epoch. The barrier
-//! follows, and only then are writes accepted.
+//! The control plane has already assigned the new epoch to this member and renewed its lease once.
+//! After the promotion, the synchronous standbys must acknowledge a WAL record (the barrier), and
+//! only then are writes accepted.
 
 use std::time::Duration;
 

@@ -22,27 +22,30 @@ use crate::driver::{Error, SealedWalEnd};
 /// Timeout for the server to accept connections. A start after a crash takes about this long, and
 /// the next attempt should come no later than necessary.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial and maximum interval between attempts to connect to a standby that is being sealed.
+/// Initial and maximum interval between attempts to connect to a standby in order to stop its
+/// replication (seal it).
 const READY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 const READY_BACKOFF_MAX: Duration = Duration::from_millis(40);
-/// Timeout for WAL replay to stop when a standby is sealed. Measured: 23 to 37 ms.
+/// Timeout for WAL replay to stop after a standby is cut off from its WAL sources (sealed).
+/// Measured: 23 to 37 ms.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the replay LSN must stay unchanged before the WAL after it is reported as unreadable.
 const UNREADABLE_CONFIRM_DELAY: Duration = Duration::from_millis(500);
-/// Interval between status queries to a standby that is being sealed.
+/// Interval between status queries while waiting for a standby to stop receiving and replaying WAL.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Number of the startup process's WAL retry intervals for which replay must be idle before a
-/// standby counts as sealed.
+/// Time for which replay must be idle before a standby's end of WAL counts as final, in multiples
+/// of the startup process's WAL retry interval.
 const IDLE_RETRY_INTERVALS: u32 = 2;
 /// First PostgreSQL major version whose startup process is known to handle signals between its wait
 /// and the start of the next walreceiver (`WaitForWALToBecomeAvailable`). The fast way of
 /// confirming that a standby receives no more WAL (is sealed) depends on that.
 const FAST_PATH_MAJOR_MIN: u32 = 15;
 /// Minimum number of status samples that must show the startup process waiting, while replay is
-/// idle, before a standby counts as sealed.
+/// idle, before a standby's end of WAL counts as final.
 const WAIT_SAMPLES_MIN: u32 = 4;
 
-/// Seals the running standby, or confirms that it is sealed. May be called again at any time.
+/// Seals the running standby, so that it receives no more WAL and its end LSN is final, or confirms
+/// that it is sealed. May be called again at any time.
 ///
 /// # Errors
 /// [`Error::NotReady`]: the server is starting, or is replaying a long record.
@@ -98,7 +101,7 @@ pub async fn seal<RT: Runtime, D: Driver>(
     Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable })
 }
 
-/// Waits until the standby that is to be sealed accepts connections.
+/// Waits until the standby accepts connections, so that its replication can be stopped (sealed).
 async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     let end = server.now().plus(READY_TIMEOUT);
     let mut retries = 0;

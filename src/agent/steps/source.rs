@@ -68,8 +68,8 @@ pub trait RemoteQuery: Sync {
     fn newest_timeline_at(&self, lsn: Lsn)
     -> impl Future<Output = Result<Option<Timeline>>> + Send;
 
-    /// Applies the closure to the running standby's upstream state. Returns `None` if it has no
-    /// upstream.
+    /// Applies the closure to the tracker of the running standby's upstream and streaming progress.
+    /// Returns `None` if the standby has no upstream.
     fn following<T>(&self, access: impl FnOnce(&mut FollowProgress) -> T) -> Option<T>;
 }
 

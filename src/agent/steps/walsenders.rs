@@ -13,15 +13,16 @@ use crate::driver::Error;
 /// `synchronous_standby_names` was changed manually.
 pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed manually; restoring it";
 
-/// A `synchronous_standby_names` value that all walsenders under one guard process use.
+/// A `synchronous_standby_names` value that all walsenders of one PostgreSQL server use, with the
+/// guard process that identifies that run of the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct WalsenderConfig {
     pub guard: GuardId,
     pub names: String,
 }
 
-/// Known walsender state of one process tree. Safety does not depend on it: if it is lost, the
-/// walsenders are restarted again.
+/// What the agent knows about the `synchronous_standby_names` value that one server's walsenders
+/// use. Safety does not depend on it: if it is lost, the walsenders are restarted again.
 #[derive(Debug, Default)]
 pub struct WalsenderState {
     /// The `synchronous_standby_names` value for which all walsenders were restarted.
@@ -29,8 +30,8 @@ pub struct WalsenderState {
     /// The `synchronous_standby_names` value for which walsenders are being restarted, and the
     /// walsenders that predate it.
     pending: Option<(WalsenderConfig, StaleWalsenders)>,
-    /// Reason why the synchronous configuration must be confirmed again although the primary
-    /// reports the right values.
+    /// Reason why the synchronous replication configuration must be applied and verified again
+    /// although the primary reports the right settings.
     invalid_reason: Option<String>,
 }
 
@@ -47,7 +48,8 @@ impl WalsenderState {
         self.applied.as_ref().map(|r| r.names.as_str())
     }
 
-    /// Returns the reason why the synchronous configuration must be confirmed again, if any.
+    /// Returns the reason why the primary's synchronous replication configuration must be applied
+    /// and verified again, if any.
     pub fn invalid_reason(&self) -> Option<&str> {
         self.invalid_reason.as_deref()
     }
@@ -86,8 +88,9 @@ pub(super) fn ensure_config_applied(driver: &impl Driver, wanted: &WalsenderConf
     }
 }
 
-/// A walsender restart in progress. Its state is saved on drop, so that an interrupted restart does
-/// not terminate the new walsenders again.
+/// A restart of the walsenders that is in progress, to make them use a new
+/// `synchronous_standby_names`. Its state is saved on drop, so that an interrupted restart does not
+/// terminate the new walsenders again.
 pub(super) struct WalsenderRestart<'a, D: Driver> {
     driver: &'a D,
     config: WalsenderConfig,

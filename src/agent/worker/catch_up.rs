@@ -1,4 +1,5 @@
-//! Fetches WAL from another sealed member during a failover: see `domain::catch_up`.
+//! Fetches missing WAL during a failover from another standby that has stopped streaming (is
+//! sealed): see `domain::catch_up`.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use tracing::{info, warn};
 use super::{SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error, ServerStatus};
 
-/// Fetching WAL from another sealed member is aborted when nothing was received or replayed for
-/// this long.
+/// Time without any WAL received or replayed after which a standby stops fetching missing WAL from
+/// another standby during a failover.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for which the standby stays sealed (receives no WAL) after it failed to fetch WAL from
 /// another member during a failover, so that the leader can use its reported end of WAL.
@@ -24,8 +25,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Fetches WAL from another sealed member during a failover, if that is due. Whatever the
-    /// outcome, the next step seals the standby again.
+    /// Fetches missing WAL from another standby during a failover, if that is due. Whatever the
+    /// outcome, the next step cuts this standby off from all WAL sources again (seals it).
     pub(super) async fn catch_up(&mut self, state: &ClusterState) -> Option<StepDelay> {
         let order = catch_up::current(state)?;
         let (promise, duty) = match &self.shared.lock().process {
@@ -74,8 +75,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(StepDelay::None)
     }
 
-    /// Waits until the standby has replayed the WAL that it fetches from another sealed member.
-    /// Returns `false` if that catch-up no longer applies.
+    /// Waits until the standby has replayed the missing WAL that it fetches from another standby
+    /// during a failover. Returns `false` if that WAL should no longer be fetched.
     async fn await_replay(&self, order: &CatchUp) -> Result<bool, Error> {
         let (mut reached, mut moved_at) = ((Lsn(0), Lsn(0)), self.shared.clock.now());
         loop {

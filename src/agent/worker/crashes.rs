@@ -34,7 +34,8 @@ pub(super) struct CrashHistory {
 }
 
 impl CrashHistory {
-    /// Records a crash. A primary's crash causes a failover, and failovers are limited elsewhere.
+    /// Records a PostgreSQL crash. A primary's crash restarts the count of consecutive crashes,
+    /// because it causes a failover and failovers are limited elsewhere.
     pub(super) fn record(&mut self, exit_status: String, of_primary: bool) {
         self.consecutive = if of_primary { 1 } else { self.consecutive.saturating_add(1) };
         (self.exit_status, self.stable_since) = (Some(exit_status), None);

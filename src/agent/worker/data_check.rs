@@ -39,12 +39,13 @@ pub(super) struct DataCheck {
     allowed_override: OperatorOverride,
 }
 
-/// The override that an operator can apply to unavailable data.
+/// What an operator can do to end a member's wait for its unavailable data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperatorOverride {
     /// No operator override applies to the member's data directory.
     Nothing,
-    /// Replace the member's unavailable data directory, once nothing depends on it.
+    /// The operator can have the member's unavailable data directory replaced, once nothing depends
+    /// on it.
     Replace,
     /// Declare the member's missing data directory permanently lost.
     DataLost,
@@ -63,7 +64,8 @@ impl DataCheck {
     }
 }
 
-/// The member record's data state before a rewind.
+/// What the agent's durable record said about the data directory before a `pg_rewind`, kept in case
+/// the rewind changes nothing.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PreRewindState {
     data: DataMark,
@@ -76,7 +78,8 @@ impl PreRewindState {
         Self { data: record.data, held: record.held, reached: record.reached }
     }
 
-    /// Restores the member record's data state after a `pg_rewind` that changed nothing.
+    /// Resets the data directory's state in the agent's durable record to what it was before a
+    /// `pg_rewind` that changed nothing.
     pub(super) fn restore(self, record: &mut MemberRecord) {
         (record.data, record.held, record.reached) = (self.data, self.held, self.reached);
     }
@@ -275,8 +278,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.apply_data_check(check);
     }
 
-    /// Checks whether the operator deleted the member record to override the wait for unavailable
-    /// data. This override needs no primary.
+    /// Checks whether the operator deleted the agent's state file for this member, to end the wait
+    /// for an unavailable data directory. This override needs no primary.
     async fn is_record_deleted(&self) -> bool {
         let work = self.shared.database.load_record();
         matches!(

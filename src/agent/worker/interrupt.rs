@@ -24,15 +24,15 @@ use crate::driver::{Database, Error, ProcessTree};
 use crate::shared::MemberContext;
 use crate::state_poll::AgentSnapshot;
 
-/// Watches for events that supersede the current action. It has its own receivers, so that it does
-/// not mark the worker's updates as seen.
+/// Watches for events that supersede the reconciliation worker's current action. It has its own
+/// channel receivers, so that the worker still sees every update.
 struct InterruptWatcher<D: Database, C: Clock> {
     shared: Arc<MemberContext<D, C>>,
     snapshots: watch::Receiver<Arc<AgentSnapshot>>,
     tree: watch::Receiver<ProcessTree>,
     stop: watch::Receiver<bool>,
     current_action: Option<Action>,
-    /// The standby's streaming configuration, if known.
+    /// The streaming options, such as the replay delay, that the standby runs with, if known.
     stream: Option<StreamOptions>,
     /// Whether this watcher consumed a wakeup meant for the reconciliation worker. The wakeup is
     /// passed on when the watcher is dropped.

@@ -24,7 +24,8 @@ const DRAIN_WAIT_MS: u64 = 200;
 const DRAIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without any reply about draining proxies after which the primary shuts down anyway.
 const DRAIN_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that a new leader needs to learn of the proxies that its predecessor knew.
+/// Time that a newly elected control plane leader needs to learn of all running proxies, before it
+/// can tell a primary that they have drained.
 const DRAIN_NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// If draining proxy clients takes longer than this, the pre-shutdown checkpoint that ran before is
 /// of little use.

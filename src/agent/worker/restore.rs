@@ -1,4 +1,5 @@
-//! Swaps restored data in for the member's own, and rolls the swap back. See `domain::restore`.
+//! In-place restore: replaces the member's data directory with one restored from a backup, and can
+//! roll that back. See `domain::restore`.
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::DesiredState;
@@ -15,7 +16,8 @@ use crate::driver::{Database, Error};
 use crate::scoped_state::DataFindings;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Performs the member's part of a restore operation, before any other action.
+    /// Performs this member's part of an in-place restore from a backup. It takes priority over
+    /// every other action.
     pub(super) async fn handle_restore(
         &mut self,
         state: &ClusterState,

@@ -20,7 +20,8 @@ use crate::driver::{Database, Error, RunRole, ServerStatus, StartMode, StartedTr
 use crate::hooks::Hook;
 use crate::scoped_state::PostmasterState;
 
-/// Streaming options of a standby, apart from its upstream.
+/// Replication options of a standby other than its upstream: the replay delay and the kind of
+/// `application_name`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamOptions {
     /// Configured WAL replay delay of the standby, in milliseconds.

@@ -165,8 +165,8 @@ fn backups(leader_view: LeaderView<'_>) -> Option<v1::Backups> {
     })
 }
 
-/// Returns the cluster's failsafe status for the API. `primary` is the leader's view of the
-/// primary, if it has one.
+/// Returns the API status of the cluster's failsafe mode, which keeps the primary running while no
+/// controller responds. `primary` is the leader's view of the primary, if it has one.
 fn failsafe(state: &ClusterState, primary: Option<&PrimaryView>) -> v1::Failsafe {
     // The grant decides, because a spec change takes effect only in the next epoch.
     match state.open_tenure() {

@@ -32,8 +32,8 @@ pub(crate) const CLUSTERS_MAX: usize = 1000;
 const USAGE_MAX: usize = 1000;
 /// Maximum number of usage entries of all proxies that are exported as metrics.
 const METRIC_ENTRIES_MAX: usize = 5000;
-/// Extra drain time before a switchover, for a proxy that learns of the switchover later than the
-/// primary.
+/// Extra time that a primary waits for proxy clients to finish their transactions before a
+/// switchover, because a proxy may learn of the switchover later than the primary.
 const DRAIN_GRACE: Duration = Duration::from_millis(200);
 
 /// Reports that this node received from proxies while it was the leader.

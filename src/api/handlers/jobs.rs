@@ -17,7 +17,7 @@ use crate::handlers::status::find_cluster;
 use crate::timer::poll_until;
 use crate::{convert, request};
 
-/// Time for members to report which settings await a restart.
+/// Time that an API call waits for the members to report which changed settings require a restart.
 const SETTINGS_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Operations {

@@ -25,9 +25,10 @@ fn observations(view: &NodeView, cluster: &ClusterName) -> Observations {
     view.clusters.get(cluster).map(|c| c.observations.clone()).unwrap_or_default()
 }
 
-/// Returns a warning if `configured` rules would be matched before `imported` rules that they do
-/// not precede on the adopted server. The text is an entry of `left_out`, which every `hactl`
-/// prints.
+/// Returns a warning if an adoption would let `pg_hba.conf` rules of the cluster configuration
+/// (`configured`) match before rules `imported` from the existing server, which they do not precede
+/// there. The text becomes an entry of the response field `left_out`, which every version of
+/// `hactl` prints.
 fn hba_precedence_warning(
     cluster: &ClusterName,
     configured: &[String],

@@ -347,7 +347,7 @@ impl Operations {
         })
     }
 
-    /// Returns the node secret to an invited node.
+    /// Returns the secret that all nodes share to a new node that presents an invitation token.
     pub(crate) async fn join_node(
         &self,
         request: v1::JoinNodeRequest,

@@ -59,7 +59,8 @@ impl Operations {
         }
     }
 
-    /// Waits until the leader's observations are usable.
+    /// Waits until the control plane leader has recent enough status reports from the members to
+    /// check an operation against.
     ///
     /// First waits for every member's first report: a newly elected leader has none, which does not
     /// mean that they are down, and leadership moves automatically soon after a change of primary.

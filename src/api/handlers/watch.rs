@@ -76,8 +76,8 @@ struct StatusWatch {
     query: StatusQuery,
     heartbeat: Duration,
     heartbeat_timer: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// Completes one debounce interval after the last change. The first change after a quiet period
-    /// is sent immediately, because proxies wait for it.
+    /// Debounces a status watch: completes one interval after the last status change. The first
+    /// change after a quiet period is sent immediately, because proxies wait for it.
     debounce: Pin<Box<dyn Future<Output = ()> + Send>>,
     last: Option<v1::Status>,
     finished: bool,

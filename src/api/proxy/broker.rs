@@ -58,7 +58,8 @@ pub(crate) struct Subscription {
     pub(crate) commands: mpsc::Receiver<v1::WatchProxyCommandsResponse>,
 }
 
-/// A command that was sent to one proxy. Dropping it discards the result.
+/// Handle for an admin command that was sent to one proxy and awaits its result. Dropping it
+/// discards the result.
 pub(crate) struct Delivery {
     broker: Arc<CommandBroker>,
     ticket: Ticket,

@@ -150,8 +150,8 @@ pub struct Pack {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PackSlot(pub u32, pub u32);
 
-/// File metadata taken before the file was read. A file with the same values has not been written
-/// since.
+/// Metadata of a data file, taken before a backup read it. If the next backup finds the same
+/// values, the file has not been written since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileStamp {
     /// `mtime` and `ctime` in nanoseconds.
@@ -171,7 +171,8 @@ pub enum EntryKind {
         /// The file's parts in order. A part that was truncated away before it was read is `None`
         /// and stands for zeros.
         parts: Vec<Option<PackSlot>>,
-        /// Metadata for change detection, if the file had been unmodified for long enough.
+        /// Metadata by which the next backup detects whether this file has changed. Recorded only
+        /// if the file had been unmodified long enough to rule out a write in progress.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         seen: Option<FileStamp>,
     },

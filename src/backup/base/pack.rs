@@ -23,7 +23,8 @@ const PLAIN_BYTES: usize = 64 << 20;
 const LISTS_BYTES: usize = 1 << 20;
 /// Maximum size of the table of contents of a pack (a repository object with data blocks).
 const CONTENTS_BYTES_MAX: usize = 8 << 20;
-/// Size of a pack's trailer, which holds the offset of the pack's table of contents.
+/// Size of the trailer of a pack (a repository object with data blocks). The trailer holds the
+/// offset of the pack's table of contents.
 const TRAILER_BYTES: usize = 8;
 
 /// Returns the name under which a pack of backup blocks is stored in the repository.
@@ -52,7 +53,8 @@ pub struct PackWriter<'a> {
     packs: Vec<String>,
     lists: Vec<u8>,
     lengths: Vec<usize>,
-    /// Uncompressed size of the file parts in the pack being built.
+    /// Uncompressed size of the file data added so far to the pack, the repository object being
+    /// built.
     plain: usize,
 }
 
@@ -61,7 +63,7 @@ pub struct FinishedPack {
     /// IDs of the packs (repository objects with data blocks) that hold the blocks of this pack's
     /// file parts, starting with its own.
     pub packs: Vec<String>,
-    /// Byte offset of the table of contents within the pack.
+    /// Byte offset of the table of contents within the pack, a repository object with data blocks.
     pub contents: u64,
     pub bytes: Bytes,
 }
@@ -72,7 +74,8 @@ impl<'a> PackWriter<'a> {
         Self { cipher, bytes, packs: vec![id], lists: Vec::new(), lengths: Vec::new(), plain: 0 }
     }
 
-    /// Compresses and encrypts data blocks, and appends them to the pack as one frame.
+    /// Compresses and encrypts a group of data blocks as one unit (a frame), and appends it to the
+    /// repository object being built.
     pub fn add_frame(&mut self, plain: &[u8]) -> Frame {
         let at =
             u32::try_from(self.bytes.len()).expect("a pack is closed long before u32 overflows");
@@ -118,7 +121,8 @@ impl<'a> PackWriter<'a> {
             || self.plain >= PLAIN_BYTES
     }
 
-    /// Completes the pack by appending its table of contents and its trailer.
+    /// Completes the pack, a repository object with data blocks, by appending its table of contents
+    /// and its trailer.
     pub fn finish(mut self) -> FinishedPack {
         let contents = self.bytes.len() as u64;
         let mut plain = Vec::with_capacity(self.lists.len() + 4096);
@@ -167,12 +171,14 @@ impl PackContents {
         Some(Self { packs, plain, lists })
     }
 
-    /// Returns the number of file parts in the pack's table of contents.
+    /// Returns the number of file parts (runs of up to 256 blocks) that this repository object's
+    /// table of contents lists.
     pub fn len(&self) -> u32 {
         u32::try_from(self.lists.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the block list of the `nth` file part in the pack.
+    /// Returns the block list of the `nth` file part (run of up to 256 blocks) in this repository
+    /// object's table of contents.
     pub fn part(&self, nth: u32) -> Result<FilePart, Error> {
         let range = self.lists.get(nth as usize).cloned();
         let part = range.and_then(|range| FilePart::read(&self.plain[range]));
@@ -249,7 +255,7 @@ pub async fn contents(
     read(repositories, id, offset..end, |encrypted| decrypt_contents(cipher, id, &encrypted)).await
 }
 
-/// Authenticates and parses the table of contents of a pack.
+/// Authenticates and parses the table of contents of a pack, a repository object with data blocks.
 pub fn decrypt_contents(
     cipher: &Cipher,
     id: &str,

@@ -15,8 +15,8 @@ use super::varint::{VarintReader, put_varint};
 pub const BLOCK_BYTES: usize = 8192;
 pub const PART_BLOCKS: usize = 256;
 pub const PART_BYTES: usize = BLOCK_BYTES * PART_BLOCKS;
-/// Maximum number of blocks in a frame. More compress better; fewer reduce the download needed for
-/// a single block.
+/// Maximum number of data blocks that a backup compresses and encrypts together as one frame. More
+/// compress better; fewer reduce the download needed for a single block.
 pub const FRAME_BLOCKS: usize = 16;
 
 /// A block's identifier: the first half of its SHA-256.
@@ -72,14 +72,16 @@ pub struct FilePart {
     pub path: Vec<u8>,
     /// Zero-based index of this part among the parts into which the backed-up file is split.
     pub nth: u32,
-    /// Size of the part. Less than [`PART_BYTES`] at the end of the file.
+    /// Size in bytes of this part of a backed-up file. Less than [`PART_BYTES`] at the end of the
+    /// file.
     pub bytes: u32,
     /// The file part's 8 KiB blocks, in order. The last one can be shorter.
     pub blocks: Vec<Block>,
 }
 
 impl FilePart {
-    /// Serializes the file part's block list for a pack's table of contents.
+    /// Serializes the hashes and locations of this file part's blocks, for the table of contents of
+    /// the repository object that lists it.
     pub fn write(&self, to: &mut Vec<u8>) {
         put_varint(to, self.path.len() as u64);
         to.extend_from_slice(&self.path);

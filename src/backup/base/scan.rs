@@ -56,7 +56,8 @@ pub const CONTROL_FILE: &str = "global/pg_control";
 /// Directory of the tablespace links.
 const TABLESPACE_DIR: &str = "pg_tblspc";
 
-/// A file that has been unmodified for this long has no write in progress, even on a stalling disk.
+/// Time without modification after which a data file is assumed to have no write in progress, even
+/// on a stalling disk.
 const STABLE_AGE: Duration = Duration::from_secs(3600);
 /// Maximum directory depth, well above that of any PostgreSQL directory.
 const DEPTH_MAX: usize = 32;
@@ -220,7 +221,8 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
     Ok(listing)
 }
 
-/// Returns the file's metadata for change detection, if it has been unmodified for long enough.
+/// Returns the metadata by which the next backup detects whether the file has changed, if it has
+/// been unmodified long enough to rule out a write in progress.
 fn stable_stamp(metadata: &Metadata, now: SystemTime) -> Option<FileStamp> {
     let nanoseconds = |seconds: i64, rest: i64| seconds.saturating_mul(1_000_000_000) + rest;
     let changed = (

@@ -68,7 +68,8 @@ pub struct BackupRun {
     pub runtime: Handle,
 }
 
-/// The pack of blocks that a backup thread is filling, and the previous pack while it uploads.
+/// Upload state of one backup thread: the repository object (pack) that it is filling with data
+/// blocks, and the previous one while it uploads.
 struct PackUploader<'a> {
     run: &'a BackupRun,
     pack: pack::PackWriter<'a>,
@@ -89,7 +90,7 @@ impl<'a> PackUploader<'a> {
         (pack::PackWriter::new(&run.cipher, id), number)
     }
 
-    /// Waits until at most `left` pack uploads are in progress.
+    /// Waits until at most `left` of this backup thread's uploads are in progress.
     fn await_uploads(&mut self, left: usize) -> Result<(), Error> {
         while self.uploads.len() > left {
             let Some(upload) = self.uploads.pop_front() else { break };

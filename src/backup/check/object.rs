@@ -1,4 +1,5 @@
-//! Validates one copy of an object, and merges damaged copies of a pack.
+//! Validates one repository's copy of a backup object, and merges the intact parts of damaged
+//! copies of a pack (an object with data blocks).
 
 use std::collections::BTreeSet;
 
@@ -87,7 +88,7 @@ fn truncated(id: &str) -> Error {
     }
 }
 
-/// Returns a pack's table of contents and its offset.
+/// Returns the table of contents of a pack (a repository object with data blocks), and its offset.
 fn table_of_contents(
     cipher: &Cipher,
     id: &str,

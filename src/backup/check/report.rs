@@ -29,7 +29,7 @@ pub struct CheckReport {
     pub broken_backups: BTreeSet<String>,
     /// WAL that is missing from every repository.
     pub problems: Vec<String>,
-    /// The highest LSN that this or an earlier check or test restore has seen.
+    /// The highest archived LSN that this or an earlier repository check or test restore has seen.
     pub wal_end: Option<TimelineLsn>,
     /// Whether the archived WAL now ends before the highest LSN seen so far (`wal_end`).
     pub lacks_tail: bool,
@@ -69,7 +69,8 @@ pub struct RepositoryReport {
     /// The first damaged or missing objects found in this repository. The list is limited in
     /// length.
     pub findings: Vec<BadCopy>,
-    /// Ranges that this repository can restore on its own after the check, newest first.
+    /// Point-in-time recovery ranges that this repository can restore on its own after the check,
+    /// newest first.
     pub restorable: Vec<TimeRange>,
 }
 
@@ -138,14 +139,16 @@ impl RepositoryReport {
 }
 
 impl CheckReport {
-    /// Whether every repository that was read has everything, after the repairs.
+    /// Whether no object or WAL is lost, and every checked repository is complete after the
+    /// repairs.
     pub fn is_healthy(&self) -> bool {
         self.lost.is_empty()
             && self.problems.is_empty()
             && self.repositories.iter().all(RepositoryReport::is_complete)
     }
 
-    /// Whether this check was the first to find one of the lost objects or gaps.
+    /// Whether this repository check found a lost object or a WAL gap that no earlier check had
+    /// found.
     pub fn has_new_loss(&self) -> bool {
         self.lost_since >= Some(self.began)
     }
@@ -182,7 +185,8 @@ impl CheckReport {
         Some(format!("{objects} damaged or missing in every repository{backups}"))
     }
 
-    /// Adds the previous results of the configured repositories that were not read this time.
+    /// Completes this check report with the previous report's results for the configured
+    /// repositories that were not checked this time.
     pub(super) fn merged_with(mut self, previous: Option<Self>, configured: &[String]) -> Self {
         for old in previous.into_iter().flat_map(|previous| previous.repositories) {
             match self.repositories.iter_mut().find(|new| new.repository == old.repository) {

@@ -24,7 +24,7 @@ const BATCH_BYTES: u64 = 8 << 20;
 const BATCH_OBJECTS: usize = 16;
 /// Maximum number of findings listed for one repository. All are counted.
 const FINDINGS_MAX: usize = 100;
-/// An object younger than this may still be on its way to a repository.
+/// Age below which an object that a repository lacks may still be in the process of being uploaded.
 const UPLOAD_GRACE: Duration = Duration::from_secs(120);
 
 pub(super) fn is_recent(at: WallMillis) -> bool {
@@ -71,7 +71,7 @@ struct ObjectOutcome {
     valid: Option<ValidObject>,
     /// The state of the object's copy in each repository that must have it, by repository index.
     copies: Vec<(usize, CopyState)>,
-    /// Whether every configured repository was queried and responded.
+    /// Whether every configured repository was asked for its copy of the object and responded.
     is_certain: bool,
 }
 
@@ -195,9 +195,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Checks the stored encryption keys that the caller's secrets can decrypt. A stored key that
-    /// one repository lacks may have been removed on purpose, so only the key objects that the
-    /// members keep up to date are required in every repository.
+    /// Checks the repositories' copies of the encryption keys that the caller's secrets can
+    /// decrypt. Only the key objects that the cluster's members maintain are required in every
+    /// repository: any other may have been removed on purpose.
     async fn check_key_objects(&mut self) {
         let (OpenRepository { keys, .. }, mut jobs) = (self.repo, Vec::new());
         let maintained = keys.required_objects();

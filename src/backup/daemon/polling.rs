@@ -91,8 +91,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Counts the WAL polls and metadata reads in the second hour, if the primary uploads every
-    /// `period` seconds.
+    /// Simulates a standby for two hours and counts its WAL polls and metadata reads in the second
+    /// one. The primary uploads WAL every `period` seconds.
     fn second_hour(period: u32, streaming: bool) -> (u32, u32) {
         let start = Instant::now();
         let mut polling = PollSchedule::new(SECOND, start);

@@ -37,8 +37,8 @@ impl BackupSchedulers {
         SchedulerSignals { refresh_token, stopping: self.stopping.subscribe() }
     }
 
-    /// Runs until the daemon exits or signals this process, then lets the primaries archive their
-    /// last WAL.
+    /// Runs until the parent daemon exits or signals this backup process, then lets the node's
+    /// primaries archive their last WAL.
     pub(super) async fn run(self) {
         let parent = nix::unistd::getppid();
         let orphaned = async {

@@ -93,7 +93,8 @@ pub(super) struct FollowerState {
     required_limits: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// Records that the server failed to start with the cluster's settings and replays without them.
+/// Retry state of a standby whose PostgreSQL failed to start with the cluster's settings, and now
+/// replays WAL without them.
 struct SettingsFallback {
     mode: StandbyMode,
     reason: String,
@@ -116,8 +117,8 @@ struct PrimaryCluster {
 }
 
 impl PrimaryCluster {
-    /// Returns the range that the primary cluster's backups can restore, without the state of the
-    /// local server.
+    /// Returns the recovery window of the primary cluster's backups for a status report. The local
+    /// server's state is not filled in.
     fn coverage(&self, leader: &str) -> BackupCoverage {
         BackupCoverage {
             looked: now(),
@@ -164,8 +165,8 @@ pub(super) async fn run(follower: StandbyClusterTask) {
     }
 }
 
-/// Returns the callback for when another data center has promoted the cluster. It removes the local
-/// cluster, which stops PostgreSQL and keeps all data.
+/// Returns the callback that runs when a standby cluster in another data center has been promoted.
+/// It removes the local cluster, which stops PostgreSQL and keeps all data.
 ///
 /// The callback acts only if `follows` is set, because otherwise the local configuration does not
 /// mention another data center.
@@ -413,7 +414,8 @@ impl StandbyClusterTask {
         result.map_err(error_text)
     }
 
-    /// Returns the binaries and control data of the data directory, or `None` if there is no data.
+    /// Returns the PostgreSQL binaries that match the data directory, and its `pg_control` data;
+    /// `None` if there is no data.
     async fn inspect_data(&self, user: &OsUser) -> Result<Option<(Binaries, ControlData)>, String> {
         let data = &self.settings.data_dir;
         if !data.join("global/pg_control").exists() {

@@ -140,7 +140,8 @@ impl Cipher {
         self.0.unknown.lock_unpoisoned()
     }
 
-    /// Numbers of keys that were needed to decrypt an object and have not been searched for yet.
+    /// Returns the IDs of missing encryption keys that objects refer to, and for which the
+    /// repository has not been searched yet.
     pub(crate) fn wanted_keys(&self) -> Vec<[u8; KEY_ID_BYTES]> {
         self.unknown().iter().filter(|(_, searched)| !**searched).map(|(key, _)| *key).collect()
     }

@@ -28,7 +28,7 @@ use crate::{Cipher, Error, Repositories};
 pub(crate) const FOLDER: &str = "key";
 const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// The keys of a cluster's repositories. Clones share them.
+/// The encryption keys of a cluster's backup repositories. Clones of this value share the keys.
 #[derive(Clone)]
 pub struct Keys {
     cipher: Cipher,
@@ -43,7 +43,7 @@ pub(crate) struct SecretPolicy {
     /// Secrets that wrap encryption keys: every key is wrapped with the first, and a new key with
     /// all. Empty for a read-only process.
     pub wrapping: Vec<Vec<u8>>,
-    /// Fingerprints of secrets that were in force and have been replaced.
+    /// Fingerprints of former control plane secrets, which a newer secret has replaced.
     pub retired: BTreeSet<String>,
     /// Fingerprints of secrets whose wrapped copies of the encryption keys are to be removed from
     /// the repositories.
@@ -79,10 +79,11 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Loads the keys that one of these secrets unwraps. Never writes.
+    /// Loads from the repositories the encryption keys that one of `secrets` can decrypt. Never
+    /// writes.
     ///
     /// # Errors
-    /// No repository responds, or no secret unwraps a key.
+    /// No repository responds, or no secret decrypts a key.
     pub async fn read(repositories: &Repositories, secrets: &[&[u8]]) -> Result<Self, Error> {
         let keys = Self::for_reader(None, secrets)?;
         keys.load(repositories).await?;
@@ -106,7 +107,8 @@ impl Keys {
         Ok(keys)
     }
 
-    /// Imports keys from their printed form. With secrets, they are wrapped for the first one.
+    /// Imports encryption keys from their exported text form. If `secrets` are given, the keys are
+    /// wrapped with the first one.
     ///
     /// # Errors
     /// The text is mistyped, or has no key of these repositories.
@@ -202,10 +204,11 @@ impl Keys {
         self.cipher.keys().first().map(key_id).unwrap_or_default()
     }
 
-    /// Checks that the repositories, as last seen, have no newer key than these. Makes no request.
+    /// Checks that the last listing of the repositories showed no encryption key newer than those
+    /// loaded. Makes no request.
     ///
     /// # Errors
-    /// They have one, so their newest data cannot be read.
+    /// A newer key exists, so the newest backup data cannot be decrypted.
     pub fn require_newest(&self) -> Result<(), Error> {
         let (own, newest) = (self.cipher.keys(), self.generation());
         let own: Vec<_> = own.iter().map(key_id).collect();
@@ -249,7 +252,8 @@ impl Keys {
         Err(Error::Refused(reason.to_owned()))
     }
 
-    /// All keys as text, newest first. Records in the repositories that they were printed.
+    /// Exports all encryption keys as text, newest first, and records in the repositories that they
+    /// were printed.
     ///
     /// # Errors
     /// That cannot be recorded.
@@ -276,7 +280,8 @@ impl Keys {
         Ok(self.cipher.keys().iter().all(is_printed))
     }
 
-    /// Whether this is a good copy of an object under `key/`; `None` if these keys cannot tell.
+    /// Checks whether `content` is an intact copy of the named repository object under `key/`;
+    /// `None` if the encryption key needed to verify it is not loaded.
     pub(crate) fn is_intact(&self, name: &str, content: &[u8]) -> Option<bool> {
         match parse(name)? {
             (_, KeyObject::Printed) => Some(true),
@@ -316,7 +321,8 @@ impl Keys {
         has_changed
     }
 
-    /// Whether this process maintains the objects under `key/`.
+    /// Whether this process writes the wrapped encryption keys under `key/` in the repositories, as
+    /// opposed to only reading them.
     pub(crate) fn is_writer(&self) -> bool {
         !self.state().policy.wrapping.is_empty()
     }
@@ -383,7 +389,8 @@ impl Keys {
         other.cipher.keys().iter().for_each(|key| self.cipher.add(key));
     }
 
-    /// Creates the first key. `Repositories` stores it before anything that is encrypted with it.
+    /// Creates the first encryption key of a cluster's backups. `Repositories` stores it before
+    /// anything that is encrypted with it.
     pub(crate) async fn create_first(&self, repositories: &Repositories) -> Result<(), Error> {
         // Every repository must respond: an unreachable one may have the key.
         if !repositories.list("backup", "").await?.is_empty() {
@@ -392,7 +399,8 @@ impl Keys {
         self.adopt(material::first_key(repositories.prefix())?, repositories).await
     }
 
-    /// Creates the next key. `Repositories` stores it before anything that is encrypted with it.
+    /// Creates the next encryption key for a key rotation. `Repositories` stores it before anything
+    /// that is encrypted with it.
     pub(crate) async fn create_next(&self, repositories: &Repositories) -> Result<(), Error> {
         let secret = self.state().policy.wrapping.first().cloned();
         let (Some(newest), Some(secret)) = (self.cipher.keys().first().copied(), secret) else {

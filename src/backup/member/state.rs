@@ -62,12 +62,13 @@ pub(crate) struct MemberState {
     /// Digests of the unencrypted repository objects (`id` and `timeline/`) that are accepted
     /// without a signature.
     unsigned: BTreeSet<String>,
-    /// Fingerprints of secrets: the one in force, those that it has replaced, and all that this
-    /// node ever accepted.
+    /// Fingerprints of control plane secrets: the current one, those that it has replaced, and all
+    /// that this node ever accepted.
     secret_in_force: Option<String>,
     retired_secrets: BTreeSet<String>,
     seen_secrets: BTreeSet<String>,
-    /// The member has archived WAL before, but it is not known where to.
+    /// Whether the member has archived WAL before, to a repository whose identity it has not
+    /// recorded.
     #[serde(skip)]
     pub has_unknown_repository: bool,
 }

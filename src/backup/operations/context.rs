@@ -26,7 +26,8 @@ pub struct BackupContext {
     pub node: Option<Config>,
     pub secrets: Vec<String>,
     pub key: Option<String>,
-    /// Whether `--key-file` was given: that key is then used alone, which lets an operator test it.
+    /// Whether `--key-file` was given. Only the encryption key in that file is then used, which
+    /// lets an operator test it.
     pub is_key_explicit: bool,
     /// Shows a note or a warning to the operator. If it fails, so does the operation.
     pub on_note: fn(&str) -> io::Result<()>,

@@ -207,8 +207,9 @@ async fn copy_from_repository(
     Ok(())
 }
 
-/// Prints progress whenever anything advances, until dropped. The caller aborts a copy that prints
-/// nothing, and with many files minutes can pass without a byte being copied.
+/// Prints a progress line whenever cloning from the backups advances in any way, until dropped. The
+/// caller aborts a clone that prints nothing, and with many files minutes can pass without a byte
+/// being copied.
 async fn report_progress(progress: &Progress, repositories: &Repositories) -> Infallible {
     let mut reported = None;
     loop {

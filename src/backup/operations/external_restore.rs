@@ -35,7 +35,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const KILL_GROUP_ON_EXIT: &str =
     "(while kill -0 $$; do sleep 0.1; done; kill -s KILL -- -$$) >/dev/null 2>&1 &";
 
-/// The restore commands of the external tool, and the copy that they perform.
+/// A job that clones a member with the restore commands of an external backup tool.
 struct ExternalRestore<'a> {
     commands: &'a RestoreCommands,
     user: &'a OsUser,

@@ -83,8 +83,8 @@ fn request_file(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
     }
 }
 
-/// Checks whether the server has streamed more WAL into this segment than the fetched copy has.
-/// PostgreSQL would replace its segment with the shorter one.
+/// Checks whether a segment in `pg_wal` holds more streamed WAL than the copy fetched from the
+/// archive. PostgreSQL would replace the local segment with the shorter one.
 fn has_longer_segment(job: &RecoveryJob<'_>, segment: Segment, fetched: &Path) -> io::Result<bool> {
     // On an older timeline, the local segment may contain WAL of a deposed primary.
     if segment.timeline != job.timeline {

@@ -53,12 +53,12 @@ pub(crate) enum StandbyMode {
     /// PostgreSQL runs with the full cluster configuration and serves reads at the member's
     /// address.
     Reads,
-    /// The full configuration, with the server log on standard error so that `hactl` can show why a
-    /// start failed.
+    /// PostgreSQL runs with the full cluster configuration, and logs to standard error so that
+    /// `hactl` can show why a start failed.
     Rehearsal,
-    /// Replay only: no clients and little memory.
+    /// PostgreSQL only replays WAL: it accepts no clients and uses little memory.
     ReplayOnly,
-    /// Replay only, without preloaded libraries.
+    /// PostgreSQL only replays WAL, and preloads no libraries.
     NoLibraries,
 }
 
@@ -145,7 +145,8 @@ impl HotStandby<'_> {
         set("log_directory", &path(&self.member.log_dir));
     }
 
-    /// Writes the configuration files. Returns whether any changed, which requires a reload.
+    /// Writes the PostgreSQL configuration files of a standby cluster member. Returns whether any
+    /// changed, which requires a reload.
     pub(crate) fn write_files(
         &self,
         spool: &Path,

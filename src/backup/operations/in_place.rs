@@ -36,8 +36,8 @@ pub struct InPlaceRestore<'a> {
 }
 
 impl<'a> InPlaceRestore<'a> {
-    /// Chooses the backup and checks the disk space. `system` selects among clusters of the same
-    /// name if the member has no data.
+    /// Chooses the base backup for an in-place restore and checks the disk space. If the member has
+    /// no data, the system identifier `system` selects among clusters of the same name.
     pub async fn prepare(
         context: &'a BackupContext,
         options: &'a RestoreOptions,

@@ -53,8 +53,8 @@ impl PausedRestore {
         serde_json::from_slice(&text.ok()??).ok().filter(|_| server_in(data).is_none())
     }
 
-    /// Whether the data is still the paused standby of this cluster, and `wal_range` has the WAL
-    /// that follows it.
+    /// Checks whether a paused restore can continue: the data directory is still this cluster's
+    /// paused standby, and `wal_range` has the WAL that follows.
     pub fn is_continued_by(
         &self,
         control: &ControlData,

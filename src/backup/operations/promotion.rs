@@ -57,7 +57,7 @@ pub enum Error {
     /// The control file cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
-    /// PostgreSQL runs and refuses sessions.
+    /// PostgreSQL started for the promotion's test, but refuses connections.
     #[error("PostgreSQL does not accept connections with these settings: {0}")]
     Session(connection::Error),
     /// The WAL cannot be replayed.
@@ -67,7 +67,7 @@ pub enum Error {
         replayed: Lsn,
         /// End of the WAL in the repository.
         end: Lsn,
-        /// The cause, as far as it is known.
+        /// Why replay stopped before the end of the WAL, as far as it is known.
         reason: String,
     },
 }
@@ -110,10 +110,11 @@ pub struct FollowerPause {
 }
 
 impl FollowerPause {
-    /// Asks the follower to stop, and waits for that.
+    /// Asks the task that replicates from the primary cluster to stop using the member's data
+    /// directory, and waits until it has.
     ///
     /// # Errors
-    /// Another promotion runs, or the follower does not stop.
+    /// Another promotion is running, or the task does not stop.
     pub async fn request(state_dir: &Path) -> Result<Self, Error> {
         let request = lock_within(&state_dir.join(PROMOTION_LOCK), LOCK_TIMEOUT).await?;
         let request = request.ok_or(Error::Busy)?;

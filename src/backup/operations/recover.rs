@@ -370,7 +370,8 @@ async fn replay_and_truncate(
     }
 }
 
-/// Changes the `-c` options of a server just before it starts. It receives the spool directory.
+/// Callback that changes the `-c` options of a recovering PostgreSQL server just before it starts.
+/// It receives the recovery's spool directory.
 pub type AdjustOptions<'a> =
     &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
 
@@ -406,14 +407,14 @@ pub async fn run_standby<'a, T>(
 /// How PostgreSQL runs while it replays WAL, and what it does at the recovery target.
 #[derive(Clone, Copy)]
 enum ReplayMode<'a> {
-    /// A server that is promoted at the target.
+    /// PostgreSQL is promoted when it reaches the recovery target.
     Promote,
     /// A server that is promoted at the target and isolated from the rest of the machine: see
     /// [`recover_with`].
     Isolated(&'a Path),
-    /// A hot standby that pauses at the target.
+    /// PostgreSQL runs as a hot standby and pauses at the recovery target.
     Pause,
-    /// A hot standby that keeps replaying.
+    /// PostgreSQL runs as a hot standby and keeps replaying WAL as it arrives.
     Standby(AdjustOptions<'a>),
 }
 

@@ -98,7 +98,8 @@ pub(super) enum RestoreEndState {
     Promoted,
     /// A standalone standby whose WAL ends at the target.
     Paused,
-    /// The data of a member: its WAL ends at the target, and the cluster promotes it.
+    /// The restored data directory is for a cluster member: its WAL ends at the recovery target,
+    /// and the cluster promotes it.
     Member,
 }
 
@@ -125,7 +126,7 @@ pub struct StandaloneDestination {
 #[derive(Debug)]
 pub struct StandaloneOutcome {
     pub commands: ServerCommands,
-    /// Whether a restore without a target is known to lack later commits.
+    /// Whether a restore to the end of the WAL is known to have missed the latest commits.
     pub incomplete: bool,
 }
 

@@ -122,8 +122,8 @@ fn secret_bytes(secrets: &[Secret]) -> Vec<&[u8]> {
     secrets.iter().map(|secret| secret.expose().as_bytes()).collect()
 }
 
-/// Fails unless the member runs as part of a cluster. Otherwise it could not take backups, and the
-/// previous owner no longer could either.
+/// Fails unless the member runs as part of a cluster. Otherwise, transferring the repositories to
+/// it would leave neither it nor their previous owner able to take backups.
 async fn wait_until_running(
     node: &Config,
     local_member: &MemberConfig,

@@ -200,7 +200,8 @@ pub struct PromoteOptions {
     pub requested_by: String,
 }
 
-/// A promotion that has passed the checks that leave the standby cluster running.
+/// A standby cluster's promotion that has passed its first checks, those that need no shutdown of
+/// PostgreSQL.
 pub struct Promotion<'a> {
     context: &'a BackupContext,
     options: &'a PromoteOptions,
@@ -210,8 +211,9 @@ pub struct Promotion<'a> {
 }
 
 impl<'a> Promotion<'a> {
-    /// Checks the token, the archived WAL and the configuration. Unless this is a dry run, it first
-    /// finishes a restore that an earlier attempt left incomplete.
+    /// Checks the demotion token, the archived WAL and the configuration before a standby cluster's
+    /// promotion. Unless this is a dry run, it first finishes a restore that an earlier attempt
+    /// left incomplete.
     pub async fn prepare(
         client: &mut Client,
         context: &'a BackupContext,
@@ -731,7 +733,8 @@ async fn require_local_primary(
     }
 }
 
-/// Uploads the member's WAL that the repositories lack, as their owner.
+/// Uploads the member's WAL that the backup repositories lack. It writes as `control_plane`, which
+/// must own them.
 async fn upload_wal(
     local: &LocalClusterMember<'_>,
     control_plane: &str,

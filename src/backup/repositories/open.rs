@@ -32,8 +32,8 @@ pub struct OpenRepository {
 /// The secrets of the control plane, as one node has them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
-    /// The control plane secrets that the node accepts: the one from its file first, and the one in
-    /// force last. They differ only while the secret is being changed.
+    /// The control plane secrets that the node accepts: the one in its secret file first, and the
+    /// one currently in effect last. They differ only during a secret rotation.
     pub accepted: Vec<String>,
     /// The control plane secret that was in force before the current one.
     pub former: Option<String>,
@@ -58,7 +58,7 @@ impl BackupMember {
         source.0()
     }
 
-    /// The secrets that the node has now, the newest first. Reads two small files.
+    /// Returns the node's current control plane secrets, newest first. Reads two small files.
     pub fn current_secrets(&self) -> Vec<String> {
         match self.secret_source.as_ref().and_then(|source| source.0()) {
             Some(Secrets { accepted, former }) => accepted.into_iter().chain(former).collect(),
@@ -103,7 +103,8 @@ enum OpenMode {
     Use,
     /// Create the first encryption key if the repositories have none.
     Initialize,
-    /// Accept the location with this index as a repository of the cluster, whatever it holds.
+    /// Accept the configured storage location with this index as a backup repository of the
+    /// cluster, whatever it currently holds.
     Accept(usize),
 }
 
@@ -114,12 +115,12 @@ struct WatchState {
 }
 
 impl RepositoryWatch {
-    /// Opens the repositories for a member to write to. Creates the first key, and repositories at
-    /// new locations.
+    /// Opens the backup repositories for a member to write to. Creates the first encryption key if
+    /// there is none, and initializes repositories at new locations.
     ///
     /// # Errors
-    /// They have another owner, are not the known ones, are unreachable, or have a key that no
-    /// secret unwraps.
+    /// The repositories belong to another control plane, are not the ones that the member
+    /// remembers, are unreachable, or have a key that no secret unwraps.
     pub async fn open(
         member: &BackupMember,
         system: &str,

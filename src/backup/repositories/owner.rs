@@ -192,8 +192,9 @@ impl Repositories {
         self.claim.as_ref().map(|claim| claim.admissions().known.clone()).unwrap_or_default()
     }
 
-    /// Returns a view through which `owner` writes. An unowned repository, at a location where none
-    /// is known, becomes the owner's. An unreachable one is checked before the first write to it.
+    /// Returns a view of the repositories through which `owner` writes. It takes ownership of an
+    /// unowned repository, unless another repository was previously seen at that location. An
+    /// unreachable one is checked before the first write to it.
     ///
     /// # Errors
     /// A repository has another owner, two addresses are one repository, or too few are usable.
@@ -247,7 +248,8 @@ impl Repositories {
         self.change_owner(owner, self.free_timeline(newest).await?.into()).await
     }
 
-    /// Returns the first timeline after `newest` that is not reserved for the current owner.
+    /// Returns the first timeline ID after `newest` that is not reserved for the control plane that
+    /// currently writes to the repositories.
     ///
     /// # Errors
     /// No repository responds.
@@ -398,7 +400,8 @@ impl Repositories {
     }
 
     /// Fails if another control plane owns the repositories. It is meant for a process without
-    /// keys, which cannot authenticate `id` and so must not treat it as proof of a promotion.
+    /// encryption keys, which cannot authenticate the ownership record (`id`) and so must not
+    /// conclude that a standby cluster was promoted.
     pub(crate) async fn refuse_foreign(&self, owner: &RepositoryOwner) -> Result<(), Error> {
         match self.newest_id().await {
             Ok(Some(id)) if id.owner != *owner => Err(Error::Refused(foreign_owner_message(&id))),

@@ -58,7 +58,8 @@ struct HealthRecord {
     backoff_until: Option<Instant>,
     /// The last error, until a request succeeds.
     last_error: Option<String>,
-    /// A request has timed out or was abandoned, and the repository has not responded since.
+    /// Whether a request has timed out or was abandoned, and the repository has not responded
+    /// since.
     unresponsive: bool,
 }
 

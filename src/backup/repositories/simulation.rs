@@ -74,8 +74,9 @@ impl World {
         self.set_unreachable(unreachable).await;
     }
 
-    /// Control planes take ownership from each other. Whenever a reachable repository knows of the
-    /// last change, its owner can write, and no other control plane starts or continues to.
+    /// Simulates control planes that take ownership of the repositories from each other. Whenever a
+    /// reachable repository records the latest change, the new owner must be able to write, and no
+    /// other control plane may start or continue writing.
     async fn ownership(&mut self) -> Result<(), String> {
         let owner = |n: usize| RepositoryOwner {
             cluster: "main".to_owned(),
@@ -113,8 +114,9 @@ impl World {
         Ok(())
     }
 
-    /// Objects are written, damaged and removed. None is ever reported as missing. In the end each
-    /// repository has all of them intact, and none that it had removed.
+    /// Simulates writing, damaging and removing objects. No existing object may ever be reported as
+    /// missing. In the end each repository must have all of them intact, and none that it had
+    /// removed.
     async fn syncing(&mut self) -> Result<(), String> {
         let (cipher, mut repositories, mut has_forgotten) =
             (Cipher::new(&[7; 32]), self.open_repositories(), false);

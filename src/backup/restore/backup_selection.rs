@@ -43,7 +43,7 @@ pub enum SelectionError {
          backup now`"
     )]
     NoBackup {
-        /// The epoch to be restored.
+        /// The ID of the timeline to restore.
         epoch: u64,
     },
     /// The target is outside all recovery windows.

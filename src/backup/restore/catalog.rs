@@ -31,7 +31,7 @@ pub struct Catalog {
     pub verification: Verification,
     /// Error messages for the WAL objects that were found unreadable.
     pub damaged_wal: Vec<String>,
-    /// The timeline that the operator named.
+    /// The timeline that the operator asked to restore, if any.
     requested: Option<Timeline>,
     /// Backups that need an object that no repository has intact.
     broken: BTreeSet<String>,
@@ -87,7 +87,7 @@ pub enum UnreachableTarget {
     /// The operator named a backup that does not exist, or cannot be read.
     #[error("backup {0} does not exist or is unreadable: run `hactl backup list`")]
     NoBackup(String),
-    /// The target is on another timeline.
+    /// The recovery target is not on the timeline that the restore would follow.
     #[error(
         "{target} is not on timeline {followed} but on timeline {timeline}: add --timeline {timeline}, which \
          restores {ranges}"
@@ -108,9 +108,9 @@ pub enum UnreachableTarget {
     )]
     Ambiguous {
         target: String,
-        /// The newest timeline.
+        /// The newest timeline, which a restore follows by default.
         followed: Timeline,
-        /// The abandoned timeline.
+        /// The abandoned timeline that has different WAL at the target LSN.
         timeline: Timeline,
     },
     /// The time is on an abandoned timeline that cannot be restored that far.
@@ -134,11 +134,11 @@ pub enum UnreachableTarget {
     )]
     ExpiredLsn {
         target: String,
-        /// The newest timeline.
+        /// The newest timeline, which a restore follows by default.
         followed: Timeline,
-        /// The abandoned timeline.
+        /// The abandoned timeline on which the target LSN also existed.
         timeline: Timeline,
-        /// The ranges of the abandoned timeline.
+        /// The restorable ranges of the abandoned timeline, as text.
         ranges: String,
     },
     /// No restorable range contains the recovery target.
@@ -278,8 +278,8 @@ impl Catalog {
         self.timelines.last_key_value().map(|(timeline, info)| (*timeline, info.wal_ranges[0].to))
     }
 
-    /// Records that WAL up to `mark` once existed. A listing cannot show that its last objects
-    /// were removed.
+    /// Records that WAL up to `mark` was once archived. A repository listing alone cannot show that
+    /// the newest WAL objects were removed.
     pub fn expect_wal(&mut self, mark: TimelineLsn) {
         self.expected = self.expected.max(Some(mark));
     }

@@ -25,8 +25,9 @@ impl RetentionCounts {
     /// Keeps only the newest backup.
     pub const NONE: Self = Self { backups: 0, weekly: 0, monthly: 0, yearly: 0 };
 
-    /// The backups that these counts keep, out of good ones sorted newest first. Periods without
-    /// a backup do not count, so a long outage expires nothing.
+    /// Selects the backups that count-based retention keeps, from undamaged backups sorted newest
+    /// first. Weeks, months and years without a backup do not count, so a long outage expires
+    /// nothing.
     pub(super) fn select<'a>(
         self,
         newest: &[&'a RetentionBackup],

@@ -52,8 +52,8 @@ pub struct RetentionDecision {
     holds: Holds,
 }
 
-/// Applies the rules, together with the operator's decisions and the last test restore, and
-/// changes nothing.
+/// Determines which backups and WAL to keep, from the retention rules, the backups that an operator
+/// has pinned or expired, and the last test restore. Changes nothing.
 ///
 /// # Errors
 /// A repository does not answer, or a backup cannot be read.
@@ -173,9 +173,9 @@ pub async fn expire_backups(
     Ok(ExpiryResult { marks: plan.marks, removed: first.len() + rest.len() })
 }
 
-/// The last WAL object of a timeline, if it is among the `expired` ones of that timeline and has to
-/// stay. Without it an abandoned timeline would seem to end at its fork, as after a failover, and a
-/// target on it would restore another state. It stays while a kept backup is on that timeline or an
+/// Returns a timeline's last WAL object if it is among `expired` but must be kept. Without it an
+/// abandoned timeline would seem to end at its fork, as after a failover, and a recovery target on
+/// it would restore the wrong state. It is kept while a retained backup is on that timeline or an
 /// earlier one, or ends at a lower LSN.
 fn end_marker(
     expired: &BTreeSet<String>,

@@ -15,7 +15,7 @@ use crate::wal::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, 
 /// shutdown checkpoint can take minutes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The primary's flush LSN at one tick.
+/// The primary's flush LSN, as sampled in one iteration of the backup scheduler.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FlushPoint {
     pub(super) lsn: Lsn,

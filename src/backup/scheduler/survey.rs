@@ -63,9 +63,9 @@ pub(super) struct RepositorySurvey {
     verification: Verification,
     wal_range: Option<WalRange>,
     key_exported: bool,
-    /// Time of another member's marker for a running base backup.
+    /// Time of the repository marker by which another member announces its running base backup.
     other_backup: Option<WallMillis>,
-    /// Time of another member's marker for a running test restore.
+    /// Time of the repository marker by which another member announces its running test restore.
     other_test_restore: Option<WallMillis>,
     records: Option<Vec<String>>,
     /// Whether the newest backup lacks one of the requested tablespaces.
@@ -151,8 +151,8 @@ impl BackupScheduler {
         self.backup.is_none()
     }
 
-    /// Updates the status from a survey, starts a base backup or test restore if it is this
-    /// member's turn, and plans the next survey.
+    /// Applies the result of reading the repositories' state: updates the backup status, starts a
+    /// base backup or test restore if it is this member's turn, and schedules the next read.
     pub(super) fn apply_survey(
         &mut self,
         repository: &OpenRepository,
@@ -269,8 +269,8 @@ impl BackupScheduler {
         Some((is_urgent, Some(next)))
     }
 
-    /// Starts a base backup if it is this member's turn. Returns the time until that could next be
-    /// the case.
+    /// Starts a base backup if it is this member's turn. Returns the time until its turn could next
+    /// come.
     fn plan_backup(
         &mut self,
         repository: &OpenRepository,

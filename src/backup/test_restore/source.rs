@@ -35,8 +35,9 @@ pub struct TestRestoreSource {
 }
 
 impl TestRestoreSource {
-    /// Reads every object of the selected repositories, and repairs them. The restore that follows
-    /// skips blocks that an earlier one left on disk, so it would not notice damage there.
+    /// Reads and repairs every object of the backup repositories selected for a test restore. The
+    /// restore itself skips blocks that an earlier test restore left on disk, so it would not
+    /// notice damage to them in a repository.
     ///
     /// # Errors
     /// No repository responds.

@@ -32,7 +32,8 @@ pub struct Verification {
 }
 
 impl Verification {
-    /// Reads the records. Damaged records are skipped.
+    /// Reads the test restore records and the last check report from the backup repositories.
+    /// Damaged records are skipped.
     ///
     /// # Errors
     /// No repository responds.
@@ -42,7 +43,8 @@ impl Verification {
         Ok(verification)
     }
 
-    /// Reads the records that are new, at the cost of one listing.
+    /// Reads the test restore records that are not cached yet, at the cost of one repository
+    /// listing.
     ///
     /// # Errors
     /// No repository responds.
@@ -105,7 +107,8 @@ impl Verification {
         reachable.iter().filter(|index| verified(index).is_none()).chain(oldest).copied().collect()
     }
 
-    /// Returns the highest timeline and LSN that a test restore or a check has seen.
+    /// Returns the highest timeline and LSN of archived WAL that a test restore or a repository
+    /// check has seen.
     pub fn wal_end(&self) -> Option<TimelineLsn> {
         let checked = self.check.as_ref().and_then(|check| check.wal_end);
         self.test_restores.iter().map(|record| record.until).max().max(checked)

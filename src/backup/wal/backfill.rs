@@ -19,10 +19,12 @@ use crate::{Cipher, Error, Repositories};
 /// A WAL position: a timeline, and an LSN on that timeline or one of its ancestors.
 pub type TimelineLsn = (Timeline, Lsn);
 
-/// Uploads local WAL to fill gaps in the archive between `seen`, the archive's end at the last
-/// check, and `reached`, its end now. The WAL in `source` is final up to `own`. Returns whether the
-/// member may let PostgreSQL remove all WAL before `reached`, which it may not while it has yet to
-/// receive WAL that the archive lacks.
+/// Uploads local WAL to fill gaps in the WAL archive between `seen`, the archive's end at the last
+/// check, and `reached`, its end now. `source` is this member's WAL directory, whose content is
+/// final up to the LSN `own`.
+///
+/// Returns whether PostgreSQL may remove all WAL before `reached`. It may not while this member has
+/// yet to receive WAL that the archive lacks.
 ///
 /// # Errors
 /// A repository fails, or the directory cannot be read.

@@ -4,13 +4,13 @@ use std::ops::Range;
 
 use quorate_types::{Lsn, Timeline};
 
-/// The folder of all WAL chunks.
+/// Folder of a backup repository that holds the archived WAL.
 pub(super) const WAL_PREFIX: &str = "wal";
-/// Amount of WAL per folder of the WAL archive, which keeps listings short however long a timeline
-/// is. No segment is larger.
+/// Bytes of WAL per folder of the WAL archive, which keeps listings short however long a timeline
+/// is. No WAL segment is larger than this.
 pub const FOLDER_BYTES: u64 = 1 << 30;
-/// Size of a WAL slice: archived WAL is cut into chunks at every multiple of this size. No chunk is
-/// larger, and one that holds a whole slice replaces the smaller ones.
+/// Size of a slice, the fixed-size range into which archived WAL is divided. No uploaded WAL chunk
+/// crosses a slice boundary, and a chunk that holds a whole slice replaces the smaller ones.
 pub const SLICE_BYTES: u64 = 16 << 20;
 
 /// An archived range of the WAL of one timeline.
@@ -31,12 +31,13 @@ pub(super) fn folder(timeline: Timeline, lsn: Lsn) -> String {
     format!("{WAL_PREFIX}/{:08X}/{:09X}", timeline.0, lsn.0 / FOLDER_BYTES)
 }
 
-/// Rounds an LSN down to the start of its segment, slice or folder of size `bytes`.
+/// Rounds an LSN down to a multiple of `bytes`, such as the WAL segment size.
 pub(super) fn align_down(lsn: Lsn, bytes: u64) -> Lsn {
     Lsn(lsn.0 - lsn.0 % bytes)
 }
 
-/// The start of the segment, slice or folder after the one that holds this LSN.
+/// Returns the next boundary after an LSN, for a unit such as a WAL segment or a folder of the WAL
+/// archive.
 pub(super) fn next_boundary(lsn: Lsn, bytes: u64) -> Lsn {
     Lsn(align_down(lsn, bytes).0.saturating_add(bytes))
 }

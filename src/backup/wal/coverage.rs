@@ -17,7 +17,7 @@ use super::download::read_chunk;
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
-/// The folder of all WAL objects.
+/// Folder of a backup repository that holds the archived WAL.
 pub(crate) const WAL_FOLDER: &str = WAL_PREFIX;
 /// Maximum number of unreadable WAL chunks that are skipped when searching for restorable WAL.
 /// Without a limit, a missing encryption key would cause all WAL to be downloaded.
@@ -47,8 +47,9 @@ struct ChunkRun {
     last: WalChunk,
 }
 
-/// The contiguous runs of a set of chunks, by start LSN. Chunks can be added in any order. There is
-/// one entry per gap and not per chunk, since there may be a million chunks.
+/// The contiguous LSN ranges that a set of archived WAL chunks covers, by start LSN. Chunks can be
+/// added in any order. There is one entry per gap and not per chunk, since there may be a million
+/// chunks.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ChunkRuns(BTreeMap<Lsn, ChunkRun>);
 
@@ -80,7 +81,7 @@ impl ChunkRuns {
 }
 
 impl WalRange {
-    /// The timeline on which the range ends.
+    /// Returns the timeline on which this range of archived WAL ends.
     pub fn timeline(&self) -> Timeline {
         self.lineage.last().map_or(Timeline(1), |last| last.epoch.timeline())
     }

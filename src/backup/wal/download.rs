@@ -40,7 +40,7 @@ pub struct WalFetcher {
     delivered: Option<WallMillis>,
 }
 
-/// The point at which damage has ended the WAL of a recovery.
+/// The point at which a recovery's WAL was cut short because the archive is damaged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalDamage {
     /// The first LSN that the recovery did not receive.
@@ -105,7 +105,7 @@ struct SegmentReader {
     cipher: Cipher,
     history: TimelineHistory,
     segment_bytes: u64,
-    /// No WAL after this LSN is read.
+    /// LSN at which the fetcher stops reading archived WAL for a recovery.
     cut: Lsn,
     /// If set, a damaged WAL chunk is recorded here and treated as the end of the WAL, instead of
     /// failing the recovery.
@@ -140,16 +140,17 @@ impl WalFetcher {
         Ok(Self { reader, spool, prefetches: BTreeMap::new(), partial: None, delivered: None })
     }
 
-    /// Ends the WAL before an object that is damaged or missing in all repositories, so that a
-    /// target before it is still reached. PostgreSQL cannot tell that from the real end: the caller
-    /// must check `stop` afterwards, and warn or fail.
+    /// Makes the fetcher treat a WAL object that is damaged or missing in all repositories as the
+    /// end of the WAL, so that an earlier recovery target is still reached. PostgreSQL cannot tell
+    /// that from the real end: the caller must check `stop` afterwards, and warn or fail.
     #[must_use]
     pub fn stop_at_damage(mut self, stop: &DamageStop) -> Self {
         self.reader.stop = Some(stop.clone());
         self
     }
 
-    /// Ends the WAL at a known gap: see [`super::WalRange::gap_lsn`].
+    /// Makes the fetcher treat a known gap in the archive as the end of the WAL: see
+    /// [`super::WalRange::gap_lsn`].
     #[must_use]
     pub fn cut_at(mut self, cut: Option<Lsn>) -> Self {
         self.reader.cut = cut.unwrap_or(Lsn(u64::MAX));
@@ -203,7 +204,7 @@ impl WalFetcher {
         Ok(Some(path))
     }
 
-    /// Waits until no prefetch is running.
+    /// Waits until no archived WAL segment is being prefetched.
     #[cfg(test)]
     pub(super) async fn wait_for_prefetches(&self) {
         while self.prefetches.values().any(|task| !task.is_finished()) {
@@ -211,7 +212,8 @@ impl WalFetcher {
         }
     }
 
-    /// Fetches a file, and returns its path and the end of the WAL in it.
+    /// Fetches a file from the WAL archive, and returns its local path and the end LSN of the WAL
+    /// in it.
     async fn take(&mut self, name: &str) -> Result<Option<(PathBuf, Lsn)>, Error> {
         let path = self.spool.join(name);
         if let Some(timeline) = timeline_history::parse_file_name(name) {
@@ -301,8 +303,8 @@ impl SegmentReader {
             .or(own)
     }
 
-    /// Returns the LSN at which a timeline's WAL resumes after `reached`. If there is one,
-    /// `reached` is a gap and not the end.
+    /// Returns the LSN at which a timeline's archived WAL resumes after the LSN `reached`. If there
+    /// is one, the archive has a gap at `reached` and does not end there.
     async fn resume_lsn(
         &self,
         timeline: Timeline,

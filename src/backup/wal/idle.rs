@@ -1,7 +1,8 @@
-//! Recognizes WAL that no restore needs yet: the agent's probes and PostgreSQL's periodic records.
+//! Recognizes WAL without client activity, whose upload can be deferred: the agent's health check
+//! writes and PostgreSQL's periodic records.
 //!
-//! The list of such records is closed. Any other record, and any WAL that cannot be parsed, counts
-//! as client activity.
+//! Only a fixed list of record types qualifies. Any other record, and any WAL that cannot be
+//! parsed, counts as client activity.
 
 use std::time::Duration;
 

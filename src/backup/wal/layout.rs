@@ -20,7 +20,7 @@ pub(super) const CRC_OFFSET: usize = 20;
 pub(super) const RM_XLOG: u8 = 0;
 pub(super) const RM_XACT: u8 = 1;
 
-/// The `N` bytes at `offset`.
+/// Returns the `N` bytes at `offset` of a WAL page or record, or `None` if the input is too short.
 pub(super) fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }

@@ -56,7 +56,8 @@ pub(super) struct RecordReader<'a> {
 }
 
 impl<'a> RecordReader<'a> {
-    /// Starts at the first record that begins on the page of `lsn` or later.
+    /// Creates a WAL reader that starts at the first record that begins on the page of `lsn` or
+    /// later.
     pub(super) fn at_page_of(source: &'a WalSource, timeline: Timeline, lsn: Lsn) -> Option<Self> {
         let (page, start) = (vec![0; layout::PAGE_BYTES], align_down(lsn, PAGE_BYTES).0);
         let mut reader =
@@ -158,8 +159,8 @@ impl<'a> RecordReader<'a> {
     }
 }
 
-/// End of the valid WAL after `flushed`, for a server that can no longer be asked. It blocks on
-/// file I/O.
+/// Returns the end LSN of the valid WAL after `flushed` by reading `pg_wal`, for a PostgreSQL
+/// server that can no longer be queried. It blocks on file I/O.
 ///
 /// The result is final: the last segment is synced here, and PostgreSQL synced the earlier ones
 /// when it completed them, so crash recovery would replay the same records.

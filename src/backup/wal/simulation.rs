@@ -23,7 +23,8 @@ use crate::{Cipher, Error, Repositories, RepositoryConfig};
 
 const PAGE: u64 = 8192;
 const SEGMENT: u64 = 2 * PAGE;
-/// Start LSN, chosen so that the WAL crosses a slice and a folder boundary.
+/// Start LSN of the simulated WAL, chosen so that it crosses both a chunk boundary and a folder
+/// boundary of the archive.
 const BEGIN: u64 = FOLDER_BYTES - 8 * SEGMENT;
 const STEPS: usize = 120;
 
@@ -42,7 +43,7 @@ fn segment(history: &TimelineHistory, number: u64, end: u64) -> Vec<u8> {
     bytes
 }
 
-/// The prefix of `history` that was current when the WAL ended at `end`.
+/// Returns the timeline history `history` as it was when the simulated WAL ended at the LSN `end`.
 fn history_until(history: &TimelineHistory, end: u64) -> TimelineHistory {
     let timeline = history.timeline_of(Lsn(end - 1));
     let entries = history.entries.iter().filter(|e| e.timeline < timeline).cloned().collect();
@@ -144,7 +145,8 @@ impl SimMember {
         Ok(())
     }
 
-    /// Advances the slot as the agent does, and removes the WAL before it as a checkpoint does.
+    /// Advances the simulated member's archiving replication slot as the agent does, and removes
+    /// the WAL before it as a checkpoint does.
     fn recycle(&mut self, respects_forks: bool) {
         let Some((timeline, mut sent)) = self.archived else { return };
         if respects_forks {
@@ -176,7 +178,7 @@ struct World {
     histories: BTreeMap<Timeline, TimelineHistory>,
     unreachable: [bool; 2],
     failovers: usize,
-    /// Whether the first member is occasionally re-cloned.
+    /// Whether the simulation occasionally re-clones its first cluster member.
     reclones: bool,
 }
 
@@ -253,7 +255,8 @@ impl World {
         self.members[n].write(end);
     }
 
-    /// Promotes member `n`, which starts the next timeline at `at` of the primary's WAL.
+    /// Promotes the simulated member `n`, whose new timeline forks from the primary's WAL at the
+    /// LSN `at`.
     fn promote(&mut self, n: usize, at: u64) {
         let last = &self.members[self.primary].history;
         let timeline = Timeline(last.timeline.0 + self.rng.random_range(1..3));
@@ -319,8 +322,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the content of every chunk. Of two chunks with the same range a recovery may take
-    /// either, depending on their random names.
+    /// Checks the content of every archived WAL chunk, because a recovery may pick either of two
+    /// chunks with the same range, depending on their random names.
     async fn check_chunks(&self, repositories: &Repositories) -> Result<(), String> {
         let text = |error: Error| error.to_string();
         for chunk in super::list_chunks(repositories, WAL_PREFIX).await.map_err(text)? {

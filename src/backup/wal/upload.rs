@@ -24,8 +24,8 @@ use super::layout::{PAGE_BYTES, PageHeader};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
-/// Number of archived chunks in one WAL slice at which the small ones are merged. A quiet cluster
-/// uploads one chunk per second, for days.
+/// Number of archived chunks within one 16 MiB slice of WAL that triggers merging the small ones. A
+/// quiet cluster uploads one chunk per second, for days.
 const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
 /// How long WAL chunks are kept after a merged chunk has replaced them. A repository listing is not
 /// atomic: one that saw neither them nor their replacement would show a gap.
@@ -94,7 +94,7 @@ pub struct WalUploader {
     writer: String,
     /// All WAL before this LSN is archived.
     archived_lsn: Lsn,
-    /// The chunks uploaded so far for the current, incomplete WAL slice.
+    /// The WAL chunks uploaded so far for the current, incomplete 16 MiB slice of the archive.
     parts: Vec<WalChunk>,
     replaced: VecDeque<ReplacedChunks>,
     gaps: Vec<WalGap>,
@@ -215,7 +215,7 @@ impl WalUploader {
         &self.gaps
     }
 
-    /// Uploads at most one slice of the WAL before `flushed`. Call it again while
+    /// Uploads up to 16 MiB of the unarchived WAL before `flushed`. Call it again while
     /// [`WalUploader::archived_lsn`] is behind.
     ///
     /// # Errors
@@ -260,9 +260,10 @@ impl WalUploader {
         Ok(())
     }
 
-    /// If the current slice (fixed-size range) of the WAL archive has too many chunks, returns the
-    /// chunk at which merging starts: the first that is no larger than all WAL after it. Few chunks
-    /// then remain, and a byte is uploaded again only into a much larger chunk.
+    /// Selects the archived WAL chunk at which to start merging, if the current 16 MiB slice of the
+    /// archive has too many chunks. It is the first chunk that is no larger than all later ones
+    /// together, so few chunks remain, and a byte is uploaded again only as part of a much larger
+    /// chunk.
     fn merge_start(&self, flushed: Lsn) -> Option<&WalChunk> {
         let is_small = |part: &&WalChunk| part.bytes() <= flushed.0.saturating_sub(part.to.0);
         self.parts.iter().find(is_small).filter(|_| self.parts.len() >= PARTS_MAX)
@@ -280,9 +281,9 @@ impl WalUploader {
         Ok(())
     }
 
-    /// Uploads the missing WAL of ancestor timelines, back to the first of which the repositories
-    /// have any WAL: that timeline's primary took care of the earlier ones. Returns whether the
-    /// repositories had any WAL of this lineage.
+    /// Uploads the unarchived WAL of ancestor timelines. It goes back only to the newest ancestor
+    /// that has any archived WAL, because that timeline's primary has archived the earlier ones.
+    /// Returns whether any ancestor had archived WAL.
     async fn upload_ancestors(&mut self, history: &TimelineHistory) -> Result<bool, Error> {
         let (mut missing, mut has_earlier_wal) = (Vec::new(), false);
         for pair in history.lineage().0.windows(2).rev() {
@@ -362,8 +363,9 @@ impl WalUploader {
     }
 }
 
-/// Returns the end of a timeline's archived WAL and the chunks of its last slice; `None` if it has
-/// none. Only the last folder is listed: the earlier ones were complete when it was started.
+/// Returns the end LSN of a timeline's archived WAL and the chunks of its last 16 MiB slice; `None`
+/// if it has no archived WAL. Only the last repository folder is listed, because the earlier ones
+/// were complete when it was started.
 pub(super) async fn timeline_archive_end(
     repositories: &Repositories,
     timeline: Timeline,
@@ -401,8 +403,8 @@ async fn blocking<T: Send + 'static>(
         .map_err(|error| Error::Refused(format!("a background task failed: {error}")))
 }
 
-/// Reads a chunk's content: the current time, and the WAL between two LSNs, which may span
-/// segments. `None` if a file is gone or has other pages, since PostgreSQL recycles segments.
+/// Builds the content of a WAL chunk for upload: the current time, and the local WAL between two
+/// LSNs, which may span segments. `None` if PostgreSQL has removed or recycled a segment file.
 fn read_chunk_content(
     source: &WalSource,
     timeline: Timeline,
@@ -446,8 +448,8 @@ fn has_expected_pages(part: &[u8], from: Lsn) -> bool {
     })
 }
 
-/// The current wall-clock time, for operators who search by time. The order of WAL never depends on
-/// it.
+/// Returns the wall-clock time that is stored in an uploaded WAL chunk, so that operators can
+/// search by time. The order of WAL never depends on it.
 pub fn now() -> WallMillis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

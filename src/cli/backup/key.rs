@@ -25,7 +25,7 @@ pub(super) struct RotateArgs {
 #[derive(Debug, Serialize)]
 struct RotatedKey {
     cluster: String,
-    /// The number of the new key, which is not secret.
+    /// The identifying number of the new backup encryption key. The number is not secret.
     key: String,
     generation: u32,
 }

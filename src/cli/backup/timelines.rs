@@ -34,7 +34,7 @@ pub(super) struct TimelineRow {
 pub(super) enum TimelineState {
     /// The timeline that a restore follows by default.
     Current,
-    /// A timeline whose WAL all leads to the current timeline.
+    /// An ancestor timeline whose WAL is entirely part of the current timeline's history.
     Ancestor,
     /// A timeline with commits that the current timeline lacks.
     Abandoned,

@@ -26,8 +26,8 @@ pub(crate) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Fai
     Ok(quorate_config::spec_to_document(&spec))
 }
 
-/// Chooses the option names of a printed document: the standard ones for a person at a terminal,
-/// and the former ones for everything else, because scripts search for them.
+/// Chooses between current and former option names for printing the cluster configuration: the
+/// current ones on a terminal, and the former ones otherwise, because scripts search for them.
 pub(crate) fn for_output(table: Table, format: Format) -> Table {
     match format == Format::Table && io::stdout().is_terminal() {
         true => table,

@@ -32,7 +32,7 @@ pub(crate) struct HactlSettings {
 }
 
 impl HactlSettings {
-    /// Reads the first settings file that exists, or returns the defaults.
+    /// Reads the first `hactl` settings file that exists, or returns the defaults.
     pub(crate) fn find() -> Result<HactlSettings, Failure> {
         Self::read_first(&crate::settings_files())
     }

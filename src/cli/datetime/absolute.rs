@@ -96,7 +96,8 @@ impl<'a> DateTimeFields<'a> {
         fields
     }
 
-    /// Adds a word that is a date, a time of day with or without an offset, or both joined by `T`.
+    /// Parses one word of a timestamp argument and stores its parts. The word is a date, a time of
+    /// day with or without a UTC offset, or both joined by `T`.
     fn add_number(&mut self, word: &'a str) {
         if !word.contains(':') {
             return self.date_words.push(word);

@@ -40,7 +40,7 @@ pub(crate) struct EventsArgs {
     kinds: Vec<String>,
 }
 
-/// Where a listing of events starts.
+/// The starting point of `hactl events`, from which events are listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EventsStart {
     Id(u64),

@@ -23,11 +23,12 @@ const LEADER_GRACE: Duration = Duration::from_millis(700);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1100);
 /// Time to wait for an election if enough controllers respond.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// A controller that has not responded to the leader for longer than this, in milliseconds, does
-/// not count as following it.
+/// Maximum time, in milliseconds, since a controller last responded to the Raft leader for it to
+/// still count as a follower.
 const CONTACT_MS_MAX: u64 = 1000;
 
-/// The leader's response, or the controllers' states if there is no leader.
+/// The result of a request to the Raft leader: its response, or each controller's state if there is
+/// no leader.
 pub(crate) enum LeaderResult<T> {
     Response(T),
     Leaderless(ControllerStates),
@@ -216,7 +217,7 @@ impl ControllerStates {
         )
     }
 
-    /// Returns the missing leader as a `hactl doctor` finding.
+    /// Builds the `hactl doctor` finding that the control plane has no Raft leader.
     pub(crate) fn diagnosis(&self) -> v1::Diagnosis {
         v1::Diagnosis {
             check: "control-plane.leader".to_owned(),

@@ -73,7 +73,7 @@ struct LogsOutput<'a> {
     lines: &'a [NodeLogLine],
 }
 
-/// The logs of one node, or of one member of it.
+/// Selects the logs that `hactl logs` reads: those of one node, or of one cluster member on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LogTarget {
     node: String,
@@ -175,7 +175,7 @@ fn request(target: &LogTarget, args: &LogsArgs, lines: u32) -> v1::ReadLogsReque
     }
 }
 
-/// The nodes that have a controller or a member.
+/// Returns the nodes that run a controller or a cluster member, whose logs can be read.
 pub(crate) fn nodes(status: &v1::Status) -> BTreeSet<String> {
     let controllers = status.raft.iter().flat_map(|raft| &raft.controllers).map(|c| &c.name);
     let members = status.clusters.iter().flat_map(|cluster| &cluster.members).map(|m| &m.node);

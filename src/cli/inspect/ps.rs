@@ -95,7 +95,8 @@ pub(crate) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
     output::value(format, &all, || table)
 }
 
-/// Returns the guard directories of the members in a configuration file.
+/// Returns the run directory of each member's guard (the process that supervises PostgreSQL) for a
+/// node configuration file.
 fn configured_guard_dirs(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     let config = Config::load(file).map_err(|error| {
         Failure::Usage(format!(
@@ -110,8 +111,9 @@ fn configured_guard_dirs(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(config.members.iter().map(|member| config.guard_dir(member)).collect())
 }
 
-/// Resolves a run directory to guard directories. Finding none is an error: reporting that nothing
-/// runs in a wrong directory could lead the operator to start a second server.
+/// Resolves a run directory given to `hactl ps` to the directories of the guards, the processes
+/// that supervise PostgreSQL. Finding none is an error: reporting that nothing runs in a wrong
+/// directory could lead the operator to start a second server.
 fn find_guard_dirs(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let is_guard = |path: &Path| path.extension().is_some_and(|e| e == GUARD_DIR_EXTENSION);
     if is_guard(dir) || dir.join("guard.json").exists() {
@@ -151,8 +153,9 @@ fn row(p: &ProcessInfo) -> Vec<CellText> {
     ]
 }
 
-/// Returns the guard of a run directory, its init process, and all descendants of init. The result
-/// is empty if `guard.json` is missing, as after a reboot, or if the processes have exited.
+/// Returns one member's process tree: the guard that supervises PostgreSQL, the init process of its
+/// PID namespace, and all descendants of init. The result is empty if `guard.json` is missing from
+/// the run directory, as after a reboot, or if the processes have exited.
 fn process_tree(run_dir: &Path) -> Result<Vec<ProcessInfo>, Failure> {
     let path = run_dir.join("guard.json");
     let failed = |e: &dyn std::fmt::Display, hint| {

@@ -231,8 +231,8 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
     out
 }
 
-/// Describes the state of a cluster's failsafe mode for `hactl status`. Returns `None` when it is
-/// off, the usual case.
+/// Describes for `hactl status` the state of failsafe mode, which keeps a primary running while no
+/// controller responds. Returns `None` when it is off, the usual case.
 fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
     match v1::Failsafe::try_from(cluster.failsafe).ok()? {
         v1::Failsafe::Armed => Some("failsafe armed".to_owned()),
@@ -339,8 +339,8 @@ pub(crate) fn members_table(cluster: &v1::Cluster, layout: MemberLayout, screen:
     render(&columns, &rows, screen)
 }
 
-/// Checks whether a column has anything but default values. Leaving out the others lets the usual
-/// table fit into 100 columns.
+/// Checks whether a column of the `hactl status` member table has a non-default value. Omitting the
+/// columns that have none lets the usual table fit into 100 characters.
 fn is_informative(column: &Column, members: &[v1::Member]) -> bool {
     members.iter().any(|member| match column.title() {
         "NODE" => member.node != member.name,
@@ -471,8 +471,9 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     }
 }
 
-/// Describes what a sealed member is waiting for. Sealed members receive no WAL, and not all of
-/// them can be promoted.
+/// Builds the `hactl status` state cell of a sealed member: a standby that has stopped receiving
+/// WAL for a promotion. The cell says what the member is waiting for, since not every sealed member
+/// can be promoted.
 fn sealed_state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     let spaces = [&member.data_space, &member.wal_space];
     let full = spaces.into_iter().flatten().any(|s| s.level() == v1::SpaceLevel::Critical);

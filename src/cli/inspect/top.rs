@@ -106,7 +106,7 @@ pub(crate) async fn run(context: CommandContext) -> Result<(), Failure> {
     }
 }
 
-/// Discards pending signals.
+/// Discards the Unix signals that `signal` has received but that have not been handled yet.
 fn discard_pending(signal: &mut tokio::signal::unix::Signal) {
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     while signal.poll_recv(&mut cx).is_ready() {}

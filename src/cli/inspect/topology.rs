@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use quorate_pb::v1;
 
-/// Returns the members with their depths, each after its upstream. The roots are the primary, then
-/// every member without an upstream, in order. A cycle, which can only be transient, starts at its
-/// first member.
+/// Returns the members in replication tree order, each with its depth and after its upstream
+/// server. The roots are the primary, then every member without an upstream. A replication cycle,
+/// which can only be transient, is listed from its first member.
 pub(crate) fn replication_tree(cluster: &v1::Cluster) -> Vec<(usize, &v1::Member)> {
     let members = &cluster.members;
     let primary = members.iter().filter(|m| m.name == cluster.primary);

@@ -129,7 +129,8 @@ pub(crate) async fn switchover(
     await_operation(context, operation, &args.wait, promotion_result).await
 }
 
-/// Checks `--primary`, if it was given, and returns the epoch in which that member is the primary.
+/// Checks that the member given as `--primary`, if any, is the primary, and returns its epoch
+/// (timeline ID).
 async fn check_primary(
     context: &mut CommandContext,
     cluster: &str,
@@ -271,7 +272,8 @@ pub(crate) fn print_dry_run<T: serde::Serialize>(
     if problems.is_empty() { Ok(()) } else { Err(Failure::AlreadyReported(REFUSED)) }
 }
 
-/// Prints the result of a dry run of an operation that has no target. Fails if a check failed.
+/// Prints the result of a dry run of an operation that has no target member to promote. Fails if a
+/// precondition check failed.
 pub(crate) fn print_checks<T: serde::Serialize>(
     format: Format,
     response: &T,

@@ -28,7 +28,8 @@ pub(crate) struct ResumeArgs {
 struct ResumeSummary {
     cluster: String,
     system: String,
-    /// The control plane that previously owned the backups.
+    /// The control plane that owned the cluster's backups before `hactl backup resume` took them
+    /// over.
     from: String,
 }
 

@@ -136,8 +136,8 @@ pub(crate) async fn promote(
 #[derive(Debug, Serialize)]
 struct DemoteOutput {
     cluster: String,
-    /// The token for `hactl cluster promote`, or `None` if another data center already owns the
-    /// cluster.
+    /// The token to pass to `hactl cluster promote` in the other data center, or `None` if another
+    /// data center has already taken over the cluster.
     token: Option<String>,
 }
 

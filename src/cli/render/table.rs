@@ -59,7 +59,8 @@ pub(crate) struct CellText {
     tone: Tone,
 }
 
-/// The meaning of a cell, shown as a color if colors are enabled.
+/// The status that a table cell conveys, such as good or bad, shown as a color if colors are
+/// enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
     Plain,
@@ -156,7 +157,7 @@ pub(crate) fn render(columns: &[Column], rows: &[Vec<CellText>], screen: Screen)
     table.lines().map(|l| l.trim_end().to_owned() + "\n").collect()
 }
 
-/// Colors text outside a table according to its tone.
+/// Colors text outside a table by the status that it conveys, such as good or bad.
 pub(crate) fn toned(text: &str, tone: Tone, colors: bool) -> String {
     let color = match tone {
         _ if !colors => return text.to_owned(),

@@ -51,7 +51,8 @@ impl Section {
         self.table.contains_key(key)
     }
 
-    /// Registers `key` as a known option. A value under the option's former name moves to `key`.
+    /// Registers `key` as a known configuration option. If the table sets the option under its
+    /// former name, the value is moved to `key`.
     fn register(&mut self, key: &'static str) {
         if self.known_keys.contains(&key) {
             return;
@@ -101,8 +102,9 @@ impl Section {
         self.table.remove(key)
     }
 
-    /// Records that a configuration option has the wrong type. The hint must repeat the operator's
-    /// value in the right form or propose none, because people paste hints.
+    /// Records that a configuration option has the wrong type. The error's hint must show the
+    /// operator's own value in the correct syntax, or no value at all, because people paste hints
+    /// into their files.
     fn wrong_type(&mut self, key: &str, value: &Value, expected: &str, hint: String) {
         let problem = format!("must be {expected}, not {}", describe_type(value));
         self.refuse(key, displayable_value(value), problem, hint);

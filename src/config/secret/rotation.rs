@@ -20,8 +20,9 @@ pub struct NodeSecrets {
     pub control_plane: String,
     /// The shared secret that is currently in this node's `secret_file`.
     pub configured: Secret,
-    /// The previous content of `secret_file`, kept until another secret is committed through Raft.
-    /// This node and others may already have proven to the Raft leader that they have it.
+    /// The shared secret that `secret_file` held before its last change. It is kept until another
+    /// secret is committed through Raft, because this node and others may already have confirmed to
+    /// the Raft leader that they have it.
     previously_configured: Option<Secret>,
     /// The active shared secret, which all nodes have. It equals the one in `secret_file` except
     /// during a rotation.
@@ -31,7 +32,8 @@ pub struct NodeSecrets {
     pub former: Option<Secret>,
     /// Secret from which the private (unguessable) replication names of standbys are derived.
     pub names: Secret,
-    /// The cross-signed certificate from the last rotation. See [`CurrentSecret::bridge`].
+    /// The certificate with which clients that trust the CA from before the last secret rotation
+    /// can still verify nodes. See [`CurrentSecret::bridge`].
     pub cross_signed: Option<String>,
     /// Whether the active shared secret has been committed through Raft. Until then no other secret
     /// is accepted, because a node whose version supports only one secret could not follow a

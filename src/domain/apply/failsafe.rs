@@ -30,9 +30,10 @@ pub(super) fn expect_lapsed(
     }
 }
 
-/// Checks that a peer remains that can confirm that the primary's failsafe promises have lapsed.
-/// Otherwise no failover would be possible after a permanent loss of the primary, because members
-/// that join later are not peers.
+/// Checks that a member removal leaves a peer that can confirm that the primary no longer runs in
+/// failsafe mode (without controllers, on its peers' promises not to fail over). Otherwise no
+/// failover would be possible after a permanent loss of the primary, because members that join
+/// later are not peers.
 pub(super) fn expect_peer_left<'a>(
     state: &'a ClusterState,
     member: &'a MemberName,

@@ -22,7 +22,8 @@ use crate::state::{
 struct OperationRequest<'a> {
     by: &'a str,
     deadline_ms: u64,
-    /// ID of the operation, if it was scheduled.
+    /// ID that the starting operation already has because it was scheduled earlier; `None` if it
+    /// was not.
     scheduled: Option<u64>,
 }
 

@@ -84,9 +84,9 @@ pub fn check_spec(
     }
 }
 
-/// Rolls the cluster back to the last working revision, after a member's PostgreSQL rejected the
-/// current one and reverted. Only the settings that PostgreSQL reads are rolled back. The
-/// synchronous mode and the other control plane settings stay.
+/// Rolls the cluster configuration back to its last working revision, after a member's PostgreSQL
+/// rejected the current one and reverted. Only the settings that PostgreSQL reads are rolled back.
+/// The synchronous mode and the other control plane settings stay.
 pub(super) fn roll_back(
     state: &mut ClusterState,
     at: WallMillis,

@@ -40,7 +40,8 @@ fn grant_to_c(grant: &mut Grant) {
     replace_sync(grant, any(3, 1, "b"));
 }
 
-/// Replaces the grant's synchronous configuration but keeps the expected sequence number.
+/// Replaces the synchronous configuration in a test's command that chooses the next primary, but
+/// keeps the expected sequence number.
 fn replace_sync(grant: &mut Grant, sync: SyncConfig) {
     grant.sync = SyncConfig { seq: grant.sync.seq, ..sync };
 }

@@ -30,21 +30,21 @@ pub const ALARM_DELAY: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpstreamHealth {
     desired: Option<(Epoch, Upstream)>,
-    /// When the upstream became unusable; `None` while it is usable.
+    /// When the cascading standby's upstream became unusable; `None` while it is usable.
     lost_since: Option<BootTime>,
     stalled_since: Option<BootTime>,
     unfit_since: Option<BootTime>,
     healthy_since: Option<BootTime>,
     usable_since: BootTime,
-    /// Time for which the upstream must be healthy before it is used again; zero if it was never
-    /// left.
+    /// Time for which a cascading upstream must be healthy before the standby streams from it
+    /// again; zero if the standby never left it.
     backoff: Duration,
 }
 
 impl UpstreamHealth {
-    /// Sets the desired upstream for an epoch. `streaming` says whether the member already streams
-    /// from it. A new upstream or a new epoch resets the health state, so the upstream must be
-    /// probed again.
+    /// Sets the upstream that a cascading standby should stream from in `epoch`. `streaming` says
+    /// whether it already does. A new upstream or a new epoch resets the health state, so the
+    /// upstream must be probed again.
     pub fn set_upstream(
         &mut self,
         epoch: Epoch,
@@ -75,7 +75,7 @@ impl UpstreamHealth {
         self.lost_since.is_some()
     }
 
-    /// Whether the upstream has been lost long enough to raise an alarm.
+    /// Whether the standby's cascading upstream has been unusable long enough to raise an alarm.
     pub fn is_alarm(&self, now: BootTime) -> bool {
         self.lost_since.is_some_and(|since| now.since(since) >= ALARM_DELAY)
     }

@@ -121,8 +121,9 @@ pub struct DurableLsn {
 }
 
 impl DurableLsn {
-    /// Creates the durable WAL position for `lsn` in an epoch that starts at `begin`. Returns
-    /// `None` if `lsn` may still belong to the previous epoch's WAL.
+    /// Creates the position of a WAL record known to be on disk, from its end `lsn` in an epoch
+    /// that starts at `begin`. Returns `None` if `lsn` may still belong to the previous epoch's
+    /// WAL.
     pub fn new(epoch: Epoch, begin: Lsn, lsn: Lsn) -> Option<Self> {
         (lsn > begin).then_some(Self { epoch, lsn })
     }

@@ -26,9 +26,10 @@ pub enum DesiredState {
     Wait { reason: &'static str },
     /// The member must run `initdb` to create the new cluster's data directory.
     Bootstrap,
-    /// The member must be sealed for a failover: it accepts no WAL of an epoch below `promise`.
+    /// The member must stop streaming for a failover and accept no more WAL of an epoch below
+    /// `promise`.
     Sealed {
-        /// The epoch that will be granted next.
+        /// The epoch of the next primary, which the failover has yet to choose.
         promise: Epoch,
     },
     /// Be the primary, or become it.
@@ -42,12 +43,14 @@ pub enum DesiredState {
 pub struct PrimaryDuty {
     /// The epoch in which this member was granted the primary role.
     pub epoch: Epoch,
-    /// The run of the guard (fencing process) under which this member may be primary.
+    /// ID of the only fencing process (guard) under which this member's PostgreSQL may run as
+    /// primary.
     pub guard: GuardId,
-    /// Progress of this primary from its grant to accepting writes, as recorded by the control
-    /// plane.
+    /// Progress of this member from being chosen as primary to accepting writes, as recorded by the
+    /// control plane.
     pub stage: TenureStage,
-    /// All synchronous configurations in force. The primary runs with the last one.
+    /// All synchronous configurations (values of `synchronous_standby_names`) under which commits
+    /// may have been acknowledged. The primary runs with the last one.
     pub syncs: Vec<SyncConfig>,
     /// If set, the primary must shut down cleanly and hand its role to this member.
     pub handover: Option<MemberName>,
@@ -90,7 +93,8 @@ pub struct StandbyDuty {
     /// ID of the operation that requests a re-clone. Any clone satisfies it, even one made for
     /// another reason.
     pub reinitialize: Option<u64>,
-    /// Whether the data may be discarded for the re-clone, because nothing depends on it anymore.
+    /// Whether the standby's data may be discarded for a requested re-clone, because nothing
+    /// depends on it anymore.
     pub expendable: bool,
 }
 

@@ -82,7 +82,7 @@ pub enum ProcessActivity {
     },
 }
 
-/// Snapshot of the processes and the disk that the probes depend on.
+/// Snapshot of the PostgreSQL processes and the disk that the health probes depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessSnapshot {
     pub postmaster: ProcessActivity,
@@ -171,10 +171,11 @@ enum ProgressSample {
     At(ProgressMark),
 }
 
-/// Progress counters. Two equal marks mean that no progress was made in between.
+/// Progress counters of the process or disk that a health probe waits for. Two equal samples mean
+/// that it made no progress in between.
 type ProgressMark = (u64, u64, u64);
 
-/// A probe that has had no response since `since`.
+/// A health probe of PostgreSQL that has had no response since `since`.
 #[derive(Debug, Clone, Copy)]
 struct PendingProbe {
     since: BootTime,
@@ -194,7 +195,7 @@ pub struct HealthMonitor {
     refusals: BTreeMap<HealthProbe, BootTime>,
     new_answered: Option<BootTime>,
     exhausted: Option<BootTime>,
-    /// Since when every new session has been refused, and why.
+    /// Since when PostgreSQL has refused every new session, and why.
     sessions_refused: Option<(BootTime, String)>,
     /// Whether another member that accepts sessions could be promoted.
     has_replacement: bool,
@@ -302,8 +303,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Whether a probe has been pending for at least `threshold`, so that
-    /// [`HealthMonitor::record_snapshot`] needs process samples.
+    /// Whether a health probe has been pending for at least `threshold`, so that
+    /// [`HealthMonitor::record_snapshot`] needs samples of PostgreSQL's processes.
     pub fn is_waiting(&self, threshold: Duration, now: BootTime) -> bool {
         self.pending.values().any(|s| now.since(s.since) >= threshold)
     }
@@ -468,7 +469,7 @@ impl PendingProbe {
     }
 }
 
-/// Derives a progress sample from the state of one process.
+/// Determines from the scheduling state of one PostgreSQL process whether it is making progress.
 fn process_progress(activity: ProcessActivity) -> ProgressSample {
     match activity {
         ProcessActivity::Unknown => ProgressSample::Unclear,
@@ -480,8 +481,8 @@ fn process_progress(activity: ProcessActivity) -> ProgressSample {
     }
 }
 
-/// Derives the progress of a new connection, which depends on the postmaster and then on the forked
-/// backend.
+/// Determines whether the health probe on a new connection is making progress, which depends on the
+/// postmaster and then on the forked backend.
 fn connect_progress(snapshot: &ProcessSnapshot) -> ProgressSample {
     let idle = matches!(snapshot.postmaster, ProcessActivity::Sleeping { for_disk: false, .. });
     if !idle || snapshot.new_backends.is_empty() {
@@ -499,9 +500,9 @@ fn connect_progress(snapshot: &ProcessSnapshot) -> ProgressSample {
     ProgressSample::At((done, snapshot.new_backends.len() as u64, 0))
 }
 
-/// Derives the progress of the write probe, which waits for a WAL flush by any process.
-/// `responsive` says whether the probe on the long-lived connection responds promptly, so that
-/// `flushed` is current.
+/// Determines whether the health probe that writes WAL is making progress; it waits for a WAL flush
+/// by any process. `responsive` says whether the probe on the long-lived connection responds
+/// promptly, so that `flushed` is current.
 fn write_progress(
     snapshot: &ProcessSnapshot,
     flushed: Option<Lsn>,

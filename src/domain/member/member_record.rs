@@ -19,14 +19,14 @@ pub struct MemberRecord {
     pub member: MemberName,
     /// PostgreSQL system identifier of the member's data, once it has any.
     pub system_id: Option<SystemId>,
-    /// Highest epoch that the member promised in a failover. It never again accepts WAL from an
-    /// older epoch, or is primary in one.
+    /// Lowest epoch that the member still accepts, raised by each failover that it takes part in.
+    /// It never again accepts WAL from an older epoch, or is primary in one.
     pub promised: Epoch,
     /// Highest epoch in which the member accepted the primary role, if its data has not been
     /// rewound or cloned since; otherwise 0.
     pub held: Epoch,
-    /// Most recent epochs held as primary, including those from before its data was replaced;
-    /// newest last.
+    /// Most recent epochs in which the member was primary, including those from before its data was
+    /// replaced; newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub led: Vec<Epoch>,
     /// Highest epoch that the member has ended as primary. It never runs that epoch, or an older
@@ -72,7 +72,8 @@ pub struct MemberRecord {
     /// data loss and it may be all that is left. Starting it does not make it count.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub offered: bool,
-    /// State of the original data, while it is set aside for a restore and may be put back.
+    /// The member's record of its original data directory, while that directory is set aside for an
+    /// in-place restore and may be put back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub displaced: Option<DisplacedData>,
 }
@@ -93,8 +94,8 @@ pub enum DataMark {
     Initialising,
     /// A clone or rewind has started; the contents look startable but are not.
     Replacing,
-    /// A clone or rewind has finished. The data counts in no quorum until it has flushed past an
-    /// LSN that the primary had afterwards.
+    /// A clone or rewind of the data directory has finished. The data counts in no failover quorum
+    /// until the member has flushed past an LSN that the primary had afterwards.
     Copied {
         /// Epoch of the primary that the data was cloned from or rewound to; 0 if unknown.
         source: Epoch,
@@ -192,7 +193,7 @@ impl MemberRecord {
             && self.data == DataMark::Intact
     }
 
-    /// Records that the member holds `epoch` as primary.
+    /// Records that the member has accepted the primary role in `epoch`.
     pub fn hold(&mut self, epoch: Epoch) {
         self.held = self.held.max(epoch);
         if self.led.last() != Some(&epoch) {
@@ -201,14 +202,14 @@ impl MemberRecord {
     }
 
     /// Checks whether data that last ran as primary on timeline `led` was promoted outside Quorate.
-    /// It was not if the member was primary in that epoch before its data was replaced: then old
-    /// data was put back.
+    /// Returns `false` if the member was the rightful primary of that timeline before its data was
+    /// replaced, because then an old data directory was merely put back.
     pub fn was_promoted_externally(&self, led: Epoch) -> bool {
         led > self.held && !self.led.contains(&led)
     }
 
-    /// Records that the member's last PostgreSQL process tree has exited. Its guard is listed as
-    /// having no processes left only if that is `proven`.
+    /// Records that the member's last PostgreSQL process tree has exited. The fencing process
+    /// (guard) that ran it is listed as having no processes left only if that is `proven`.
     pub fn record_exit(&mut self, proven: bool) {
         if let Some(guard) = self.running.take().filter(|_| proven) {
             push_bounded(&mut self.emptied, guard, EMPTIED_MAX);
@@ -232,9 +233,9 @@ impl MemberRecord {
         matches!(self.data, DataMark::Copied { .. } | DataMark::Replacing)
     }
 
-    /// Checks whether data that counts in no quorum is worth starting, as a candidate for a
-    /// failover in which the operator accepts data loss. It is not if part of it was discarded, in
-    /// which case the record has no system identifier.
+    /// Checks whether PostgreSQL is worth starting on possibly incomplete data, as a candidate for
+    /// a failover in which the operator accepts data loss. Returns `false` if part of the data was
+    /// discarded, in which case the member's record has no system identifier.
     pub fn may_be_complete(&self) -> bool {
         let discarded = self.data == DataMark::Replacing && self.system_id.is_none();
         self.is_uncounted() && !discarded

@@ -178,8 +178,8 @@ pub fn has_replaced_binaries(report: &MemberReport) -> bool {
     report.alarms.iter().any(|alarm| alarm.code == AlarmCode::BinariesReplaced)
 }
 
-/// The failed checks that make a standby a worse candidate. `primary` is the report of the running
-/// primary, and `is_up` tells whether a peer's PostgreSQL runs now.
+/// Returns the failed readiness checks that make a standby a worse failover candidate. `primary` is
+/// the report of the running primary, and `is_up` tells whether a peer's PostgreSQL runs now.
 pub fn failures<'a>(
     standby: &'a MemberReport,
     primary: Option<&MemberReport>,

@@ -23,7 +23,8 @@ pub struct LocalState {
     /// ID of the running guard (the process that fences PostgreSQL), if any.
     pub guard: Option<GuardId>,
     pub process: ProcessState,
-    /// The primary's lease, if a renewal was ever acknowledged for the running guard process.
+    /// The primary's lease, if a renewal was ever acknowledged for the running fencing process
+    /// (guard).
     pub lease: Option<HolderLease>,
     /// Whether the agent considers PostgreSQL hung, so that a primary must be demoted.
     pub hung: bool,
@@ -39,8 +40,8 @@ pub struct LocalState {
     pub consistent: bool,
     /// Whether the upstream of this cascading standby cannot serve it.
     pub upstream_lost: bool,
-    /// Time until which the member has promised a primary in failsafe mode not to take part in a
-    /// failover.
+    /// Time until which the member must take no part in a failover, as it promised a primary that
+    /// runs without controllers (failsafe mode).
     pub failsafe_promise_until: BootTime,
 }
 
@@ -74,9 +75,11 @@ pub enum ProcessState {
     /// A sealed standby: it has stopped streaming for a failover. `position` is set once its final
     /// LSN is confirmed.
     Sealed {
-        /// The epoch promised when the standby was sealed. It accepts no WAL of an older one.
+        /// The epoch for which the standby stopped streaming in a failover. It accepts no WAL of an
+        /// older one.
         promise: Epoch,
-        /// The sealed standby's final WAL position, once the seal is confirmed.
+        /// The standby's final WAL position, once it is confirmed to have stopped streaming for the
+        /// failover.
         position: Option<SealedState>,
     },
     /// A standby that follows a primary.
@@ -90,8 +93,8 @@ pub enum ProcessState {
     Primary {
         epoch: Epoch,
         promoted: bool,
-        /// The newest synchronous configuration under which standbys have flushed a barrier (a WAL
-        /// record written to confirm it).
+        /// The newest synchronous configuration that this primary has confirmed, by writing a WAL
+        /// record that its synchronous standbys then flushed.
         confirmed: Option<ConfirmedSync>,
         writes_open: bool,
     },
@@ -107,7 +110,8 @@ pub enum Action {
     Initialise,
     /// Prove that no process of the exited PostgreSQL remains, and record the proof.
     ProveEnd,
-    /// Kill the process tree, prove that it is empty, record that the epoch has ended.
+    /// Fence the primary: kill PostgreSQL's process tree, prove that no process remains, and record
+    /// that its epoch has ended.
     EndEpoch {
         epoch: Epoch,
         why: EndReason,
@@ -117,14 +121,14 @@ pub enum Action {
     Disown {
         epoch: Epoch,
     },
-    /// Durably promise to accept no WAL of an older epoch, and start PostgreSQL as a sealed
-    /// standby.
+    /// For a failover, durably promise to accept no WAL of an older epoch, and start PostgreSQL as
+    /// a standby that does not stream.
     StartSealed {
         /// Epoch to promise: the standby will accept no WAL of an older one.
         promise: Epoch,
     },
-    /// Durably promise to accept no WAL of an older epoch and seal the running standby, or confirm
-    /// an existing seal.
+    /// For a failover, durably promise to accept no WAL of an older epoch and stop the running
+    /// standby's streaming, or confirm that it has stopped.
     Seal {
         /// Epoch to promise: the standby will accept no WAL of an older one.
         promise: Epoch,
@@ -134,7 +138,7 @@ pub enum Action {
     Accept {
         epoch: Epoch,
     },
-    /// Promote the sealed standby to the epoch's timeline.
+    /// Promote the standby, which has stopped streaming, to the new epoch's timeline.
     Promote {
         epoch: Epoch,
         /// Synchronous configuration to promote with.
@@ -149,7 +153,7 @@ pub enum Action {
     },
     /// Open the promoted primary for client writes.
     OpenWrites {
-        /// The active epoch.
+        /// The epoch in which the primary opens for writes.
         epoch: Epoch,
         /// Synchronous configuration to run with: the one under which standbys flushed this
         /// server's barrier WAL record.
@@ -168,8 +172,8 @@ pub enum Action {
     /// Start directly as a streaming standby, for data that needs the primary's WAL to become
     /// consistent.
     StartFollowing(StandbyDuty),
-    /// Create the internal roles in the stopped data directory, and record it as the cluster's
-    /// data.
+    /// Take over an existing, stopped PostgreSQL data directory: create Quorate's internal roles in
+    /// it, and record it as the cluster's data.
     Adopt {
         /// System identifier that the data to adopt must have.
         system_id: SystemId,
@@ -182,7 +186,8 @@ pub enum Action {
     Rewind(StandbyDuty),
     /// Shut PostgreSQL down cleanly in order to restart it.
     Restart,
-    /// Stop, set the old data directory aside, clone the primary, and follow.
+    /// Reinitialize the standby: stop PostgreSQL, set the old data directory aside, clone the
+    /// primary, and stream from it.
     Clone(StandbyDuty),
 }
 
@@ -213,7 +218,7 @@ impl Action {
     }
 }
 
-/// Reason why a primary ends its epoch.
+/// Reason why a member stops being the primary of its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndReason {
     LeaseExpired,

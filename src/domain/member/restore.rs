@@ -22,7 +22,8 @@ use crate::member::member_record::{DataMark, MemberRecord};
 use crate::state::observation::{DataDirState, RestoredData};
 use crate::state::{ClusterState, Operation, OperationKind};
 
-/// Record fields of the data that was set aside for a restore, kept while it may be put back.
+/// The fields of a member's durable record that describe its original data, kept while that data is
+/// set aside for a restore and may be put back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DisplacedData {
     /// ID of the restore operation.
@@ -109,8 +110,8 @@ impl MemberRecord {
         (self.data, self.offered) = (DataMark::Copied { source: Epoch(0), until: None }, true);
     }
 
-    /// Records that the original data is back or, if it is lost, that the current data must be
-    /// cloned again.
+    /// Records, after an aborted in-place restore, that the member's original data is back or, if
+    /// it is lost, that the member must be cloned again.
     pub fn undo_restore(&mut self, is_back: bool) {
         let Some(original) = self.displaced.take() else { return };
         self.offered = false;

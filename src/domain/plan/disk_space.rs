@@ -7,8 +7,8 @@ use super::{Finding, PlanPass, tenure_guard};
 use crate::state::observation::SealedState;
 
 impl PlanPass<'_> {
-    /// Returns false if the member's disk is known to be full. Its promotion would fail
-    /// immediately, and so would a retry.
+    /// Checks whether a failover candidate may have free disk space; `false` only if its disk is
+    /// known to be full. Its promotion would then fail immediately, and so would a retry.
     pub(super) fn has_space(&self, member: &MemberName) -> bool {
         self.fresh_report(member).is_none_or(|o| o.report.disks.level() > SpaceLevel::Critical)
     }

@@ -160,8 +160,9 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Fails an operation that finds no candidate, or whose new primary does not become active, so
-    /// that another can be requested. The failover itself continues.
+    /// Fails an operator's switchover or failover operation that finds no candidate in time, or
+    /// whose new primary does not open for writes, so that another can be requested. The search for
+    /// a new primary continues.
     pub(super) fn fail_overdue_operation(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let op = self.state.operation.as_ref()?;
         if self.since_handover(op)? < failover_deadline(op) {
@@ -314,8 +315,8 @@ impl PlanPass<'_> {
         })
     }
 
-    /// Returns the sealed members (stopped at their final LSN) that count toward the failover's
-    /// read quorum.
+    /// Returns the members that have stopped streaming for the failover and whose final LSNs count
+    /// toward its read quorum.
     fn quorum_evidence(&self) -> Vec<SealedState> {
         self.state
             .members
@@ -334,8 +335,9 @@ impl PlanPass<'_> {
             .collect()
     }
 
-    /// Returns sealed members outside the read quorum `evidence` that may be needed to prove that
-    /// their failsafe promises no longer extend the old primary's lease.
+    /// Returns the members that take part in the failover but are not in its read quorum
+    /// (`evidence`). They may be needed to prove that the old primary can no longer extend its
+    /// lease through its peers (failsafe mode).
     fn failsafe_witnesses(&self, tenure: &Tenure, evidence: &[SealedState]) -> Witnesses {
         if tenure.stopped || !tenure.failsafe {
             return Witnesses::new();
@@ -349,8 +351,8 @@ impl PlanPass<'_> {
             .collect()
     }
 
-    /// Returns a member's sealed state (promised epoch and WAL end) for the current failover,
-    /// whether or not its data counts in quorums.
+    /// Returns the final WAL position that a member reported for the current failover, with the
+    /// lowest epoch that it still accepts, whether or not its data counts in quorums.
     pub(super) fn current_seal(&self, name: &MemberName) -> Option<&SealedState> {
         let report = &self.fresh_report(name)?.report;
         let MemberCondition::Standby(view) = &report.condition else { return None };

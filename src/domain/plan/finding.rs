@@ -20,7 +20,8 @@ pub enum Finding {
     AwaitingMember {
         member: MemberName,
     },
-    /// A member has data that the control plane does not know.
+    /// The cluster is not bootstrapped because a member already has data that the control plane
+    /// does not know.
     UnknownData {
         member: MemberName,
         system_id: SystemId,
@@ -93,7 +94,8 @@ pub enum Finding {
     AwaitingTarget {
         member: MemberName,
     },
-    /// Too many failovers after crashes, so the cluster waits for the crashed member itself.
+    /// The failover waits for the crashed primary itself to return, because too many recent
+    /// failovers followed PostgreSQL crashes.
     CrashLimit {
         member: MemberName,
         crashes: usize,
@@ -123,7 +125,7 @@ pub enum Finding {
     AwaitingSpace {
         members: Vec<MemberName>,
     },
-    /// Too few members may acknowledge commits: the next epoch would start below
+    /// The failover waits because the new primary would have fewer synchronous standbys than
     /// `write_quorum_min`.
     BelowFloor {
         config: SyncConfig,
@@ -153,7 +155,7 @@ pub enum Finding {
         operation: u64,
         why: String,
     },
-    /// A member will be removed once it counts in no quorum.
+    /// A member's removal is pending until it is in no synchronous configuration.
     MemberLeaving {
         member: MemberName,
     },
@@ -181,8 +183,7 @@ pub enum Finding {
     MemberUnreachable {
         member: MemberName,
     },
-    /// A member's agent does not support the feature level in use, so the member counts in no
-    /// quorum.
+    /// A member's agent is too old for the features in use, so the member counts in no quorum.
     Outdated {
         member: MemberName,
         known: FeatureLevel,
@@ -193,8 +194,8 @@ pub enum Finding {
         rule: Rule,
         why: String,
     },
-    /// A member's PostgreSQL rejects the spec. The spec is rolled back to revision `to`, if a
-    /// working one is retained.
+    /// A member's PostgreSQL rejects the cluster configuration, which is rolled back to revision
+    /// `to` if a working one is retained.
     SpecRefused {
         member: MemberName,
         revision: u64,

@@ -127,8 +127,8 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Checks whether the member has restarted, so that it runs under a guard process other than
-    /// `guard`, and is streaming or primary.
+    /// Checks whether the member's PostgreSQL has restarted, so that it runs under a fencing
+    /// process other than `guard`, and is streaming or primary.
     pub(super) fn has_restarted(&self, member: &MemberName, guard: &GuardId) -> bool {
         let report = self.fresh_report(member).map(|o| &o.report);
         report.is_some_and(|r| {
@@ -292,8 +292,8 @@ fn describe_condition(condition: Option<&MemberCondition>) -> Option<String> {
     })
 }
 
-/// Returns the ID of the guard instance that runs the member's PostgreSQL, according to the
-/// member's current report.
+/// Returns the ID of the fencing process (guard) that runs the member's PostgreSQL, according to
+/// the member's current report.
 pub(super) fn running_guard(
     observed: &Observations,
     member: &MemberName,

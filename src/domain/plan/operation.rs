@@ -124,15 +124,16 @@ pub enum OperationProblem {
     NotReporting(MemberName),
     #[error("{0} is not streaming from the primary")]
     NotStreaming(MemberName),
-    /// The target was cloned or rewound and does not count in quorums yet.
+    /// The switchover target was cloned or rewound, and has not caught up far enough to count in
+    /// quorums.
     #[error("{0} has not caught up since it was cloned or rewound")]
     Unproven(MemberName),
     #[error("{0} is almost out of disk space")]
     NoSpace(MemberName),
-    /// The target refuses all client connections.
+    /// The switchover target refuses all client connections.
     #[error("{0} refuses all client connections; see its new-connection alarm in `hactl status`")]
     RefusesClients(MemberName),
-    /// A readiness check of the target fails.
+    /// A readiness check of the switchover target fails.
     #[error("{member} is not ready to be promoted: {error}")]
     NotReady {
         member: MemberName,
@@ -153,7 +154,8 @@ pub enum OperationProblem {
         /// Names of the client replication slots that the switchover target lacks.
         slots: String,
     },
-    /// There would be no read quorum after the primary stopped.
+    /// After the primary stopped, too few standbys would remain to prove that the new primary has
+    /// every acknowledged commit.
     #[error("no standby could be promoted after stopping the primary: {0}")]
     NoQuorum(CandidateRefusal),
     #[error("no standby is eligible for promotion")]
@@ -174,7 +176,8 @@ pub enum OperationProblem {
     NothingPending,
     #[error("PostgreSQL on {0} is not running")]
     NotRunning(MemberName),
-    /// Without this member, commits would wait or could not be proven durable.
+    /// The operation is refused because, without this member, commits would wait or could not be
+    /// proven durable.
     #[error(
         "without {member}, there would be fewer synchronous standbys than write_quorum_min \
          ({floor}) requires"

@@ -22,8 +22,8 @@ const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a primary that was replaced because its standbys could not connect is excluded as a
 /// failover candidate. After that, it is better than no primary.
 const EXCLUSION_TTL: Duration = Duration::from_secs(10);
-/// For this long after a failover for a lost lease, a network outage must last `suspect_ms` to
-/// cause another.
+/// Period after a failover for a lost lease in which early failover is suppressed: a network outage
+/// must then last the full `suspect_ms` to cause another.
 const DAMPING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl PlanPass<'_> {
@@ -89,8 +89,9 @@ impl PlanPass<'_> {
         closed.and_then(|t| t.closed.as_ref()).is_some_and(|c| c.reason == CloseReason::Unreachable)
     }
 
-    /// Checks whether `member` is the just-replaced unreachable primary. It has the most WAL, so it
-    /// would win the failover if it reported its final LSN first.
+    /// Checks whether `member` is excluded as a failover candidate because it was just deposed for
+    /// being unreachable by its standbys. It has the most WAL, so it would otherwise win the
+    /// failover if it reported its final LSN first.
     pub(super) fn is_excluded(&self, member: &MemberName) -> bool {
         let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
         self.was_unreachable(member) && self.now.since(closed) < EXCLUSION_TTL

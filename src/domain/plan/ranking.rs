@@ -20,8 +20,7 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, Observations, SealedState};
 use crate::state::operation::requested_primary;
 
-/// Time that a standby has, during a failover, to begin fetching missing WAL from another sealed
-/// member.
+/// Time that a standby has, during a failover, to begin fetching missing WAL from another member.
 pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that a failover waits for a standby that is making progress fetching missing WAL
 /// from another member.
@@ -41,9 +40,9 @@ enum Handicap {
     NoSpace,
 }
 
-/// The outcome of ranking the sealed members.
+/// The outcome of ranking the failover candidates.
 pub(super) enum CandidateSelection {
-    /// Grant the next epoch to `chosen`.
+    /// Make `chosen` the primary of the next epoch.
     Grant { evidence: Vec<SealedState>, chosen: SealedState },
     /// A fitter failover candidate must first fetch the WAL that it lacks from another member.
     CatchUp(CatchUp),

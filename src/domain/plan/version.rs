@@ -13,12 +13,13 @@ use crate::state::observation::Observations;
 use crate::state::{CloseReason, Tenure};
 
 impl PlanPass<'_> {
-    /// Checks whether the member's agent is below the feature level in use.
+    /// Checks whether the member's agent is too old for the features that the control plane uses.
     pub(super) fn is_outdated(&self, member: &MemberName) -> bool {
         is_outdated(self.observed, member)
     }
 
-    /// Returns a finding for each reporting member that is outdated.
+    /// Returns a planner finding for each reporting member whose agent is too old for the features
+    /// in use.
     pub(super) fn outdated_findings(&self) -> impl Iterator<Item = Finding> {
         let outdated = self.state.members.keys().filter(|m| self.is_outdated(m));
         outdated.filter_map(|member| {
@@ -42,8 +43,8 @@ impl PlanPass<'_> {
     }
 }
 
-/// Checks whether the member's last report shows that its agent does not support the feature level
-/// in use.
+/// Checks whether the member's last report shows that its agent is too old for the features that
+/// the control plane uses.
 pub(super) fn is_outdated(observed: &Observations, member: &MemberName) -> bool {
     observed.members.get(member).is_some_and(|o| o.report.about.level < observed.level)
 }

@@ -13,12 +13,12 @@ use crate::state::observation::SealedState;
 use crate::state::operation::requested_primary;
 use crate::state::{CloseReason, ClusterState, Operation, OperationKind, SynchronousMode, Tenure};
 
-/// Reason why no member, or not the proposed one, can be granted the next epoch.
+/// Reason why no member, or not the proposed one, can become the next primary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum CandidateRefusal {
-    /// The sealed members do not form a read quorum for every synchronous configuration in force,
-    /// so they may lack acknowledged commits.
+    /// Too few members have reported their final LSN to form a read quorum for every synchronous
+    /// configuration in force, so they may lack acknowledged commits.
     #[error("acknowledged commits could be lost: {}", describe_uncovered(uncovered))]
     NotCovered { uncovered: Vec<UncoveredConfig> },
     #[error("no eligible standby has stopped streaming for the failover to timeline {epoch}")]
@@ -49,8 +49,8 @@ pub enum CandidateRefusal {
         /// the failover.
         missing: Vec<MemberName>,
     },
-    /// The list of sealed members that justifies the failover is invalid: for example, it names a
-    /// member twice, an unknown member, or one that has not promised the epoch.
+    /// The members' final WAL reports that justify the failover are invalid: for example, they name
+    /// a member twice, an unknown member, or one that has not stopped streaming for this epoch.
     #[error("the WAL report of {member} cannot be used for the failover: {why}")]
     BadEvidence { member: MemberName, why: String },
 }
@@ -82,8 +82,8 @@ impl CandidateRefusal {
     }
 }
 
-/// Checks that every sealed member in a failover's `evidence` is valid for the next epoch of
-/// `state`.
+/// Checks that every member's final WAL report in a failover's `evidence` is valid for the next
+/// epoch of `state`.
 fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), CandidateRefusal> {
     for (i, sealed) in evidence.iter().enumerate() {
         let bad = |reason: &str| {
@@ -109,8 +109,8 @@ fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), 
     Ok(())
 }
 
-/// Returns the reason why a sealed member's report of its WAL is invalid for the next epoch, if
-/// any.
+/// Returns the reason, if any, why the final WAL position that a member reported for a failover is
+/// invalid for the next epoch.
 pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'static str> {
     if sealed.promised < state.epoch.next() && !mutant::without(Mutant::OldSealCounts) {
         return Some("it has not stopped streaming for this failover");
@@ -136,8 +136,8 @@ pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'
     None
 }
 
-/// Whether `a` ranks above `b`: first by WAL (epoch, LSN), then by free disk space, the preferred
-/// candidate, priority and name.
+/// Whether failover candidate `a` ranks above `b`: first by WAL (epoch, LSN), then by free disk
+/// space, the preferred candidate, priority and name.
 fn ranks_above(
     state: &ClusterState,
     a: &SealedState,
@@ -199,11 +199,12 @@ fn with_grantee_as_holder(state: &ClusterState, evidence: &[SealedState]) -> Vec
     counted
 }
 
-/// Why a failover may grant the next epoch, with respect to the risk of losing acknowledged
+/// The justification for choosing a new primary, with respect to the risk of losing acknowledged
 /// commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GrantProof {
-    /// The sealed members form a read quorum, so no acknowledged commit can be missing.
+    /// Enough members have reported their final LSN to form a read quorum, so the new primary
+    /// cannot lack an acknowledged commit.
     Quorum,
     /// So many standbys have stopped streaming that no further commit can be acknowledged, even if
     /// the old primary still runs. This is stronger than a read quorum.
@@ -215,8 +216,8 @@ pub enum GrantProof {
     Waived,
 }
 
-/// Returns the synchronous configurations in force for which the sealed members in `evidence` form
-/// no read quorum.
+/// Returns the synchronous configurations in force whose acknowledged commits the failover's
+/// participants (`evidence`) may lack, because they form no read quorum.
 pub fn uncovered(state: &ClusterState, evidence: &[SealedState]) -> Vec<UncoveredConfig> {
     let counted = with_grantee_as_holder(state, evidence);
     sync_config::uncovered(&state.syncs, &counted.iter().collect::<Vec<_>>())

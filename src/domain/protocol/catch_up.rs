@@ -20,8 +20,8 @@ use crate::state::ClusterState;
 use crate::state::command::{CommandReply, Rejection};
 use crate::state::observation::SealedState;
 
-/// An order, during a failover, for a sealed standby to fetch the WAL that it lacks from another
-/// sealed member.
+/// An order, during a failover, for a standby to fetch the WAL that it lacks from another member
+/// that has also stopped streaming.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatchUp {
     /// The epoch of the deposed primary whose failover ordered the catch-up. The order is invalid
@@ -29,7 +29,7 @@ pub struct CatchUp {
     pub epoch: Epoch,
     /// The standby that must fetch the WAL that it lacks.
     pub member: MemberName,
-    /// The sealed member to fetch the missing WAL from, with the end of its WAL.
+    /// The member to fetch the missing WAL from during the failover, with its final WAL position.
     pub source: SealedState,
 }
 
@@ -50,8 +50,8 @@ pub fn current(state: &ClusterState) -> Option<&CatchUp> {
     state.catch_up.as_ref().filter(|order| closed && order.epoch == state.epoch)
 }
 
-/// Returns the streaming instructions for the sealed member `own`, if it was ordered to catch up
-/// and still lacks WAL.
+/// Returns the streaming instructions for the member `own`, if the failover ordered it to fetch WAL
+/// from another member and it still lacks some.
 pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
     let source = &current(state).filter(|order| order.member == own.member)?.source;
     if own.promised != state.epoch.next() || !is_possible(state, own, source) {

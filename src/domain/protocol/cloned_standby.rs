@@ -17,16 +17,17 @@ use crate::state::observation::{MemberCondition, PrimaryView, REPORT_TTL, Receiv
 /// explains a shorter disagreement.
 pub const DISAGREEMENT_MIN: Duration = Duration::from_secs(5);
 
-/// How long the primary may try to terminate the impostor before the member leaves the synchronous
-/// standbys. That change restarts all walsenders, and so does the member's return, which lets the
-/// impostor compete for the slot again.
+/// How long the primary may try to disconnect a server that streams under a member's name before
+/// that member is dropped from the synchronous standbys. That change restarts all walsenders, and
+/// so does the member's return, which lets the impostor compete for the replication slot again.
 pub const TERMINATION_GRACE: Duration = Duration::from_secs(5);
 
 /// A sign that another server streams in a member's name: the primary has a walsender for the
 /// member, although the member has stopped receiving WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Disagreement {
-    /// Since when the primary has reported a higher LSN than the member.
+    /// Since when the primary has reported a higher flush LSN for a standby than the standby
+    /// itself.
     since: BootTime,
     /// The member's flush LSN by its own report; 0 while it is down.
     own: Lsn,

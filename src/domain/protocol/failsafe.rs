@@ -20,11 +20,14 @@ use crate::protocol::lease::{HolderLease, LeaseTiming};
 use crate::state::observation::SealedState;
 use crate::state::{ClusterState, Tenure, TenureStage};
 
-/// Delay before a primary in failsafe mode asks its peers for promises again after a failed round.
+/// Delay before a primary that cannot reach a controller retries asking its peers to promise not to
+/// fail over.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(200);
-/// Maximum lease TTL for which a peer promises to abstain, in milliseconds: one day.
+/// Maximum lease TTL for which a peer promises a primary not to take part in a failover, in
+/// milliseconds: one day.
 pub const TTL_MS_MAX: u64 = 86_400_000;
-/// Exclusive upper limit on the clock error that a peer accepts, in parts per million.
+/// Exclusive upper limit on the clock rate error that a peer accepts in a primary's request not to
+/// fail over, in parts per million.
 const CLOCK_ERROR_PPM_MAX: u64 = 500_000;
 
 /// A primary's request, in failsafe mode, that a peer promise not to take part in a failover for
@@ -32,27 +35,27 @@ const CLOCK_ERROR_PPM_MAX: u64 = 500_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromiseRequest {
     pub cluster: ClusterName,
-    /// The member that is asked for a failsafe promise.
+    /// The member that the primary asks to promise not to take part in a failover.
     pub peer: MemberName,
-    /// The primary that requests the failsafe promise.
+    /// The primary that asks a peer to promise not to take part in a failover.
     pub holder: MemberName,
     /// The primary's epoch.
     pub epoch: Epoch,
-    /// The primary's guard instance.
+    /// ID of the fencing process (guard) under which the requesting primary runs.
     pub guard: GuardId,
     /// Lease TTL in milliseconds on the primary's clock, counted from before the request was sent.
     pub ttl_ms: u64,
     /// The configured bound on clock rate error, in parts per million.
     pub clock_error_ppm: u64,
-    /// The primary's latest known LSN. No controller learns it during failsafe, and `max_lag_bytes`
-    /// is measured from it.
+    /// The primary's latest known LSN, sent to its peers because no controller learns it while none
+    /// is reachable. A failover measures `max_lag_bytes` from it.
     #[serde(default)]
     pub end: Option<Lsn>,
 }
 
 impl PromiseRequest {
-    /// Returns how long the peer abstains by its own clock. This outlasts the lease on any other
-    /// clock.
+    /// Returns how long, by its own clock, a peer must stay out of failovers after accepting this
+    /// request. This outlasts the primary's lease on any other clock.
     pub fn window(&self) -> Duration {
         let (ttl_ms, clock_error_ppm) = (self.ttl_ms, self.clock_error_ppm);
         LeaseTiming { ttl_ms, clock_error_ppm, ..LeaseTiming::default() }.failover_wait()
@@ -63,35 +66,38 @@ impl PromiseRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum PromiseDenial {
-    /// This node has no such member, or the member is still starting.
+    /// The member that was asked not to fail over is not on this node, or is still starting.
     #[error("{peer} is not on this node or is still starting")]
     NotHere { peer: MemberName },
-    /// The peer has promised a later epoch to the control plane.
+    /// The peer refuses to support the primary because it has already joined a failover to a later
+    /// epoch.
     #[error("it has stopped streaming for a failover to timeline {promised}")]
     Promised { promised: Epoch },
-    /// The peer that was asked for a failsafe promise is itself a primary, or is becoming one.
+    /// The peer that was asked not to fail over is itself a primary, or is becoming one.
     #[error("it is a primary itself")]
     Leads,
-    /// The peer knows that the requesting primary's epoch is closed.
+    /// The peer refuses to support the requesting primary because it knows that the control plane
+    /// has deposed it.
     #[error("timeline {epoch} has ended")]
     Closed { epoch: Epoch },
-    /// The epoch, primary or guard in the failsafe request differs from the one that the peer
-    /// knows.
+    /// The peer refuses to support the requesting primary because it knows of a different epoch,
+    /// primary or fencing process (guard).
     #[error("it knows timeline {known}, which does not match the requesting primary")]
     Another {
         /// Highest epoch known to the peer.
         known: Epoch,
     },
-    /// The peer was restarted, has no replicated state yet, and has not been a standby of the
-    /// requesting primary's epoch.
+    /// The peer refuses to support the requesting primary because it cannot verify it: the peer was
+    /// restarted, has no replicated state yet, and has not been a standby of that primary's epoch.
     #[error("it does not know timeline {epoch} yet")]
     Unknown { epoch: Epoch },
-    /// The lease TTL or the clock error in the failsafe request is out of range.
+    /// The lease TTL or the clock error in the primary's request not to fail over is out of range.
     #[error("a lease of {ttl_ms} ms with a clock error of {clock_error_ppm} ppm is out of range")]
     BadTimes { ttl_ms: u64, clock_error_ppm: u64 },
 }
 
-/// Decides whether a peer promises. `promised` is the epoch that it has durably promised, and
+/// Decides whether a peer promises a primary that cannot reach a controller not to take part in a
+/// failover. `promised` is the lowest epoch that the peer still accepts, as durably recorded, and
 /// `is_primary` whether it is primary in any epoch of the cluster. `state` is the latest state that
 /// it knows; `None` after a restart.
 ///
@@ -189,9 +195,9 @@ pub fn extendable_tenure<'a>(
     })
 }
 
-/// Returns when the primary next asks its peers for failsafe promises. The first round starts after
-/// half a lease without a renewal, which is longer than a Raft election takes. While the peers
-/// extend the lease, rounds follow at the renewal interval.
+/// Returns when a primary that cannot reach a controller next asks its peers to promise not to fail
+/// over. The first round starts after half a lease without a renewal, which is longer than a Raft
+/// election takes. While the peers extend the lease, rounds follow at the renewal interval.
 pub fn next_request_time(lease: &HolderLease, extended: bool, timing: &LeaseTiming) -> BootTime {
     let after = match extended {
         true => timing.renew_interval(),
@@ -200,22 +206,22 @@ pub fn next_request_time(lease: &HolderLease, extended: bool, timing: &LeaseTimi
     lease.sent(timing).plus(after)
 }
 
-/// Sealed members, with the epoch that each has promised.
+/// Members that take part in a failover, each with the lowest epoch whose WAL it still accepts.
 pub type Witnesses = BTreeMap<MemberName, Epoch>;
 
-/// Merges the epochs promised by all members that are sealed for a failover: those whose data
-/// counts in it, and those whose data does not because they are not promotable or are a clone that
-/// has not caught up.
+/// Returns all members that take part in a failover, each with the lowest epoch that it still
+/// accepts: those whose data counts in the failover, and those whose data does not because they are
+/// not promotable or are a clone that has not caught up.
 pub fn sealed_promises(evidence: &[SealedState], witnesses: &Witnesses) -> Witnesses {
     let mut all = witnesses.clone();
     all.extend(evidence.iter().map(|s| (s.member.clone(), s.promised)));
     all
 }
 
-/// Whether these members of a failover show that failsafe promises can no longer extend the deposed
-/// primary's lease. An extension needs every peer, so one peer whose promise has lapsed and that
-/// will not promise again is enough. It is also enough that the old primary itself takes part in
-/// the failover.
+/// Whether these participants of a failover show that the deposed primary can no longer extend its
+/// lease through its peers' promises not to fail over. An extension needs every peer, so one peer
+/// whose promise has lapsed and that will not promise again is enough. It is also enough that the
+/// old primary itself takes part in the failover.
 pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, promises: &Witnesses) -> bool {
     if !tenure.failsafe {
         return true;
@@ -230,9 +236,9 @@ pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, promises: &Witnesses) ->
         || tenure.peers.iter().chain([&tenure.member]).all(lost)
 }
 
-/// Whether removing the members in `gone` leaves no peer that could confirm that the failsafe
-/// promises to the primary have lapsed. No failover would then be possible after a permanent loss
-/// of the primary.
+/// Whether removing the members in `gone` leaves no peer that could confirm that the primary has
+/// stopped extending its lease without controllers (failsafe mode). No failover would then be
+/// possible after a permanent loss of the primary.
 pub fn leaves_no_peer(tenure: &Tenure, gone: &BTreeSet<&MemberName>) -> bool {
     tenure.failsafe && tenure.peers.iter().all(|peer| gone.contains(peer))
 }

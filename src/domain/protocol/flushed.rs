@@ -45,7 +45,8 @@ pub fn has_regressed(flushed: DurableLsn, wal_epoch: Epoch, lsn: Lsn) -> bool {
 /// The highest LSN that the Raft leader knows each member of one cluster to have flushed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlushMarks {
-    /// The newest promoted epoch. Reports about other epochs are ignored.
+    /// The newest epoch in which a member was promoted. Flush LSNs reported for other epochs are
+    /// ignored.
     current: Option<LineageEntry>,
     marks: BTreeMap<MemberName, DurableLsn>,
 }
@@ -56,8 +57,8 @@ impl FlushMarks {
         self.marks.get(member).copied()
     }
 
-    /// Returns the LSN that a sealed member is known to have flushed, if its WAL now ends before
-    /// that LSN.
+    /// Returns the LSN that a member is known to have flushed, if the final WAL position that it
+    /// reports for a failover is before that LSN.
     pub fn missed_by(&self, sealed: &SealedState) -> Option<DurableLsn> {
         self.mark_for(&sealed.member)
             .filter(|mark| has_regressed(*mark, sealed.wal_epoch, sealed.lsn))

@@ -173,8 +173,8 @@ impl LeaderLedger {
         self.elected
     }
 
-    /// Records the arrival of a renewal. Call this *before* starting the read barrier that the
-    /// renewal waits for.
+    /// Records the arrival of a lease renewal at the Raft leader. Call this *before* starting the
+    /// leadership check (read barrier) that the renewal waits for.
     pub fn record_arrival(
         &mut self,
         cluster: ClusterName,
@@ -189,9 +189,9 @@ impl LeaderLedger {
         ticket
     }
 
-    /// Records that the renewal is being acknowledged. It was sent before it arrived, so its
-    /// arrival time is an upper bound for the start of the lease. Returns `false` if the ticket is
-    /// not from this ledger; the renewal must then not be acknowledged.
+    /// Records that the Raft leader is acknowledging a lease renewal. It was sent before it
+    /// arrived, so its arrival time is an upper bound for the start of the lease. Returns `false`
+    /// if the ticket is not from this ledger; the renewal must then not be acknowledged.
     #[must_use]
     pub fn acknowledge(&mut self, ticket: RenewalTicket) -> bool {
         let Some((cluster, epoch, at)) = self.pending.remove(&ticket) else { return false };

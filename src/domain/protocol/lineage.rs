@@ -37,7 +37,7 @@ pub enum WalRelation {
 }
 
 impl Lineage {
-    /// The lineage of a fresh data directory: one epoch from the beginning.
+    /// The timeline history of a fresh data directory: one epoch from the beginning of the WAL.
     pub fn root(epoch: Epoch) -> Self {
         Self(vec![LineageEntry { epoch, start: Lsn(0) }])
     }
@@ -47,7 +47,7 @@ impl Lineage {
         self.0.last().copied()
     }
 
-    /// Returns this lineage extended by one epoch.
+    /// Returns this timeline history extended by one epoch.
     pub fn with(&self, epoch: Epoch, start: Lsn) -> Self {
         let mut entries = self.0.clone();
         entries.push(LineageEntry { epoch, start });

@@ -22,7 +22,8 @@ const FAILURE_THRESHOLD: u32 = 2;
 pub enum ProbeResult {
     /// The primary's host accepted the standby's TCP probe.
     Accepted,
-    /// The host is up but nothing listens. The agent is gone, but PostgreSQL may still run.
+    /// The primary's host is up but refused the standby's TCP probe. Its agent is gone, but
+    /// PostgreSQL may still run.
     Refused,
     /// The primary's host did not respond to the standby's TCP probe in time.
     TimedOut,

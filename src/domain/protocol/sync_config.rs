@@ -120,8 +120,8 @@ impl SyncConfig {
         if self.w == 0 { None } else { Some(n - self.w as usize + 1) }
     }
 
-    /// Checks whether the sealed members together have every commit acknowledged under this
-    /// configuration.
+    /// Checks whether the members that have stopped streaming for a failover together have every
+    /// commit acknowledged under this synchronous configuration.
     fn covered_by(&self, sealed: &[&SealedState]) -> bool {
         // The stopped, intact holder of this or a later epoch has every commit. So does any member
         // with a WAL record of a later epoch, because that epoch's first record came after its own
@@ -157,16 +157,16 @@ impl fmt::Display for SyncConfig {
     }
 }
 
-/// A synchronous configuration for which the sealed members form no read quorum, so that they may
-/// lack acknowledged commits.
+/// A synchronous configuration whose acknowledged commits a failover may lose, because too few of
+/// its standbys have reported their final LSN.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UncoveredConfig {
     pub config: SyncConfig,
     /// Number of the synchronous configuration's standbys that are sealed (stopped at their final
     /// LSN for the failover).
     pub have: usize,
-    /// Number of sealed standbys that the read quorum requires; `None` if only the primary of the
-    /// configuration's epoch can satisfy it.
+    /// Number of standbys that must report their final LSN to be sure of every acknowledged commit;
+    /// `None` if only the primary of the synchronous configuration's epoch can have them all.
     pub need: Option<usize>,
     /// Standbys of the synchronous configuration that have not yet stopped streaming and reported
     /// their final LSN.
@@ -196,8 +196,8 @@ pub fn configs_to_cover(in_force: &[SyncConfig]) -> Vec<SyncConfig> {
     all
 }
 
-/// Returns the synchronous configurations for which the sealed members form no read quorum; empty
-/// if the read quorum is met.
+/// Returns the synchronous configurations whose acknowledged commits the failover's participants
+/// may lack; empty if they form a read quorum for all.
 pub fn uncovered(in_force: &[SyncConfig], sealed: &[&SealedState]) -> Vec<UncoveredConfig> {
     unsatisfied_configs(in_force, sealed, SyncConfig::covered_by)
 }

@@ -7,7 +7,8 @@ use super::{ClusterSpec, hba};
 
 /// An option of a `[[cluster]]` section.
 pub struct SpecOption {
-    /// The name in stored revisions, which never changes. Messages use [`display_name`].
+    /// The option's name in stored revisions of the cluster configuration, which never changes.
+    /// Messages use [`display_name`].
     pub name: &'static str,
     pub kind: OptionKind,
 }

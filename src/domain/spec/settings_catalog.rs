@@ -239,7 +239,8 @@ fn parse_with_unit(value: &str, unit: &str, integer: bool) -> Result<f64, Invali
     ))
 }
 
-/// Describes the format of a number in `unit`. It proposes no value, because people paste hints.
+/// Describes the format of a numeric setting in `unit`, for an error hint. It proposes no value,
+/// because people paste hints.
 fn number_hint(unit: &str) -> &'static str {
     match unit {
         "" => "use a number without a unit",

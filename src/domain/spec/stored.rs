@@ -42,7 +42,8 @@ pub struct MergeDestination<'a> {
     pub ran_before: bool,
     /// Number of cluster members in the destination control plane.
     pub members: usize,
-    /// Feature level that all nodes of the destination control plane support.
+    /// Feature level (the version of the feature set) that all nodes support in the control plane
+    /// that takes over the data.
     pub level: FeatureLevel,
 }
 
@@ -56,7 +57,8 @@ pub struct MergedSpec {
 }
 
 impl StoredSpec {
-    /// Describes the revision and its origin for display.
+    /// Describes a backed-up cluster configuration for display: its revision and the control plane
+    /// that it came from.
     pub fn describe(&self) -> String {
         let (plane, at) = (
             crate::state::alarm::bounded(&self.control_plane),

@@ -14,8 +14,8 @@ use super::{ClusterSpec, OBJECTS_MAX, SPEC_BYTES_MAX, SynchronousMode, objects, 
 pub struct ConfigProblem {
     /// Dotted path of the key, such as `timing.ttl_ms` or `member[main/a].address`.
     pub key: String,
-    /// The value as given. Empty if there is none, or if it could be a secret: an unknown key, a
-    /// connection string, or the options of an hba line.
+    /// The offending configuration value, as given. Empty if there is none, or if it could be a
+    /// secret: an unknown key, a connection string, or the options of an hba line.
     pub value: String,
     /// What is wrong with the configuration value, as a clause without a period.
     pub problem: String,
@@ -138,8 +138,8 @@ pub fn validate_entries(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem
     all
 }
 
-/// Minimum `kill_margin_ms`. Measured: 14 to 22 ms from the timer's signal until the last of 201
-/// processes had exited.
+/// Minimum `kill_margin_ms`, the time before lease expiry at which the kernel kills PostgreSQL.
+/// Measured: 14 to 22 ms from the timer's signal until the last of 201 processes had exited.
 pub const KILL_MARGIN_MS_MIN: u64 = 50;
 
 /// Checks the lease timing, numeric options and synchronous mode, separately and in combination.

@@ -193,8 +193,8 @@ pub struct CurrentSecret {
     /// The seed of the unguessable names under which standbys stream. It survives every rotation of
     /// the shared secret, so the names in a running cluster do not change.
     pub names: String,
-    /// Bridge certificate, as PEM, with which clients that trust the previous secret's CA can
-    /// verify nodes under this one.
+    /// Bridge certificate, as PEM, with which clients that trust the CA of the nodes' previous
+    /// shared secret can verify nodes under the current one.
     pub bridge: String,
 }
 
@@ -211,7 +211,7 @@ pub struct Invitation {
     pub used: Option<InvitationUse>,
 }
 
-/// A record of the use of an invitation.
+/// A record that a joining node has used its invitation to fetch the control plane's shared secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InvitationUse {
     /// Value chosen by the joining node that used the invitation, which identifies its retries.
@@ -300,7 +300,8 @@ pub enum AccessChange {
     Encrypt { encryption: NodeEncryption },
     /// Rotates the shared secret. No other secret is accepted afterwards.
     ChangeSecret {
-        /// The new secret's metadata. Its standby name seed is used only in the first rotation.
+        /// Metadata of the nodes' new shared secret. Its seed for the standbys' replication names
+        /// is used only in the first rotation.
         secret: CurrentSecret,
     },
     /// Invites a node to join and fetch the shared secret, replacing any earlier invitation for it.

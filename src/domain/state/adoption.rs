@@ -105,7 +105,8 @@ pub struct Adoption {
     pub epoch: Epoch,
     /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
-    /// Parameters to add to the cluster spec, unless it already sets them.
+    /// PostgreSQL parameters of the adopted installation to add to the cluster configuration,
+    /// unless it already sets them.
     pub parameters: BTreeMap<String, String>,
     /// End of WAL in the data to adopt, or a lower bound.
     pub end: Lsn,
@@ -116,9 +117,9 @@ pub struct Adoption {
     /// belonged. The new cluster's number is above it.
     #[serde(default)]
     pub life: u64,
-    /// Lines to append to the spec's `hba`.
+    /// `pg_hba.conf` lines of the adopted installation to append to the cluster configuration.
     pub hba: Vec<String>,
-    /// Lines to append to the spec's `ident`.
+    /// `pg_ident.conf` lines of the adopted installation to append to the cluster configuration.
     #[serde(default)]
     pub ident: Vec<String>,
     /// Whether the operator named the member whose data is adopted, instead of leaving the choice
@@ -143,7 +144,7 @@ pub struct AdoptedData {
     pub epoch: Epoch,
     /// Timeline history: the start LSN of each timeline.
     pub lineage: Lineage,
-    /// End of WAL at the adoption, or a lower bound.
+    /// End of WAL in the existing data directory when the cluster took it over, or a lower bound.
     pub end: Lsn,
     /// The epoch just below that of the first primary after the existing data was taken over. No
     /// member is primary in it.
@@ -175,7 +176,7 @@ impl AdoptedData {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum AdoptionRefusal {
-    /// A member has not reported its data.
+    /// The adoption is refused because a member has not reported its existing data directory.
     #[error(
         "{member} has not reported its data directory; hanode must be running for every member \
          in bootstrap_members and for the member to adopt, with adopt = true on those that have \
@@ -194,7 +195,8 @@ pub enum AdoptionRefusal {
          the member that has one"
     )]
     NoData,
-    /// The members have different system identifiers.
+    /// The adoption is refused because the members' data directories have different system
+    /// identifiers.
     #[error(
         "{one} and {other} have different system identifiers; move one of the data directories \
          away"
@@ -207,7 +209,7 @@ pub enum AdoptionRefusal {
         primaries_text(primaries)
     )]
     Primaries { primaries: Vec<MemberName> },
-    /// The former primary may lack WAL that another member has.
+    /// The adoption is refused because the former primary may lack WAL that another member has.
     #[error(
         "{other} may have WAL that {member} lacks: {why}; compare both with pg_controldata, and \
          select the one to keep with --primary NAME"

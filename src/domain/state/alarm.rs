@@ -45,7 +45,7 @@ pub enum AlarmCode {
     /// Some roles or databases are configured to acknowledge commits without waiting for a
     /// synchronous standby.
     WeakenedCommits,
-    /// Logical slots that a failover would lose.
+    /// The primary has logical replication slots that a failover would lose.
     LogicalSlots,
     /// A client that is not a member connects to the primary under a member's name.
     Impostor,
@@ -161,8 +161,8 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::Wraparound, AlarmCode::SettingsChanged),
     (AlarmCode::CopyFailing, AlarmCode::SettingsChanged),
 ];
-/// Notice codes of the second feature level, each with the older code that reports it below that
-/// level.
+/// Notice codes that came with the second feature level (version of the feature set), each with the
+/// older code that reports it to nodes below that level.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];
 
 fn fallback_code<T: Copy + PartialEq>(code: T, level: FeatureLevel, newer: &[(T, T)]) -> Option<T> {
@@ -206,7 +206,8 @@ impl Alarm {
         Self { code, subject: subject.into(), text: text.into() }
     }
 
-    /// Converts the alarm to a form that nodes at this feature level can read.
+    /// Converts the alarm to a form that nodes at this feature level (version of the feature set)
+    /// can read.
     pub fn for_level(&self, level: FeatureLevel) -> Self {
         let third = ALARMS_OF_THIRD
             .iter()
@@ -320,7 +321,8 @@ pub struct Notice {
 }
 
 impl Notice {
-    /// Converts the notice to a form that nodes at this feature level can read.
+    /// Converts the notice to a form that nodes at this feature level (version of the feature set)
+    /// can read.
     pub fn for_level(&self, level: FeatureLevel) -> Self {
         let code = fallback_code(self.code, level, NOTICES_OF_SECOND).unwrap_or(self.code);
         Self { code, ..self.clone() }

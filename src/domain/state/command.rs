@@ -55,9 +55,10 @@ pub enum Change {
         /// System identifier of the member's data, if it has any.
         system_id: Option<SystemId>,
     },
-    /// Assigns `initdb` to a member.
+    /// Chooses the member that runs `initdb` to create the cluster's first data directory.
     BeginBootstrap { member: MemberName },
-    /// Withdraws `initdb` from a member that failed or is unreachable.
+    /// Withdraws the task of running `initdb` for a new cluster from a member that failed or is
+    /// unreachable.
     AbandonBootstrap { member: MemberName, why: String },
     /// Records that `initdb` has created the cluster's data directory. Only the member that ran it
     /// can become the first primary.
@@ -94,7 +95,8 @@ pub enum Change {
     /// Records that the member chosen as primary was promoted to the timeline of its epoch.
     RecordPromotion {
         expect_epoch: Epoch,
-        /// Guard instance that runs the promoted primary.
+        /// ID of the run of the guard (the fencing process that supervises PostgreSQL) under which
+        /// the primary was promoted.
         guard: GuardId,
         /// Start LSN of each epoch in the promoted primary's WAL, ending with this epoch.
         lineage: Lineage,
@@ -104,7 +106,8 @@ pub enum Change {
     /// dropped.
     Activate {
         expect_epoch: Epoch,
-        /// Guard instance that runs the primary to be opened for writes.
+        /// ID of the run of the guard (the fencing process that supervises PostgreSQL) under which
+        /// the primary is to be opened for writes.
         guard: GuardId,
         /// Synchronous configurations in force when the primary wrote its barrier (the WAL record
         /// that standbys must flush before writes start). The barrier waited for the standbys of
@@ -113,7 +116,8 @@ pub enum Change {
         /// Postmaster start time, in microseconds since 1970 by its own clock.
         postmaster_start_us: i64,
     },
-    /// Puts a new synchronous configuration in force alongside the current ones.
+    /// Begins a change of the synchronous standbys: the new configuration is in force alongside the
+    /// current ones until the change ends.
     BeginSyncChange {
         expect_epoch: Epoch,
         /// The synchronous configurations that must be in force, or the command is rejected.
@@ -224,9 +228,11 @@ pub enum Change {
         token: RequestToken,
         change: Box<Change>,
     },
-    /// Tells a sealed standby to fetch WAL from another. Needs `Level::THIRD`.
+    /// Tells a standby that has stopped streaming for a failover to fetch missing WAL from another
+    /// member. Needs `Level::THIRD`.
     CatchUp(CatchUp),
-    /// Records the primary's LSN, for `max_lag_bytes`.
+    /// Records the primary's current LSN, against which a failover checks the new primary's lag
+    /// (`max_lag_bytes`).
     NotePosition {
         expect_epoch: Epoch,
         /// End of the primary's flushed WAL.
@@ -283,16 +289,17 @@ pub struct Grant {
     /// Must equal the cluster's highest granted epoch, which must be closed (its lease is no longer
     /// renewed).
     pub expect_epoch: Epoch,
-    /// The synchronous configurations that must be in force, or the grant is rejected.
+    /// The synchronous configurations that must be in force, or this choice of a new primary is
+    /// rejected.
     pub expect_syncs: Vec<SyncConfig>,
-    /// The member that is granted the epoch and will become primary.
+    /// The member that will become primary in the new epoch.
     pub member: MemberName,
     /// The only run of the guard (fencing process) under which the member may be primary.
     pub guard: GuardId,
     /// Why the previous primary can no longer acknowledge commits.
     pub basis: GrantBasis,
-    /// The sealed members that were counted in choosing the new primary, each with the end of its
-    /// WAL.
+    /// The members that stopped streaming for the failover and were counted in choosing the new
+    /// primary, each with the end of its WAL.
     pub evidence: Vec<SealedState>,
     /// Other members that have stopped streaming for the failover, with the epoch below which each
     /// rejects WAL. They do not affect the choice of the new primary, but show that they no longer
@@ -301,7 +308,8 @@ pub struct Grant {
     pub witnesses: BTreeMap<MemberName, Epoch>,
     /// The synchronous configuration of the new epoch.
     pub sync: SyncConfig,
-    /// ID of the operation by which the operator overrides the read quorum.
+    /// ID of the failover operation by which the operator accepts data loss, overriding the check
+    /// that the new primary has every acknowledged commit.
     pub accept_data_loss: Option<u64>,
     /// In asynchronous mode, the last known LSN of the old primary. The new primary may lag behind
     /// it by up to `max_lag_bytes`.
@@ -405,8 +413,8 @@ pub enum Rejection {
     EpochOpen { epoch: Epoch },
     #[error("the primary of timeline {epoch} is not confirmed stopped")]
     NotStopped { epoch: Epoch },
-    /// The old primary may still be extending its lease through its peers' failsafe promises not to
-    /// fail over, and none of those peers has joined the failover.
+    /// A new primary cannot be chosen yet: in failsafe mode the other members may still be
+    /// extending the old primary's lease, and none of them has joined the failover.
     #[error(
         "the primary of timeline {epoch} may still be running in failsafe mode: it must confirm \
          that it has stopped, or one of its failsafe peers ({}) must stop streaming",
@@ -473,13 +481,15 @@ pub enum Rejection {
          delay_ms on it"
     )]
     PrimaryTagged { member: MemberName },
-    /// A change of primary is in progress, and the member may be the one that must be promoted.
+    /// A member's tags cannot be changed now: a failover or switchover is in progress, and that
+    /// member may have to be promoted.
     #[error(
         "cannot change the tags of {member} while the cluster has no primary or an operation is \
          in progress, because it may have to be promoted"
     )]
     TaggedInChange { member: MemberName },
-    /// The tags would leave no promotable member.
+    /// The requested member tags (`nofailover` or a replay delay) would leave no member that can be
+    /// promoted.
     #[error(
         "cannot set nofailover or delay_ms on {member}, because it is the last member that can \
          be promoted; remove these tags from another member first"
@@ -497,8 +507,8 @@ pub enum Rejection {
         /// Members that have yet to report the epochs they know since the control plane recovery.
         missing: Vec<MemberName>,
     },
-    /// The recovered state may be stale, and the operator has not confirmed that it lists all
-    /// members.
+    /// The control plane state recovered after a lost Raft majority may be stale, and the operator
+    /// has not confirmed that it lists all members.
     #[error(
         "the control plane was recovered from a state that may be stale, and its member list is \
          not confirmed complete: a member that joined later may have the only copy of \

@@ -18,7 +18,7 @@ pub struct Event {
     pub id: u64,
     /// Time by the proposer's wall clock. For display only; no decision depends on it.
     pub at: WallMillis,
-    /// The cluster's highest granted epoch after this event.
+    /// The highest epoch (timeline ID) that the cluster had assigned to a primary after this event.
     pub epoch: Epoch,
     /// ID of the operation that the event is a step of, if any.
     #[serde(default)]
@@ -158,7 +158,7 @@ pub enum EventKind {
         /// Who requested the member's removal.
         by: String,
     },
-    /// The name of a removed member may register again.
+    /// The operator allowed a removed member to register again under its name.
     MemberPermitted {
         member: MemberName,
         /// Who permitted the removed member to register again.
@@ -166,7 +166,7 @@ pub enum EventKind {
     },
     /// A member's address, priority or tag changed.
     MemberChanged { member: MemberName },
-    /// `initdb` was assigned to a member.
+    /// A member was chosen to run `initdb` for the new cluster.
     BootstrapStarted { member: MemberName },
     /// The first data directory was created.
     BootstrapFinished { member: MemberName, system_id: SystemId },
@@ -180,7 +180,7 @@ pub enum EventKind {
         /// Whether the epoch's primary was proven to have stopped when the epoch was closed.
         stopped: bool,
     },
-    /// A deposed primary proved that it stopped.
+    /// A deposed primary's PostgreSQL was confirmed to have stopped.
     StopProven { closed: Epoch, member: MemberName },
     /// The control plane was recovered manually after losing its majority, as a new Raft group
     /// (generation).
@@ -194,11 +194,13 @@ pub enum EventKind {
         by: String,
         /// Nodes that the operator declared permanently lost.
         lost: Vec<String>,
-        /// Nodes whose store was retired.
+        /// Controllers whose Raft store was retired for the control plane recovery, so that it
+        /// never votes or leads again.
         retired: Vec<String>,
         /// Whether the recovered control plane state was proven to be the latest.
         proven: bool,
-        /// Whether the operator confirmed that the member lists are complete.
+        /// Whether the operator confirmed that the recovered control plane state lists all members
+        /// of every cluster.
         #[serde(default)]
         members_complete: bool,
     },

@@ -19,7 +19,8 @@ use crate::state::command::CommandReply;
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// The level of versions that predate feature levels.
+    /// The lowest feature level for rolling upgrades, assumed for Quorate versions that predate
+    /// feature levels.
     pub const FIRST: Self = Self(0);
     /// Feature level of the first release that had levels, covering for example its alarm and
     /// notice kinds. See `alarm`.
@@ -30,8 +31,8 @@ impl FeatureLevel {
     /// features it has.
     pub const KNOWN: Self = Self::THIRD;
 
-    /// Whether this is the first level, which is not serialized because older versions have no such
-    /// field.
+    /// Whether this is the lowest feature level for rolling upgrades. It is not serialized, because
+    /// older versions have no such field.
     #[allow(clippy::trivially_copy_pass_by_ref)] // signature required by serde
     pub fn is_first(&self) -> bool {
         *self == Self::FIRST

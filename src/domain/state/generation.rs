@@ -14,30 +14,33 @@ use serde::{Deserialize, Serialize};
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// Generation of a store that has not joined a group, or of an agent that has not yet followed
-    /// a control plane.
+    /// Placeholder for "no Raft group yet": the generation (Raft group number) of a store that has
+    /// not joined a group, or of an agent that has not yet followed a control plane.
     pub const NONE: Generation = Generation(0);
-    /// Generation of a newly bootstrapped group.
+    /// Generation (Raft group number) of a newly bootstrapped control plane, before any recovery
+    /// from a lost majority.
     pub const FIRST: Generation = Generation(1);
 
     pub fn next(self) -> Generation {
         Generation(self.0.saturating_add(1))
     }
 
-    /// Treats a missing generation as the first: a controller group without one was founded before
-    /// generations existed.
+    /// Treats a missing generation (Raft group number) as the first, because a controller group
+    /// without one was founded before groups were numbered.
     pub fn or_first(self) -> Generation {
         self.max(Generation::FIRST)
     }
 
-    /// Returns [`Generation::NONE`], as the default of fields that start empty.
+    /// Returns [`Generation::NONE`], the Raft group number that means "no group yet", as the
+    /// default of fields that start empty.
     pub fn none() -> Generation {
         Generation::NONE
     }
 }
 
 impl Default for Generation {
-    /// A message or store without a generation predates generations, so it belongs to the first.
+    /// Defaults to the first generation (Raft group number), because a message or store without one
+    /// was written before groups were numbered.
     fn default() -> Self {
         Generation::FIRST
     }

@@ -34,9 +34,9 @@ pub const NEW_EPOCH_GRACE: Duration = Duration::from_secs(5);
 /// The leader's view of a cluster at one moment.
 #[derive(Debug, Clone, Copy)]
 pub struct LiveStatus<'a> {
-    /// Replicated state.
+    /// The cluster's Raft-replicated state.
     pub state: &'a ClusterState,
-    /// Member reports.
+    /// The members' latest status reports, as received by the Raft leader.
     pub observations: &'a Observations,
     /// Time since this leader last acknowledged a lease renewal; `None` if it never has.
     pub lease_age: Option<Duration>,
@@ -141,8 +141,8 @@ impl<'a> LiveStatus<'a> {
         self.observations.first_observed.map_or(Duration::ZERO, |at| self.now.since(at))
     }
 
-    /// Checks whether this leader saw the epoch start so recently that standbys may still be
-    /// connecting.
+    /// Checks whether the Raft leader saw the current primary's epoch start so recently that
+    /// standbys may still be connecting.
     pub fn is_new_epoch(&self) -> bool {
         let epoch_start =
             self.observations.epoch_seen.filter(|(epoch, _)| *epoch == self.state.epoch);

@@ -80,7 +80,7 @@ pub enum MembershipChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum MembershipRefusal {
-    /// The primary is never removed.
+    /// The member cannot be removed, because it is the primary.
     #[error("{member} is the primary; switch over to another member before removing it")]
     Primary { member: MemberName },
     /// The cluster has no active primary, so a failover may still need the member's WAL.
@@ -136,13 +136,15 @@ pub enum MembershipRefusal {
     },
     #[error("members are still running: {}", MemberName::list(members))]
     MembersRun { members: Vec<MemberName> },
-    /// Some members have no recent report and may be running.
+    /// The removal is rejected because some members have not reported recently and may still be
+    /// running.
     #[error(
         "members that have not reported recently may still be running: {}",
         MemberName::list(members)
     )]
     MembersSilent { members: Vec<MemberName> },
-    /// The cluster has a primary, or its last primary is not confirmed to have stopped.
+    /// The removal is rejected because the cluster has a primary, or its last primary is not
+    /// confirmed to have stopped.
     #[error("member {member}, the primary of timeline {epoch}, is not confirmed stopped")]
     NotStopped { member: MemberName, epoch: Epoch },
     #[error(

@@ -40,7 +40,7 @@ pub struct Nodes {
     /// Whether the membership is in joint consensus (two voter sets).
     #[serde(default)]
     pub joint: bool,
-    /// Node change in progress.
+    /// The addition or removal of a control plane node that is in progress, if any.
     #[serde(default)]
     pub change: Option<NodeChange>,
     /// Removed nodes by ID. Bounded; the oldest are evicted first.
@@ -138,7 +138,7 @@ pub struct NodesCommand {
 pub enum NodesAction {
     /// Starts adding a node.
     Add {
-        /// Next free node ID.
+        /// Raft ID for the node to add, which must be the next free one.
         id: NodeId,
         name: NodeName,
         /// Address of the node to add, as `host:port`.
@@ -186,7 +186,7 @@ pub enum NodeEventKind {
     },
     /// The node left the control plane and can never rejoin with this ID.
     Removed,
-    /// The removal was canceled.
+    /// The removal of a control plane node was canceled.
     Kept {
         /// User who canceled the removal.
         by: String,

@@ -73,7 +73,8 @@ pub struct MemberReport {
     pub guard: Option<GuardId>,
     /// Sequence number within one agent run, used to detect out-of-order reports.
     pub sequence: ReportSequence,
-    /// Highest epoch in which the member has durably promised never to run as primary again.
+    /// Highest epoch in which the member has durably recorded that it will never run as primary
+    /// again.
     pub ended: Epoch,
     /// IDs of the most recent guard runs whose PostgreSQL processes are all proven to have exited.
     #[serde(default)]
@@ -81,7 +82,8 @@ pub struct MemberReport {
     /// The highest epoch that the member has durably promised: it accepts no WAL from lower epochs.
     #[serde(default)]
     pub promised: Epoch,
-    /// Whether the epoch in `ended` ended with a PostgreSQL crash.
+    /// Whether the member's last term as primary (the epoch in `ended`) ended with a PostgreSQL
+    /// crash.
     pub crashed: bool,
     /// State of the data directory.
     pub data: DataDirState,
@@ -104,7 +106,8 @@ pub struct MemberReport {
     /// Old data directories that were set aside when they were replaced.
     #[serde(default)]
     pub aside: Vec<SetAsideDir>,
-    /// Settings from the spec that PostgreSQL is running with.
+    /// The member's report on which settings of the cluster configuration its PostgreSQL is running
+    /// with.
     #[serde(default)]
     pub settings: SettingsReport,
     /// Cluster incarnation that the member's durable record belongs to. The number increases each
@@ -268,7 +271,7 @@ pub enum DataDirState {
     Present {
         system_id: SystemId,
     },
-    /// The directory is being created or replaced, or that was interrupted.
+    /// The data directory is incomplete: it is being created or replaced, or that was interrupted.
     Incomplete,
 }
 
@@ -319,12 +322,13 @@ pub struct StandbyView {
     /// Highest epoch in which this standby was primary, if its data is unchanged since; otherwise
     /// 0.
     pub held: Epoch,
-    /// The standby's promised epoch and final WAL end, while it is sealed for a failover.
+    /// Set while the standby has stopped streaming for a failover: the epoch below which it rejects
+    /// WAL, and the final end of its WAL.
     pub sealed: Option<SealedState>,
     /// Whether the standby's data counts in quorums. False after a clone or rewind until it has
     /// caught up.
     pub counts: bool,
-    /// Epoch and WAL end that the primary last announced.
+    /// The primary's epoch and WAL end, as last announced to this standby.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
     /// Upstream member of a cascading standby.
@@ -357,7 +361,8 @@ pub struct PrimaryView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PromotionProgress {
-    /// The member has accepted its new epoch, but PostgreSQL is not promoted yet.
+    /// The member has accepted that it is to be primary in the new epoch, but PostgreSQL is not
+    /// promoted yet.
     Accepted,
     Promoted {
         /// Start LSN of each epoch in the promoted member's WAL, ending with its own epoch.

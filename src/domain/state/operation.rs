@@ -46,15 +46,16 @@ pub enum Restart {
     /// Restarts a standby.
     Member {
         member: MemberName,
-        /// ID of the guard run, and so of the PostgreSQL process tree, that the restart terminates.
+        /// Identifies the PostgreSQL process tree that the restart terminates, by the ID of its
+        /// supervising guard process.
         guard: GuardId,
     },
     /// Restarts the primary, which then becomes primary again in the next epoch.
     Primary { member: MemberName },
     /// Restarts these members one at a time, the primary last.
     Rolling {
-        /// For each member, the ID of the guard run, and so of the PostgreSQL process tree, that
-        /// the restart terminates.
+        /// For each member, the PostgreSQL process tree that the restart terminates, identified by
+        /// the ID of its supervising guard process.
         guards: std::collections::BTreeMap<MemberName, GuardId>,
     },
 }
@@ -67,7 +68,8 @@ pub enum OperationStep {
     Restart(MemberName),
     /// Stops the primary and promotes this member, which may be the stopped primary itself.
     HandOver(MemberName),
-    /// Allows the member's data to be replaced by a clone, because no commit waits for it any more.
+    /// Reinitialization step that allows the member's data to be replaced by a clone, because no
+    /// commit waits for that member any more.
     Copy,
 }
 

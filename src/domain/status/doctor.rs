@@ -99,7 +99,7 @@ impl fmt::Display for Diagnosis {
 #[derive(Debug, Clone, Copy)]
 pub struct DoctorInput<'a> {
     pub name: &'a ClusterName,
-    /// The replicated state.
+    /// The Raft-replicated state of the cluster being checked.
     pub state: &'a ClusterState,
     /// The members' latest reports.
     pub observations: &'a Observations,
@@ -205,8 +205,8 @@ pub fn cluster(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
     findings
 }
 
-/// Runs the per-member checks that `hactl explain` also shows. Waiting commits are left out,
-/// because they are reported for the cluster.
+/// Runs the per-member doctor checks that `hactl explain` also shows. Commits that wait for
+/// synchronous standbys are left out, because they are reported for the cluster.
 pub fn members(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
     const MEMBER_CHECKS: &[Check] =
         &[member::reports, member::streaming, member::space, member::problems, alarm::alarms];

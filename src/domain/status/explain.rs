@@ -88,8 +88,9 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
     reasons
 }
 
-/// Whether a planner finding is about a decision rather than a member. Findings about members may
-/// be stale, so they are recomputed.
+/// Whether a finding of the failover planner explains one of its decisions, as opposed to
+/// describing a member's condition. Findings about members may be stale, so `hactl explain`
+/// recomputes them.
 fn is_about_decision(finding: &Finding) -> bool {
     !matches!(
         finding,

@@ -26,7 +26,7 @@ pub struct LocalMember {
     pub responsive: bool,
     /// Epoch in which the member was opened for writes as primary, if any.
     pub writable_epoch: Option<Epoch>,
-    /// Lease of the running server.
+    /// The lease (time-limited right to be primary) that the running PostgreSQL holds, if any.
     pub lease: Option<HolderLease>,
     /// Last status read from PostgreSQL.
     pub server: ServerDetails,

@@ -103,7 +103,8 @@ pub struct ControllerInfo {
 pub struct ClusterView {
     /// The latest report of each member.
     pub observations: Observations,
-    /// Findings of the last planner pass.
+    /// Reasons for acting or waiting that the Raft leader's planner gave in its last pass over the
+    /// cluster.
     pub findings: Vec<Finding>,
     /// Time since this leader last acknowledged a lease renewal, or `None` if it never has.
     pub lease_age: Option<Duration>,
@@ -121,7 +122,7 @@ pub struct AgentView {
     pub received_at: Option<BootTime>,
     /// Whether a local member is primary or may be about to become one.
     pub has_primary: bool,
-    /// The local members, available once their records have been read.
+    /// Status of the cluster members on this node, available once their state files have been read.
     pub members: Arc<Vec<LocalMember>>,
 }
 

@@ -173,11 +173,12 @@ proptest! {
 
 // ---- cluster model ----
 
-/// A WAL record. A WAL that contains it also contains all records before it.
+/// A WAL record in the simulation. Any member's WAL that contains it also contains all records
+/// before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Record {
     epoch: u64,
-    /// Whether a commit waits for the record. False for promotion records.
+    /// Whether this simulated WAL record is a client's commit. False for promotion records.
     commit: bool,
     id: u64,
 }
@@ -190,7 +191,7 @@ struct ModelMember {
     promised: u64,
     held: u64,
     ended: u64,
-    /// The data directory is lost.
+    /// Whether the simulated member has lost its data directory.
     wiped: bool,
     /// Set after a re-clone or rewind: the member counts in quorums only once it has flushed up to
     /// this (epoch, LSN).
@@ -304,9 +305,9 @@ enum ModelAction {
     Converge {
         mask: u8,
     },
-    /// Delays the delivery of the next proposal.
+    /// Test action that delays the delivery of the next proposed Raft command.
     Delay,
-    /// Delivers an earlier proposal, late or a second time.
+    /// Test action that delivers an earlier proposed Raft command, late or a second time.
     Deliver {
         which: usize,
     },
@@ -488,8 +489,8 @@ impl ClusterModel {
         self.flush(who, 0);
     }
 
-    /// Makes the member chosen as primary of `epoch` accept that role. This may happen late, as
-    /// long as the member has promised no later epoch.
+    /// Makes the simulated member chosen as primary of `epoch` accept that role. This may happen
+    /// late, as long as the member has not joined a failover to a later epoch.
     fn accept(&mut self, epoch: u64) {
         let Some((who, then)) = self.grants.get(&epoch).cloned() else { return };
         let member = &self.members[who];

@@ -25,7 +25,8 @@ use crate::state::observation::SealedState;
 use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode};
 
 const EPOCH: Epoch = Epoch(2);
-/// Clock rate error of up to 20 %, large enough to exercise the allowance for it.
+/// Maximum rate error of the simulated clocks, in ppm: 20 %, large enough to exercise the lease's
+/// allowance for clock drift.
 const PPM: i64 = 200_000;
 const WALKS: u64 = 3_000;
 const STEPS: usize = 300;
@@ -34,8 +35,9 @@ const STEPS: usize = 300;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OmittedRule {
     Nothing,
-    /// Deliberate fault: a new primary is chosen after lease expiry although no failsafe peer is
-    /// sealed, so the peers could still extend the old primary's lease.
+    /// Deliberate fault: a new primary is chosen after lease expiry although none of the members
+    /// that can extend the old primary's lease has joined the failover, so they could still extend
+    /// it.
     PeerSeal,
     /// Deliberate fault: a failsafe peer that has promised the primary to stay out of failovers
     /// still reports the end of its WAL for one.

@@ -35,7 +35,8 @@ fn rolling(bench: &Bench, leader: &TestLeader) -> Change {
     start_restart(checked.unwrap())
 }
 
-/// Builds the report of a streaming standby that has restarted, and so has a new guard ID.
+/// Builds the status report of a streaming standby that has restarted, and so has a new ID for its
+/// supervising guard process.
 fn restarted(name: &str, epoch: u64) -> MemberReport {
     MemberReport { guard: Some(guard(b'Z')), ..standby(name, epoch, 500) }
 }

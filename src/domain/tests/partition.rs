@@ -49,7 +49,7 @@ fn cluster(members: &str, w: u32) -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Makes b the active primary of epoch 3.
+/// Simulates a failover that makes member `b` the writable primary of epoch 3.
 fn fail_over(bench: &mut Bench, reason: CloseReason) {
     bench.close(reason, false);
     let evidence = vec![sealed("b", 3, 2, 500), sealed("c", 3, 2, 500)];

@@ -355,8 +355,8 @@ proptest! {
     }
 }
 
-/// A random command. The `right` flags select which of its expected values match the current state.
-/// The others are arbitrary.
+/// A randomly generated state machine command. The `right` flags select which of its preconditions
+/// match the current cluster state. The others are arbitrary.
 #[derive(Debug, Clone)]
 struct RandomCommand {
     kind: u8,

@@ -27,7 +27,7 @@ use crate::archive::retry::StatusChanges;
 use crate::archive::{ArchiveMode, ArchiveRecord};
 use crate::error::{self, Result};
 
-/// Inputs for backfilling the archive from one member's `pg_wal`.
+/// Inputs for finding the files in one member's `pg_wal` that earlier primaries did not archive.
 pub(crate) struct ArchiveBackfill {
     pub layout: Layout,
     pub segment_bytes: u64,
@@ -35,8 +35,8 @@ pub(crate) struct ArchiveBackfill {
     pub mode: ArchiveMode,
     /// Whether the wait for the previous primary's final WAL archive report has timed out.
     pub skip_previous_primary: bool,
-    /// Whether every member clone carries Quorate's backup label. A clone made by an earlier
-    /// version looks like the operator's base backup.
+    /// Whether every base backup taken to clone a member has Quorate's backup label. One taken by
+    /// an earlier version cannot be told from the operator's own base backup.
     pub clones_labeled: bool,
 }
 
@@ -326,7 +326,7 @@ impl ArchiveBackfill {
         Ok(alarms)
     }
 
-    /// Returns the archive alarms of a standby that holds the missing segments `held`.
+    /// Returns the alarms of a standby whose segments `held` are missing from the WAL archive.
     pub fn standby_alarms(
         &self,
         record: &mut ArchiveRecord,

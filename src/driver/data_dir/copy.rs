@@ -40,7 +40,7 @@ const BACKUP_COPY_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum time without progress while cloning from the backups.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Directories of a clone outside its data directory.
+/// Directories outside PGDATA that a clone of another member writes to.
 struct CopyDirs {
     /// Tablespace locations of the server being cloned, by OID.
     source_tablespaces: BTreeMap<u32, PathBuf>,
@@ -250,7 +250,7 @@ impl PgDatabase {
     }
 }
 
-/// Completes when the clone has made no progress for a while.
+/// Completes when the cloning of a data directory has made no progress for a while.
 async fn await_idle(progress_count: &AtomicU64) {
     let mut before = u64::MAX;
     loop {

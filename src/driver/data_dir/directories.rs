@@ -60,7 +60,7 @@ impl ResolvedSettings {
         at
     }
 
-    /// Switches to the data directory of `layout`.
+    /// Updates the member's settings to use the data directory path in `layout`.
     pub fn move_to(&self, layout: Layout) {
         if layout != self.layout {
             info!(pgdata = %layout.pgdata.display(), "using data directory");

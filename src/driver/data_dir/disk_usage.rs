@@ -39,7 +39,7 @@ pub(crate) type LogOffsets = BTreeMap<PathBuf, u64>;
 pub(crate) struct DiskScanner {
     scanning: AtomicBool,
     measuring_aside: AtomicBool,
-    /// Sizes of the set-aside directories.
+    /// Cached sizes of the old data directories that were set aside when they were replaced.
     sizes: Mutex<BTreeMap<PathBuf, u64>>,
     scanning_autostart: AtomicBool,
     autostart: Mutex<AutostartScan>,
@@ -248,13 +248,13 @@ fn logged_disk_full(dir: &Path, offsets: &LogOffsets) -> bool {
     })
 }
 
-/// Returns the end of what was appended to each text log since `offsets`, most recently modified
-/// file last.
+/// Returns the last part of the text appended to each server log file since `offsets`, most
+/// recently modified file last.
 pub(crate) fn new_log_tails(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
     read_new_logs(dir, offsets, |from, to| from.max(to.saturating_sub(LOG_BYTES_MAX)))
 }
 
-/// Returns the beginning of what was appended to each text log since `offsets`.
+/// Returns the first part of the text appended to each server log file since `offsets`.
 pub(crate) fn new_log_heads(dir: &Path, offsets: &LogOffsets) -> Vec<String> {
     read_new_logs(dir, offsets, |from, _| from)
 }

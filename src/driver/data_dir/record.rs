@@ -91,8 +91,8 @@ impl PgDatabase {
             .map_err(error::file)
     }
 
-    /// Reads the saved role and readiness of the PostgreSQL server that runs under the guard with
-    /// this ID, if they were saved.
+    /// Reads the saved role and readiness of the PostgreSQL server whose supervising guard process
+    /// has this ID, if they were saved.
     pub(crate) async fn read_run(&self, guard: &GuardId) -> Option<RunState> {
         let path = self.settings.run_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await.ok()?.ok()??;

@@ -50,7 +50,8 @@ const PRIMARY_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// that the guard's lock file was released. See [`PgDatabase::prove_without_guard`].
 const ASSUMED_EXIT_DELAY: Duration = Duration::from_secs(1);
 
-/// A guard and the process tree that it runs.
+/// Handle to a guard, the fencing process that runs PostgreSQL's process tree and kills it at lease
+/// expiry.
 #[derive(Clone)]
 pub(crate) struct GuardHandle {
     pub client: GuardClient,
@@ -71,7 +72,8 @@ impl PgDatabase {
         self.guarded.lock_unpoisoned().clone()
     }
 
-    /// Returns the client of the current guard, if there is one.
+    /// Returns the client for talking to the guard (the process that fences PostgreSQL), if there
+    /// is one.
     pub(crate) fn client(&self) -> Option<GuardClient> {
         self.guarded().map(|g| g.client)
     }
@@ -83,7 +85,8 @@ impl PgDatabase {
             .ok_or_else(|| Error::Failed("PostgreSQL is not running".to_owned()))
     }
 
-    /// Stores the guard's handle and publishes the state changes of its tree.
+    /// Stores the handle of the guard (the process that fences PostgreSQL), and publishes the state
+    /// changes of the PostgreSQL process tree under it.
     fn watch_guard(&self, client: GuardClient, fencing: FencingKind) {
         let changes = client.watch();
         let guarded = GuardHandle::new(client, fencing);
@@ -429,8 +432,8 @@ impl PgDatabase {
         self.tree.send_if_modified(changed);
     }
 
-    /// Kills the leftovers of an unreachable guard, and proves from its files on disk that its tree
-    /// has exited.
+    /// Kills the processes left by an unreachable guard (the process that fences PostgreSQL), and
+    /// verifies from the guard's files on disk that all PostgreSQL processes have exited.
     async fn prove_without_guard(&self) -> Result<ExitProof> {
         let dir = &self.settings.guard_dir;
         match quorate_guard::prove_empty(dir, true, EXIT_PROOF_TIMEOUT).await {

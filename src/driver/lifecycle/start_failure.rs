@@ -35,8 +35,8 @@ impl PgDatabase {
         blocking(move || disk_usage::find_fatal_error(&dir, &marks, &mark)).await
     }
 
-    /// Counts a failed start against the settings it used, if PostgreSQL itself exited with an
-    /// error that is not caused by the host.
+    /// Records a failed PostgreSQL start as possibly caused by its settings, if PostgreSQL itself
+    /// exited with an error that is not caused by the host.
     pub(crate) async fn record_start_failure(&self) -> Result<()> {
         let Some(fatal) = self.read_fatal_error().await?.filter(|w| !w.is_host_fault()) else {
             return Ok(());

@@ -37,8 +37,8 @@ pub(crate) struct HealthProbes {
 struct ProbeCache {
     /// Host PID of the postmaster.
     postmaster: Option<i32>,
-    /// PIDs, inside the PID namespace, of the PostgreSQL processes that health probes watch. This
-    /// one is the persistent connection's backend.
+    /// PID of the backend that serves the persistent health probe connection. Like the following
+    /// PIDs, it is as seen inside PostgreSQL's PID namespace.
     held: Option<i32>,
     writer: Option<i32>,
     checkpointer: Option<i32>,

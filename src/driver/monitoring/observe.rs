@@ -73,8 +73,9 @@ impl PgDatabase {
         }
     }
 
-    /// Finds out which password the primary accepts. A starting standby may need WAL from the
-    /// primary, and the passwords cannot be tested locally yet.
+    /// Finds out which of the internal role passwords (current or previous) the primary accepts. A
+    /// starting standby may need WAL from the primary, and the passwords cannot be tested locally
+    /// yet.
     async fn probe_primary_password(&self) {
         let address = self
             .state

@@ -52,9 +52,9 @@ impl PgDatabase {
         self.settings.state_dir.join(AUTO_CONF_FILE)
     }
 
-    /// Handles a failed start before the next attempt. Returns whether it is attributed to `ALTER
-    /// SYSTEM`. After the second failure the settings are set aside. If the server fails without
-    /// them too, they are restored and ruled out.
+    /// Handles a failed PostgreSQL start before the next attempt, and returns whether the failure
+    /// is attributed to `ALTER SYSTEM` settings. After the second failure those settings are set
+    /// aside. If the server fails without them too, they are restored and ruled out as the cause.
     pub(crate) async fn blame_alter_system(&self, fatal: &FatalError) -> Result<bool> {
         let path = self.auto_conf_file();
         let content = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;

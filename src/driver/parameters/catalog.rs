@@ -67,7 +67,8 @@ fn entry(setting: PgSettingsRow) -> SettingDefinition {
 mod tests {
     use super::*;
 
-    /// A cluster configuration written before an upgrade stays valid.
+    /// Renamed PostgreSQL settings are still accepted under their former names, so a cluster
+    /// configuration written before an upgrade stays valid.
     #[test]
     fn settings_are_known_by_their_former_names() {
         let curve = SettingDefinition {

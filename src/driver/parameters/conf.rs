@@ -212,7 +212,8 @@ impl PgDatabase {
         Ok(self.build_config_files(role, synchronous, self.server_settings_at_start(spec).await?))
     }
 
-    /// Builds the configuration with the operator settings that the running server already has.
+    /// Builds PostgreSQL's configuration files with the user-configured parameters that the running
+    /// server already has, not newer ones.
     pub(crate) async fn config_files_in_effect(
         &self,
         role: ReplicationRole,

@@ -48,13 +48,13 @@ impl ServerSettings {
     }
 }
 
-/// Settings that PostgreSQL ran with while no restart was pending.
+/// Known-good PostgreSQL settings: the server ran with them while no restart was pending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownGoodSettings {
     pub revision: u64,
     #[serde(rename = "operator")]
     pub settings: ServerSettings,
-    /// File errors that PostgreSQL reported despite accepting the settings.
+    /// Configuration file errors that PostgreSQL reported although it accepted these settings.
     #[serde(default)]
     remarks: BTreeSet<String>,
 }
@@ -112,7 +112,8 @@ pub(crate) struct SettingsValidator {
     /// Whether the last PostgreSQL server was killed. If so it logged no fatal error, and earlier
     /// errors are not why it exited.
     pub killed: bool,
-    /// Settings last validated before use, and the rejection, if any.
+    /// The PostgreSQL settings last validated before being written to the configuration files, and
+    /// why they were rejected, if they were.
     validated: Option<(ServerSettings, Option<SettingsRejection>)>,
     /// Time at which PostgreSQL settings were last validated before use.
     validated_at: Option<Instant>,
@@ -124,9 +125,11 @@ pub(crate) struct SettingsValidator {
     started_with: Option<ServerSettings>,
     /// Failed starts since the server last responded.
     failures: Vec<StartFailure>,
-    /// Settings that were checked after a reload, and the file errors found.
+    /// The PostgreSQL settings last checked after a reload, and the configuration file errors
+    /// found.
     checked: Option<(ServerSettings, BTreeSet<String>)>,
-    /// File errors that existed just before new settings were written.
+    /// Errors that PostgreSQL's configuration files already had just before new settings were
+    /// written.
     existing_errors: BTreeSet<String>,
 }
 
@@ -168,7 +171,8 @@ impl SettingsValidator {
         self.alternatives(wanted).find(usable)
     }
 
-    /// Returns the known reason not to use these settings, without querying PostgreSQL.
+    /// Returns the cached reason why these PostgreSQL settings were rejected, if any, without
+    /// querying PostgreSQL.
     pub(crate) fn rejection(&self, wanted: &ServerSettings) -> Option<SettingsRejection> {
         if let Some((refused, rejection)) = &self.rejected
             && refused == wanted
@@ -205,12 +209,14 @@ impl SettingsValidator {
         refused && self.validated_at.is_none_or(again)
     }
 
-    /// Checks whether these settings were validated before use.
+    /// Checks whether these PostgreSQL settings have had the validation that precedes writing them
+    /// to the configuration files.
     pub(crate) fn is_validated(&self, wanted: &ServerSettings) -> bool {
         self.validated.as_ref().is_some_and(|(validated, _)| validated == wanted)
     }
 
-    /// Records the result of a validation before use. Returns the reason for a new rejection.
+    /// Records the result of validating PostgreSQL settings before they are written. Returns the
+    /// reason if they are newly rejected.
     pub(crate) fn record_validation(
         &mut self,
         wanted: &ServerSettings,
@@ -285,8 +291,8 @@ impl SettingsValidator {
             || self.alternatives(failed).any(|g| times(&g.settings) < START_FAILURES_MAX)
     }
 
-    /// Records that the server responds and runs with `running`. Returns whether the persistent
-    /// state has changed.
+    /// Records that PostgreSQL responds and runs with the settings `running`. Returns whether the
+    /// validator's persistent state has changed.
     pub(crate) fn record_response(
         &mut self,
         wanted: &KnownGoodSettings,
@@ -321,7 +327,8 @@ impl SettingsValidator {
         changed
     }
 
-    /// Records the settings of a successful start. Returns whether they have changed.
+    /// Records the settings with which PostgreSQL started successfully. Returns whether they differ
+    /// from those recorded before.
     fn record_successful_start(&mut self, wanted: &KnownGoodSettings) -> bool {
         let Some(settings) = self.started_with.clone() else { return false };
         let Some(record) = &mut self.record else { return false };

@@ -27,7 +27,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// SQLSTATE `invalid_password`.
 const INVALID_PASSWORD: &str = "28P01";
 
-/// Passwords of the internal roles. Clones share the state.
+/// Passwords of Quorate's internal PostgreSQL roles. Clones of this value share the same passwords.
 #[derive(Debug, Clone)]
 pub struct RolePasswords(Arc<RwLock<PasswordSets>>);
 

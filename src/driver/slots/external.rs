@@ -33,7 +33,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idle time after which a slot is assumed to have no consumer.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// Number of free slots reserved for joining members and their clones.
+/// Number of free replication slots reserved for joining members and the base backups that clone
+/// them.
 const RESERVED_SLOTS: usize = 3;
 
 /// State of a standby's external replication slots, those of backup tools and logical consumers.
@@ -49,7 +50,8 @@ pub(crate) struct ExternalSlotState {
 }
 
 impl ExternalSlotState {
-    /// Returns the slots known to be copies of the primary's.
+    /// Returns the names of this standby's replication slots that are known to be copies of the
+    /// primary's.
     pub(crate) fn copies(&self) -> BTreeSet<String> {
         let slots = self.managed.iter().flat_map(|managed| &managed.slots);
         slots.filter(|(_, o)| **o == SlotOrigin::Copy).map(|(name, _)| name.clone()).collect()
@@ -67,12 +69,13 @@ impl ExternalSlotState {
 /// this member is a standby.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ManagedSlots {
-    /// System identifier of the data that this record describes.
+    /// System identifier of the data directory that this list of managed replication slots belongs
+    /// to.
     system_id: Option<SystemId>,
     slots: BTreeMap<String, SlotOrigin>,
 }
 
-/// Origin of a managed external slot.
+/// How a replication slot of a backup tool or logical consumer came to be on this standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum SlotOrigin {
@@ -95,7 +98,7 @@ struct MirrorInput<'a> {
     free_slots: i64,
 }
 
-/// Action to take on an external slot.
+/// Action that a standby takes on a replication slot of a backup tool or logical consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MirrorAction {
     /// Create the replication slot: the primary has it and this standby does not.

@@ -17,7 +17,7 @@ use crate::PgDatabase;
 /// SQLSTATE `configuration_limit_exceeded`: all slots are in use.
 const NO_SLOT_LEFT: &str = "53400";
 
-/// Reason for creating a member's slot.
+/// Reason for creating the replication slot of another cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotPurpose {
     /// The replication slot is created during routine maintenance.

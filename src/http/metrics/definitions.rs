@@ -50,7 +50,7 @@ const fn counter(name: &'static str, labels: &'static str, help: &'static str) -
     Metric { name, kind: MetricKind::Counter, labels, help, replacement: None }
 }
 
-/// Patroni's labels for the cluster and the member.
+/// The Prometheus label names that Patroni uses for the cluster and the member.
 const P: &str = "scope name";
 const M: &str = "cluster member";
 const C: &str = "cluster";

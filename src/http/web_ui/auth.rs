@@ -76,7 +76,7 @@ impl WebUiAuth<'_> {
         Ok(Some(token))
     }
 
-    /// Returns the name and role of the token's holder.
+    /// Returns the name and role of the user that the API token belongs to.
     pub(super) fn authenticate(&self) -> Result<(String, Role), WebUiError> {
         self.check_host_and_origin()?;
         let hint =

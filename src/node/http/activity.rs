@@ -13,7 +13,8 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of samples kept per cluster: one hour, in about 14 kB.
 const SAMPLES_MAX: usize = 360;
 
-/// One point of the graphs. A value is `None` if it was unknown at the time.
+/// One sample of a cluster's lag and load, for the web UI's graphs. A value is `None` if it was
+/// unknown at the time.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 struct Sample {
     at_unix_ms: u64,
@@ -23,7 +24,7 @@ struct Sample {
     writes_per_second: Option<f32>,
     /// Client connections on the primary.
     connections: Option<u32>,
-    /// Clients of all proxies.
+    /// Number of clients connected to the cluster through all proxies.
     clients: Option<u32>,
 }
 

@@ -26,7 +26,8 @@ use super::activity::{ActivityHistory, ClusterHistory, SAMPLE_INTERVAL};
 const HEARTBEAT_MS: u32 = 1000;
 /// Time without a message after which the web UI's status stream from the Raft leader is reopened.
 const STREAM_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Time allowed for an election. Only after it does the UI show that there is no leader.
+/// Time allowed for a Raft election. Only after it does the web UI show that there is no Raft
+/// leader.
 const ELECTION_GRACE: Duration = Duration::from_secs(2);
 /// Delay before reconnecting the web UI's status stream to the Raft leader.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
@@ -66,7 +67,7 @@ struct UiState {
 struct UiDetails {
     #[serde(flatten)]
     history: ClusterHistory,
-    /// The most recent events, oldest first. `None` if they could not be read.
+    /// The cluster's most recent history events, oldest first. `None` if they could not be read.
     events: Option<Vec<v1::Event>>,
 }
 
@@ -93,7 +94,8 @@ impl NodeWebUi {
         }
     }
 
-    /// Reads the current activity from the Raft leader. A failure only leaves a gap in the graphs.
+    /// Reads the clusters' current lag and load from the Raft leader. A failure only leaves a gap
+    /// in the web UI's graphs.
     async fn fetch_activity(&self) -> Option<v1::GetActivityResponse> {
         // A node without a controller knows, and asks for, only its own clusters. The cost thus
         // grows with the number of members, not with nodes times clusters.

@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// An error that prevents a node from joining. Nothing was written unless the message says so.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The join file is invalid.
+    /// The join file, from which a new node's configuration is created, is invalid.
     #[error(transparent)]
     Join(#[from] quorate_config::JoinError),
     #[error(

@@ -90,7 +90,8 @@ impl NodeContext<'_> {
         ));
     }
 
-    /// Builds the data source of the public API.
+    /// Builds the object through which the public gRPC API reads the node's state and proposes Raft
+    /// commands.
     pub(crate) fn api_source(
         &self,
         journal: Journal,
@@ -183,7 +184,8 @@ impl NodeContext<'_> {
     }
 }
 
-/// Starts the controller. After a failure, its task completes only when the daemon may exit.
+/// Starts the node's controller in a task. If the controller fails, the task completes only when
+/// the daemon may exit: after a grace period, and once no local member is primary.
 pub(crate) fn start_controller(
     controller: ControllerRunner,
     view: Receiver<Arc<NodeView>>,

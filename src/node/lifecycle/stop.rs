@@ -25,7 +25,7 @@ pub enum Error {
     Signal { pid: i32, source: Errno },
     #[error("{path} is locked but contains no PID")]
     Lock { path: PathBuf },
-    /// An orphaned process tree could not be terminated.
+    /// A member's leftover PostgreSQL processes could not be terminated.
     #[error("{member}: {source}")]
     Tree { member: String, source: quorate_guard::ProofError },
 }

@@ -20,8 +20,8 @@ const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long TCP data may stay unacknowledged on the latency-tolerant connection for lease renewals,
 /// whose late replies are still useful.
 const SLOW_UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(4);
-/// Minimum timeout of a lease renewal that benefits from the latency-tolerant connection
-/// (`SLOW_UNACKNOWLEDGED_TIMEOUT`).
+/// Minimum RPC timeout at which a lease renewal benefits from the connection that tolerates high
+/// latency (see `SLOW_UNACKNOWLEDGED_TIMEOUT`).
 const SLOW_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The agent connects to the other controllers in advance every `WARM_UP_EVERY` lease renewals. It
 /// first does so after `WARM_UP_FIRST` renewals, by which time a failover has completed.
@@ -47,7 +47,7 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// Creates a transport that presents `identity` to every node.
+    /// Creates the agent's gRPC transport, which authenticates to every node with `identity`.
     pub fn new(identity: NodeIdentity, options: DialOptions) -> Self {
         let slow =
             DialOptions { tcp_user_timeout: Some(SLOW_UNACKNOWLEDGED_TIMEOUT), ..options.clone() };

@@ -32,7 +32,8 @@ pub(crate) struct ControllerSlots {
 }
 
 impl ControllerSlots {
-    /// Creates empty slots, with the reason why no controller is running.
+    /// Creates empty slots for the controller and its gRPC services. `reason` says why no
+    /// controller is running.
     pub(crate) fn new(reason: &str) -> Self {
         let status = quorate_host::watch::Sender::new(Err(reason.to_owned()));
         Self { controller: status, peers: ServiceSlot::default(), agents: ServiceSlot::default() }

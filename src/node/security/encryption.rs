@@ -18,8 +18,8 @@ use crate::view::ControllerAvailability;
 
 /// A peer that connected without TLS within this time is assumed to still need plaintext.
 pub(crate) const PLAINTEXT_PEER_TTL: Duration = Duration::from_secs(600);
-/// How long a new leader observes traffic before concluding that no peer uses plaintext. Nodes call
-/// every second.
+/// How long a new Raft leader observes traffic before concluding that no node still connects
+/// without TLS. Nodes call it every second.
 const OBSERVATION_DELAY: Duration = Duration::from_secs(10);
 /// Interval at which the Raft leader checks whether TLS between nodes can be made mandatory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -31,7 +31,8 @@ use crate::view::ControllerAvailability;
 
 /// Interval between reads of `secret_file`.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the leader checks whether all nodes have the new secret.
+/// Interval at which the Raft leader checks whether all nodes have the new shared secret during a
+/// rotation.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new Raft leader learns from TLS handshakes which nodes have the new shared secret,
 /// before it may commit a rotation.
@@ -66,7 +67,8 @@ pub(crate) struct SecretManager {
     pub(crate) config: Config,
     pub(crate) identity: NodeIdentity,
     pub(crate) alarms: NodeAlarms,
-    /// Each member's credentials derived from the secret.
+    /// The passwords and server certificate of each local member, derived from the nodes' shared
+    /// secret.
     pub(crate) keyrings: Vec<(MemberConfig, Keyring)>,
     /// Publishes changes of the node's shared secrets to other tasks.
     pub(crate) secrets: Sender<Arc<NodeSecrets>>,
@@ -242,8 +244,8 @@ pub(crate) fn nodes_without_secret(
     missing.map(str::to_owned).collect()
 }
 
-/// Returns the nodes that a rotation is waiting for, or `None` if none is in progress. Only the
-/// leader has contact with all nodes, so the list is accurate only there.
+/// Returns the nodes that a rotation of the shared secret is waiting for, or `None` if none is in
+/// progress. Only the Raft leader has contact with all nodes, so the list is accurate only there.
 pub(crate) fn pending_nodes(
     secrets: &NodeSecrets,
     view: &NodeView,

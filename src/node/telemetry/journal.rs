@@ -41,7 +41,7 @@ pub struct LogLine {
     pub text: Arc<str>,
 }
 
-/// Log lines read from the journal.
+/// Log lines read from the daemon's in-memory log buffer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogPage {
     /// The log lines that were read, oldest first.
@@ -106,7 +106,7 @@ impl Journal {
     }
 }
 
-/// Writes to both standard error and the journal.
+/// Writes log output to both standard error and the in-memory buffer of recent log lines.
 impl Write for Journal {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -17,7 +17,8 @@ const ENDPOINT_ENV: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// leader, in milliseconds.
 const EXPORT_MAX_AGE_MS: u64 = 30_000;
 
-/// Watches the node's view and exports new failovers. Only the leader sends them.
+/// Watches the replicated state and exports each new failover as an OpenTelemetry trace. Only the
+/// Raft leader sends traces.
 pub(crate) async fn export_loop(mut view: Receiver<Arc<NodeView>>) {
     let Ok(url) = std::env::var(ENDPOINT_ENV) else { return };
     let collector = match Collector::parse(&url) {

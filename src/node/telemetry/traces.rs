@@ -151,7 +151,8 @@ pub fn trace(control_plane: &str, cluster: &str, failover: &FailoverRecord) -> O
     }]}))
 }
 
-/// Returns the value of the `quorate.reason` attribute. Users' queries depend on these strings.
+/// Returns the reason for a failover or switchover, as the value of the trace attribute
+/// `quorate.reason`. Users' queries depend on these strings.
 fn reason_attribute(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Initial => "Initial",

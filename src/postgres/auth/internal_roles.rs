@@ -85,9 +85,9 @@ impl InternalRole<'_> {
     }
 }
 
-/// Returns SQL that drops or renames a non-superuser role with the agent role's name. That role is
-/// never made a superuser, because its creator, its members and anyone with its password would
-/// become one too.
+/// Returns SQL that drops or renames an existing non-superuser role that has the name reserved for
+/// the agent's own superuser role. The existing role is never made a superuser, because its
+/// creator, its members and anyone with its password would become one too.
 fn evict_agent_impostor_sql() -> String {
     format!(
         "DO $$BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = '{AGENT_ROLE}' AND NOT \
@@ -142,8 +142,9 @@ pub enum LoginDatabaseState {
     Closed,
 }
 
-/// Returns the state of the login database, the names of other databases that accept connections,
-/// and whether this session is in the login database. Works from any database.
+/// Returns the state of the database that Quorate's internal roles log in to, the names of other
+/// databases that accept connections, and whether this session is in that login database. Works
+/// from any database.
 pub async fn login_database_state(
     session: &mut SqlSession,
 ) -> Result<(LoginDatabaseState, Vec<String>, bool), Error> {
@@ -350,8 +351,8 @@ fn role_problems(
     Ok(found)
 }
 
-/// Problem text for a role without its expected settings. This is normal for a role that has never
-/// been checked.
+/// Problem description for one of Quorate's internal roles that lacks its expected role-level
+/// settings. This is normal for a role that has never been checked.
 pub const SETTINGS_MISSING: &str = "does not have its required settings";
 
 /// Returns a hash that changes with our roles' passwords but reveals nothing about them.

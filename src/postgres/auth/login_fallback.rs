@@ -95,8 +95,9 @@ impl LoginFallback {
         Self { one_database: true, ..self.clone() }
     }
 
-    /// Returns a copy that tries the superuser's password first, for a long-lived session. Revoking
-    /// privileges from the agent role also affects that role's open sessions.
+    /// Returns a copy of this login strategy that tries the superuser's password first, for a
+    /// long-lived session. Revoking privileges from the agent's own role would also affect that
+    /// role's open sessions.
     pub fn prefer_password(&self) -> Self {
         let cache = self
             .cache()

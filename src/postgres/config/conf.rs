@@ -64,7 +64,7 @@ pub enum Error {
     },
 }
 
-/// Managed settings that the operator may tune within limits.
+/// PostgreSQL settings that Quorate manages but that the operator may tune within limits.
 const TUNABLE_SETTINGS: [&str; 5] =
     ["fsync", "full_page_writes", "max_replication_slots", "max_wal_senders", "wal_level"];
 
@@ -95,7 +95,8 @@ pub fn is_managed(name: &str) -> bool {
     managed_setting(name).is_some() || is_tunable(name) || former_value(name).is_some()
 }
 
-/// Checks whether this is a managed setting that the operator may tune within limits.
+/// Checks whether this is a setting that Quorate manages but that the operator may tune within
+/// limits.
 pub fn is_tunable(name: &str) -> bool {
     TUNABLE_SETTINGS.contains(&name.to_ascii_lowercase().as_str())
 }
@@ -222,7 +223,8 @@ impl ReplicationRole {
         }
     }
 
-    /// Turns off fast retries, for a standby that has connected to its primary.
+    /// Turns off the short `wal_retrieve_retry_interval`, for a standby that has connected to its
+    /// primary.
     pub fn without_fast_retry(mut self) -> Self {
         if let Self::Standby { fast_retry: eager, has_wal_space: roomy, .. } = &mut self {
             (*eager, *roomy) = (false, false);
@@ -267,7 +269,8 @@ pub struct ManagedSettings {
     pub max_replication_slots: u32,
     /// The operator's settings for the cluster.
     pub operator: BTreeMap<String, String>,
-    /// Synchronous standbys. Also set on standbys, because it must be in effect before a promotion.
+    /// The value of `synchronous_standby_names`. Also set on standbys, because it must be in effect
+    /// before a promotion.
     pub synchronous: SyncStandbyNames,
     pub role: ReplicationRole,
     /// Whether `wal_level = logical` is pending a restart. Until then, slot synchronization stays

@@ -258,7 +258,8 @@ async fn run_dry_start(
 /// other's directory.
 static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// Protects a directory from [`remove_stale_scratch_dirs`] until it is dropped.
+/// Protects the scratch directory of a running startup test from [`remove_stale_scratch_dirs`]
+/// until this value is dropped.
 struct ScratchDirGuard(String);
 
 impl ScratchDirGuard {

@@ -13,8 +13,8 @@ use crate::config::conf::HEADER;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {why}")]
 pub struct Error {
-    /// Identifies the invalid entry. A rule's text is not shown, because its options can contain a
-    /// password.
+    /// Identifies the invalid `pg_hba.conf` rule, `pg_ident.conf` line or member address. A rule's
+    /// text is not shown, because its options can contain a password.
     pub what: String,
     /// Why the entry is invalid, phrased as a clause of the error message.
     pub why: &'static str,

@@ -27,7 +27,8 @@ const FILE_SETTINGS: [&str; 7] = [
 /// PostgreSQL configuration files that can name host-specific files, such as certificates and keys.
 const CONFIG_FILES: [&str; 3] =
     ["postgresql.base.conf", "quorate.spec.conf", "postgresql.auto.conf"];
-/// Host-specific configuration files. They may be why PostgreSQL fails to start.
+/// PostgreSQL configuration files that belong to this host rather than to the cluster. An error in
+/// them can keep PostgreSQL from starting.
 const LOCAL_CONFIG_FILES: [&str; 3] =
     ["postgresql.auto.conf", "postgresql.base.conf", "postgresql.conf.edited"];
 /// File name extensions of certificates, keys and similar files.

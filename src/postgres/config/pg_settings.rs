@@ -65,7 +65,8 @@ pub struct PgSettingsRow {
     pub name: String,
     /// The setting's type: `bool`, `integer`, `real`, `string` or `enum`.
     pub kind: String,
-    /// When a change takes effect, such as `postmaster`.
+    /// The setting's `pg_settings.context`, such as `postmaster`, which determines when a change
+    /// takes effect.
     pub context: String,
     /// The setting's unit, as in `pg_settings.unit`; empty if it has none.
     pub unit: String,

@@ -73,8 +73,9 @@ impl StandbyNames {
         (name == plain || name == self.application_name(&member, true)).then_some(member)
     }
 
-    /// Returns the member whose walreceiver this walsender serves. The walsender must hold the
-    /// member's slot and have one of its names, which excludes a base backup that uses the slot.
+    /// Returns the cluster member whose walreceiver this walsender serves. The walsender must hold
+    /// the member's replication slot and have the member's `application_name`, with or without its
+    /// secret suffix. That excludes a base backup that uses the slot.
     pub fn served_member(&self, walsender: &Walsender) -> Option<MemberName> {
         let member = self.member(&walsender.application_name)?;
         let slot = member.slot_name();

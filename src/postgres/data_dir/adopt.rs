@@ -80,9 +80,10 @@ pub struct ConfigPaths {
 /// The existing configuration of a server that is being adopted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdoptedConfig {
-    /// The operator's settings to import.
+    /// The existing server's settings that are imported into the cluster configuration.
     pub parameters: BTreeMap<String, String>,
-    /// Settings and rules that are not imported, each with the reason.
+    /// The existing server's settings and access rules that are not imported into the cluster
+    /// configuration, each with the reason.
     pub skipped: Vec<String>,
     /// Well-formed lines of `pg_hba.conf`.
     pub hba: Vec<String>,
@@ -357,8 +358,8 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
 #[derive(Debug, Default)]
 pub(crate) struct ParsedSettings {
     pub values: BTreeMap<String, String>,
-    /// Whether the configuration includes a file that Quorate generated for a member. That file's
-    /// settings are specific to the member and are left out of `values`.
+    /// Whether the existing server's configuration includes a file that Quorate generated for a
+    /// member. That file's settings are specific to the member and are left out of `values`.
     is_generated: bool,
     /// Paths and contents of the included files.
     included: Vec<(PathBuf, Vec<u8>)>,

@@ -170,7 +170,7 @@ fn create_dir_durably(dir: &Path) -> Result<(), Error> {
     files::sync_parent(dir)
 }
 
-/// Removes a directory that [`allocate`] created, if it is empty.
+/// Removes an external WAL or tablespace directory that [`allocate`] created, if it is empty.
 pub fn remove_if_unused(dir: &Path, user: &OsUser) {
     // Never remove a preexisting or non-empty directory.
     if original_dir(dir) != dir {
@@ -237,8 +237,9 @@ fn version_dir(pgdata: &Path) -> Option<String> {
     Some(format!("PG_{}_{}", major.trim(), u32::from_ne_bytes(catalog)))
 }
 
-/// Returns the size in bytes of the external directories of `pgdata`, except those in `shared`.
-/// Unreadable entries count as zero, since the result is used only for limits.
+/// Returns the size in bytes of the WAL and tablespace directories that `pgdata` keeps outside the
+/// data directory, except those in `shared`. Unreadable entries count as zero, since the result is
+/// used only for limits.
 pub fn external_bytes(pgdata: &Path, shared: &BTreeSet<PathBuf>) -> u64 {
     let own = find_all(pgdata).unwrap_or_default().into_iter().filter(|o| !shared.contains(&o.dir));
     own.flat_map(|o| owned_entries(pgdata, &o).unwrap_or_default())

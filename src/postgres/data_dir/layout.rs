@@ -38,7 +38,8 @@ pub enum Error {
          (owner, group or ACL), or configure another directory", path.display()
     )]
     Unwritable { path: PathBuf, user: String, source: std::io::Error },
-    /// Paths must be absolute and have a last component.
+    /// A path configured for the PostgreSQL instance is invalid: it must be absolute and have a
+    /// last component.
     #[error("invalid path {}: it must be absolute and end with a directory name", path.display())]
     Path { path: PathBuf },
     /// The socket directory's path is too long for a Unix socket address.
@@ -54,7 +55,8 @@ pub enum Error {
 pub struct Layout {
     /// The data directory (PGDATA), which we create with mode 0700.
     pub pgdata: PathBuf,
-    /// Directory of the Unix socket. It is in the run directory, so that only we can access it.
+    /// Directory of PostgreSQL's Unix socket. It is in the instance's private run directory, so
+    /// that only we can access it.
     pub socket_dir: PathBuf,
     /// Directory for password files and the like, mode 0700.
     pub run_dir: PathBuf,
@@ -159,8 +161,9 @@ impl Layout {
         self.sibling(".new")
     }
 
-    /// Creates an empty staging directory, removing any unfinished one first. This way, the
-    /// PostgreSQL OS user needs no write access to the parent directory.
+    /// Creates the empty staging directory in which a new data directory is built, removing any
+    /// unfinished one first. This way, the PostgreSQL OS user needs no write access to the parent
+    /// directory.
     pub fn make_new_dir(&self, user: &OsUser) -> Result<PathBuf, Error> {
         self.remove_new_dir(user)?;
         let new = self.new_dir();

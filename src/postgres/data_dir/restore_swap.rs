@@ -16,7 +16,8 @@ use crate::data_dir::layout::{Error, Layout};
 use crate::files;
 use crate::process::os_user::OsUser;
 
-/// Marker file of a complete restore. Once the data is installed, it contains the operation ID.
+/// Name of the file that marks restored data as complete. Once that data has replaced the data
+/// directory, the file contains the ID of the restore operation.
 const MARKER_FILE: &str = "quorate.restored";
 
 /// The external WAL and tablespace directories for restored data.
@@ -40,8 +41,9 @@ impl Layout {
         self.sibling(".restored")
     }
 
-    /// Allocates external directories for the restored data. Reuses those of an earlier attempt, or
-    /// creates new ones on the disks that the old data uses. `theirs` are the backup's tablespaces.
+    /// Allocates WAL and tablespace directories outside the data directory for restored data.
+    /// Reuses those of an earlier attempt, or creates new ones on the disks that the old data uses.
+    /// `theirs` are the backup's tablespaces.
     pub fn allocate_restore_dirs(
         &self,
         theirs: &BTreeMap<u32, PathBuf>,

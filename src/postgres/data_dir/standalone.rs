@@ -25,7 +25,7 @@ use crate::tools::controldata::FLOOR_SETTINGS;
 
 /// Port number in the name of the standalone server's Unix socket.
 pub const PORT: &str = "5432";
-/// The superuser of every cluster.
+/// Name of the PostgreSQL superuser, which is the same in every cluster.
 pub const SUPERUSER: &str = "postgres";
 
 const MAIN: &str = "postgresql.conf";
@@ -36,8 +36,8 @@ const HBA: &str = "pg_hba.conf";
 const IDENT: &str = "pg_ident.conf";
 /// File in a restored data directory that records where recovery has paused.
 pub const PAUSED_FILE: &str = "quorate.paused";
-/// Files that describe an earlier server. `pg_ctl restart` would take its command line from the
-/// first.
+/// Files in a restored data directory that are left over from an earlier server. `pg_ctl restart`
+/// would take its command line from the first.
 const OBSOLETE: [&str; 6] = [
     "postmaster.opts",
     conf::REPLICATION_FILE,
@@ -123,7 +123,7 @@ pub enum Error {
     /// PostgreSQL rejects the name or value of a configuration parameter.
     #[error("--set: {0}")]
     Refused(String),
-    /// Included files form a cycle, or are too many.
+    /// The include directives of the configuration files form a cycle, or include too many files.
     #[error("{}: configuration files are included too deeply or too often", .0.display())]
     Includes(PathBuf),
     #[error(transparent)]
@@ -233,8 +233,9 @@ impl ConfigFiles for DataDirFiles<'_> {
     }
 }
 
-/// Top-level files with their new content, or `None` to remove them. An interrupted conversion
-/// loses no parameter if they are written in this order.
+/// Changes that convert a restored data directory to a standalone server: its top-level files with
+/// their new content, or `None` to remove them. An interrupted conversion loses no parameter if
+/// they are written in this order.
 pub type FileChanges = Vec<(&'static str, Option<Vec<u8>>)>;
 
 /// Computes the standalone configuration for a server that runs as `os_user`. Converting its result
@@ -423,7 +424,8 @@ impl<F: ConfigFiles> Inliner<'_, F> {
     }
 }
 
-/// Whether a line of `pg_hba.conf` admits the agent or the other members.
+/// Whether a line of `pg_hba.conf` is one that Quorate generates to admit its agent or the other
+/// cluster members.
 pub(crate) fn is_member_rule(line: &str) -> bool {
     hba::is_generated_rule(line, SUPERUSER, "quorate_replication", "quorate_rewind")
 }
@@ -459,7 +461,8 @@ fn values(content: &[u8]) -> BTreeMap<String, String> {
     String::from_utf8_lossy(content).lines().filter_map(|line| parse_setting(line).ok()?).collect()
 }
 
-/// Splits `quorate.conf` into Quorate's values and those of `--set`.
+/// Splits the parameters in `quorate.conf` into those that Quorate generated and those that the
+/// operator gave with `--set`.
 fn split_managed_file(content: &[u8]) -> (BTreeMap<String, String>, SetOverrides) {
     let text = String::from_utf8_lossy(content);
     let (own, set) = text.split_once(SET_SECTION).unwrap_or((&text, ""));

@@ -33,8 +33,8 @@ pub enum Error {
     Mask {
         unit: String,
         source: os_user::Error,
-        /// The autostart mechanisms that were disabled before the failure, and how to undo that;
-        /// empty if none were.
+        /// The autostart mechanisms that were disabled before the failure, and how to re-enable
+        /// them; empty if none were.
         done: String,
     },
     /// A precheck found an autostart mechanism that cannot be disabled. Nothing was changed.
@@ -259,7 +259,8 @@ impl HostServices {
         Ok(autostarts)
     }
 
-    /// Returns a hint with the command that stops the server on this directory.
+    /// Returns a hint for the operator with the command that stops the PostgreSQL server on this
+    /// data directory.
     pub fn stop_hint(&self, pgdata: &Path, postgres: &OsUser) -> String {
         let debian = files::as_user(postgres, &self.debian, || self.debian(pgdata));
         if let Some(d) = debian.unwrap_or_default().first() {
@@ -287,7 +288,7 @@ impl HostServices {
         std::fs::read_link(&path).is_ok_and(|to| to == Path::new("/dev/null")) || empty()
     }
 
-    /// Returns the units that start a server on this directory.
+    /// Returns the systemd units that start PostgreSQL on this data directory.
     fn units_starting(
         &self,
         data_dir: &Path,

@@ -65,7 +65,7 @@ pub enum Error {
     MajorMismatch {
         dir: PathBuf,
         version: Version,
-        /// The major version of the data.
+        /// The PostgreSQL major version of the data directory.
         wanted: u32,
     },
     #[error(transparent)]
@@ -97,9 +97,9 @@ impl Version {
     }
 }
 
-/// A validated PostgreSQL installation. If no directory is configured, it switches to the data
-/// directory's major version once the data exists ([`Binaries::match_data_version`]). Clones switch
-/// together.
+/// A validated PostgreSQL installation. If no directory of binaries is configured, it switches to
+/// the data directory's major version once the data exists ([`Binaries::match_data_version`]). All
+/// clones of this value switch together.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     selected: Arc<RwLock<SelectedBinaries>>,
@@ -145,7 +145,7 @@ impl Binaries {
         Err(last.unwrap_or(Error::NotFound { package: package(major) }))
     }
 
-    /// Checks that `dir` holds every program needed, in a supported version.
+    /// Checks that `dir` holds all required PostgreSQL programs, in a supported version.
     pub async fn check(dir: &Path, major: Option<u32>, user: &OsUser) -> Result<Self, Error> {
         for program in REQUIRED_PROGRAMS {
             if !dir.join(program).is_file() {

@@ -105,8 +105,9 @@ impl FatalError {
         }
     }
 
-    /// Checks whether the message names a file in the data directory. Those paths are relative,
-    /// whereas a tablespace directory, library or certificate elsewhere has an absolute path.
+    /// Checks whether a server log message names a file in the data directory. Those paths are
+    /// relative, whereas a tablespace directory, library or certificate elsewhere has an absolute
+    /// path.
     fn names_data_file(&self) -> bool {
         self.text.split("ile \"").skip(1).any(|rest| !rest.starts_with('/'))
     }

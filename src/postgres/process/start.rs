@@ -192,8 +192,8 @@ pub fn set_signal_file(layout: &Layout, user: &OsUser, signal: SignalFile) -> Re
 pub struct InstallOutcome {
     /// Whether a configuration file changed, so that a running server must reload.
     pub changed: bool,
-    /// Managed settings that were overridden with `ALTER SYSTEM`. They are removed from the file
-    /// only if the server is stopped. Otherwise use
+    /// Settings that Quorate manages but that were overridden with `ALTER SYSTEM`. They are removed
+    /// from `postgresql.auto.conf` only if the server is stopped. Otherwise use
     /// [`crate::sql::session::SqlSession::reset_system_setting`].
     pub overridden: BTreeSet<String>,
 }

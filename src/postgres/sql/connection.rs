@@ -119,7 +119,7 @@ pub struct LocalTarget {
     pub port: u16,
     /// The superuser that has a password.
     pub login: Login,
-    /// Database name; `postgres` unless the query concerns another database.
+    /// Database to connect to: `postgres`, unless the query concerns another database.
     pub dbname: String,
     /// Roles and databases to try if the usual login to the local server fails.
     pub fallback: LoginFallback,
@@ -324,8 +324,8 @@ impl Connection {
         Ok(Self { client, notices, prepared: Mutex::default(), driver })
     }
 
-    /// Returns the underlying client and its task handle, for callers that need more than
-    /// [`Connection::query`].
+    /// Returns the underlying `tokio_postgres` client and the handle of the task that drives its
+    /// connection, for callers that need more than [`Connection::query`].
     pub fn into_client(self) -> (Client, ConnectionTask) {
         // The caller's statements are not tracked.
         self.driver.in_flight.fetch_add(1, Ordering::Relaxed);

@@ -27,7 +27,7 @@ pub enum ProbeOutcome {
     TooManyConnections,
     /// The server returned an error, or the connection broke.
     Refused(String),
-    /// All client logins fail for a reason local to this server.
+    /// The health probe found that all client logins fail for a reason local to this server.
     Barred(String),
 }
 

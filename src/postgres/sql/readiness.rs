@@ -58,9 +58,9 @@ SELECT DISTINCT probin, current_setting('dynamic_library_path') AS path
 FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL
  AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'c') ORDER BY probin";
 
-/// Returns the server's message for a persistent error. Returns `None` for a timeout, a recovery
-/// conflict, a shortage of connections or memory, a dropped database, or a failure of our own
-/// login.
+/// Returns PostgreSQL's message if a failover readiness check failed with a persistent error.
+/// Returns `None` for a timeout, a recovery conflict, a shortage of connections or memory, a
+/// dropped database, or a failure of our own login.
 pub fn persistent_error(error: &Error) -> Option<&str> {
     const TRANSIENT: [&str; 8] = ["08", "28", "3D", "40", "532", "533", "55", "57"];
     match error {
@@ -180,7 +180,8 @@ pub async fn load(session: &mut SqlSession, library: &Library) -> Result<Option<
     }
 }
 
-/// Opens a replication connection with libpq, the password file and the user of the WAL receiver.
+/// Tests a replication connection to another member by opening it as the WAL receiver would: with
+/// libpq, the same password file and the same user.
 pub async fn connect_for_replication(
     binaries: &Binaries,
     user: &OsUser,

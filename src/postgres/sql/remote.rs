@@ -223,7 +223,8 @@ where
     }
 }
 
-/// Tests on the local server whether another member could log in with this login and run a query.
+/// Tests on the local server whether another member could log in as the role that `pg_rewind` uses
+/// and run a query.
 pub async fn test_rewind_login(
     target: &LocalTarget,
     login: &Login,

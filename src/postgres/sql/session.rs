@@ -318,9 +318,9 @@ impl SqlSession {
         }
     }
 
-    /// Writes a marker record (a barrier) to the WAL without a transaction ID, for a server that
-    /// has stopped assigning them to prevent wraparound. Like a commit, it returns only after the
-    /// record is flushed.
+    /// Writes a marker record to the WAL without a transaction ID, for a server that has stopped
+    /// assigning them to prevent wraparound. Like a commit, it returns only after the record is
+    /// flushed.
     async fn emit_barrier_without_xid(&mut self) -> Result<Lsn, Error> {
         let end = self.emit_without_xid("barrier", self.timeout).await?;
         let started = Instant::now();

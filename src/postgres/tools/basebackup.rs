@@ -56,7 +56,8 @@ pub enum Error {
 pub struct SourceServer {
     pub host: String,
     pub port: u16,
-    /// The replication user for a copy, or the rewind user for a rewind.
+    /// Database role to connect as: the replication user for `pg_basebackup`, or the rewind user
+    /// for `pg_rewind`.
     pub user: String,
     pub passfile: PathBuf,
     /// Extra libpq parameters, such as `sslmode`.
@@ -112,8 +113,8 @@ pub struct CopyJob {
     pub tablespaces: Vec<(PathBuf, PathBuf)>,
     /// WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Whether to preserve settings edited by hand on this host. False if they may be why
-    /// PostgreSQL failed to start.
+    /// Whether cloning preserves the PostgreSQL settings that were edited by hand on this host.
+    /// False if they may be why PostgreSQL failed to start.
     pub keep_settings: bool,
     /// A program to run instead of `pg_basebackup`. It runs as our own OS user and must print the
     /// same output.
@@ -141,8 +142,8 @@ pub struct CopyResult {
     pub timeline: Timeline,
     /// LSN at which the base backup's WAL starts.
     pub start: Lsn,
-    /// LSN at which the base backup becomes consistent. The caller gets a later LSN from the
-    /// primary.
+    /// LSN at which the base backup becomes consistent. Before the clone may count in a quorum, it
+    /// must flush past a later LSN, which the caller gets from the primary.
     pub end: Lsn,
     pub control: ControlData,
     /// Path to which the old data directory was set aside.
@@ -163,9 +164,9 @@ pub async fn copy(
     copy_then(binaries, user, layout, job, on_progress, || ()).await
 }
 
-/// Like `copy`, but calls `finish` as soon as the copy is installed. Installation continues if this
-/// future is dropped, so whatever `finish` captures lives until then. If the copy fails, `finish`
-/// is dropped without being called.
+/// Clones the source server like `copy`, but calls `finish` as soon as the clone has replaced the
+/// data directory. That replacement continues if this future is dropped, so whatever `finish`
+/// captures lives until then. If cloning fails, `finish` is dropped without being called.
 pub async fn copy_then(
     binaries: &Binaries,
     user: &OsUser,

@@ -98,7 +98,8 @@ pub struct ControlData {
     pub min_recovery: Lsn,
     /// Timeline of the minimum recovery LSN; 0 for a primary.
     pub min_recovery_timeline: Timeline,
-    /// Set until a base backup has been replayed to its end.
+    /// Whether the data directory is a base backup whose WAL has not yet been replayed to the end
+    /// of the backup.
     pub backup_end_required: bool,
     /// Whether hint bits are logged.
     pub wal_log_hints: bool,

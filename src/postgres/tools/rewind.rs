@@ -36,7 +36,8 @@ const CANCELED: &str = "the rewind was canceled";
 /// [`PgRewindOutcome`] instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The program could not be run to completion. The directory stays marked as incomplete.
+    /// A program needed for the rewind could not be run to completion. The data directory stays
+    /// marked as incomplete.
     #[error(transparent)]
     Run(#[from] os_user::Error),
     /// `pg_control` cannot be read.
@@ -77,8 +78,8 @@ pub struct RewindJob {
 /// The result of a rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PgRewindOutcome {
-    /// The directory matches the source as of a checkpoint before the divergence. All settings must
-    /// be rewritten and slots recreated.
+    /// The rewind succeeded: the data directory matches the source server as of a checkpoint before
+    /// the divergence. All settings must be rewritten and replication slots recreated.
     Rewound {
         /// LSN at which the data directory diverged from the primary.
         diverged_at: Lsn,

@@ -45,7 +45,7 @@ pub struct ArchiveDir {
     backups: BTreeMap<Segment, String>,
 }
 
-/// Segments from before a primary's own timeline that it still has to archive.
+/// WAL segments of earlier timelines that a newly promoted primary still has to archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveBacklog {
     /// The WAL segments still to be archived that are present in `pg_wal`.

@@ -138,8 +138,8 @@ impl SegmentFile {
     }
 }
 
-/// Checks whether `part` equals `whole` except for zero bytes. A timeline's first segment is never
-/// a recycled file, so unwritten bytes are zero.
+/// Checks whether the WAL bytes in `part` equal those in `whole` wherever they are not zero. A
+/// timeline's first segment is never a recycled file, so unwritten bytes are zero.
 fn equals_except_holes(part: &[u8], whole: &[u8]) -> bool {
     part == whole || part.iter().zip(whole).all(|(a, b)| *a == 0 || a == b)
 }

@@ -126,7 +126,7 @@ pub fn find_damage(
 /// Reads WAL segments from the end of replay on, to look for damage.
 struct TailReader {
     segment_bytes: u64,
-    /// The files of each segment number, oldest timeline first.
+    /// WAL segment files by segment number, oldest timeline first.
     segments: BTreeMap<u64, Vec<PathBuf>>,
 }
 
@@ -177,8 +177,8 @@ impl TailReader {
         Ok(None)
     }
 
-    /// Returns the truncated file, if any, of segment `number` or of the next segment, which the
-    /// last record may reach.
+    /// Returns a WAL file that is shorter than the segment size, if segment `number` or the next
+    /// one has such a file. The last record may extend into the next segment.
     fn truncated(&self, number: u64) -> Option<PathBuf> {
         let is_short =
             |path: &&PathBuf| path.metadata().is_ok_and(|m| m.len() < self.segment_bytes);

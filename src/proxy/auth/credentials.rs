@@ -22,7 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of passwords kept per role. A lagging standby still asks for an older one.
 const PASSWORDS_MAX: usize = 4;
 
-/// A role. The name belongs to its identity because the proxy logs in by name.
+/// Identifies a PostgreSQL role by OID and name. The name is included because the proxy logs in by
+/// name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RoleId {
     pub(crate) oid: u32,
@@ -161,8 +162,8 @@ impl ScramKeys {
         self.role.as_ref().is_some_and(|role| role.is_outdated.load(Ordering::Relaxed))
     }
 
-    /// Registers a session with its role, so that its status shows whether its credentials are
-    /// outdated for as long as it exists.
+    /// Registers a client session with its database role, so that the session's status shows, for
+    /// as long as it exists, whether the proxy's credentials for that role are outdated.
     pub(crate) fn track(&self, session: &Arc<SessionControl>) {
         let Some(role) = &self.role else { return };
         let mut sessions = role.sessions.lock_unpoisoned();

@@ -57,7 +57,8 @@ const SETTINGS: [(&str, &str); 10] = [
     ("jit", "off"),
     ("application_name", "hanode proxy"),
 ];
-/// Disables the timeouts that older servers do not know and would refuse in a startup message.
+/// Query that disables the session timeouts of newer PostgreSQL versions. Older servers do not know
+/// these settings and would refuse them in a startup message.
 const DISABLE_NEWER_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM pg_settings \
                                       WHERE name IN ('idle_session_timeout', 'transaction_timeout')";
 
@@ -99,7 +100,8 @@ pub(crate) struct Password {
     can_login: bool,
 }
 
-/// The local member is unreachable.
+/// Error for a catalog lookup that failed because the PostgreSQL server on the proxy's host is
+/// unreachable.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unavailable;
 
@@ -252,7 +254,8 @@ pub(crate) enum QueryError {
 struct CatalogConnection {
     source: VerifierSource,
     server: Option<MessageStream<UnixStream>>,
-    /// When the member was last unreachable; `None` once it has answered again.
+    /// When the proxy last found the local PostgreSQL server unreachable; `None` once it has
+    /// answered again.
     failed_at: Option<Instant>,
     /// Whether the last attempt to query the local member timed out.
     is_hung: bool,

@@ -38,7 +38,8 @@ const ROLE_OID_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum LoginFailure {
     /// The client disconnected.
     ClientClosed,
-    /// The server is unavailable. The client has not been told, so another server can be tried.
+    /// The login failed because the server is unavailable. The client has received no error, so
+    /// another server can be tried.
     TryNextServer(String),
     /// The server rejected the client with this ErrorResponse.
     ServerError(Vec<u8>),
@@ -67,7 +68,8 @@ impl From<ErrorResponse> for LoginFailure {
     }
 }
 
-/// A server connection that is authenticated for a client. The client has not been told yet.
+/// A server connection on which a client's login has succeeded. AuthenticationOk has not been sent
+/// to the client yet.
 #[derive(Debug)]
 pub(crate) struct AuthenticatedBackend {
     pub(crate) server: MessageStream,
@@ -163,8 +165,8 @@ pub(crate) async fn authenticate_client(
     Ok(authenticated)
 }
 
-/// Checks whether a server answers the startup message with anything but AuthenticationOk. The
-/// answer stays unread.
+/// Checks whether a server asks for authentication, that is, answers the startup message with
+/// anything but AuthenticationOk. The answer stays unread.
 async fn asks_for_password(server: &mut MessageStream) -> Result<bool, LoginFailure> {
     let mut read = Vec::new();
     loop {

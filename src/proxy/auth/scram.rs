@@ -275,9 +275,9 @@ pub(crate) struct ServerFirst {
 }
 
 impl ServerFirst {
-    /// Whether the server only pretends that `user` has a password. PostgreSQL derives the salt of
-    /// such an exchange from the name and a nonce in `pg_control`, which all members share. Its
-    /// offset varies by version.
+    /// Whether the server's SCRAM challenge is a mock one, which only pretends that `user` has a
+    /// password. PostgreSQL derives the salt of such an exchange from the name and a nonce in
+    /// `pg_control`, which all members share. The nonce's offset varies by version.
     pub(crate) fn is_mock(&self, user: &[u8], control_file: &[u8]) -> bool {
         const NONCE_BYTES: usize = 32;
         control_file.windows(NONCE_BYTES).any(|nonce| {
@@ -400,7 +400,8 @@ mod tests {
         }
     }
 
-    /// A man in the middle makes the two sides see different certificates.
+    /// Tests that SCRAM channel binding fails when a man in the middle makes the two sides see
+    /// different certificates.
     #[test]
     fn channel_binding_rejects_other_certificate() {
         let (stored, keys) = verifier("secret", b"some salt", 10);

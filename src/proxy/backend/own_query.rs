@@ -26,7 +26,8 @@ pub(crate) enum QueryProgress {
     Incomplete,
     /// The caller must send these messages to the server, and then read their responses too.
     Send(Vec<u8>),
-    /// The server is terminating the session. Its error is the first of the unread messages.
+    /// The server is terminating the session during the proxy's own query. Its ErrorResponse is the
+    /// first of the unread messages.
     Fatal,
     /// The query for the session's state is complete, with its rows, or `None` if it failed.
     State(Option<Vec<Row>>),
@@ -44,8 +45,8 @@ pub(crate) struct OwnQuery {
 }
 
 impl OwnQuery {
-    /// Creates a session state query for `messages` that begin with a Parse and end with their only
-    /// Sync.
+    /// Starts tracking the response to the proxy's query for a session's state. `messages` are that
+    /// query: they begin with a Parse and end with their only Sync.
     pub(crate) fn state(messages: &[u8]) -> Self {
         let name = messages.get(HEADER_BYTES..).unwrap_or_default().split(|b| *b == 0).next();
         Self::new(QueryPurpose::State(name.unwrap_or_default().to_vec()), 1)

@@ -38,8 +38,8 @@ pub enum HandoverError {
     },
 }
 
-/// Takes over from the process that owns the ports, if any. Ownership ends when the lock is
-/// dropped.
+/// Takes the listening ports over from the previous proxy process, if any. This process owns them
+/// until the returned lock on the PID file is dropped.
 pub(super) async fn acquire_ports(path: &Path) -> Result<Flock<File>, HandoverError> {
     let error = |source| HandoverError::Path { path: path.to_path_buf(), source };
     let open = OpenOptions::new()

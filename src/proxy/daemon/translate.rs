@@ -202,7 +202,8 @@ mod tests {
         assert!(!with(OperationKind::Switchover, "b", 2));
     }
 
-    /// Clients must not be paused during the long checkpoint that precedes the stop.
+    /// Tests that the proxy does not pause clients during the long checkpoint that a primary runs
+    /// before it stops for a switchover.
     #[test]
     fn clients_do_not_pause_for_the_pre_checkpoint() {
         let source = include_str!("../../agent/steps/pre_checkpoint.rs");

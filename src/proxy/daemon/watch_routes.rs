@@ -22,7 +22,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Delay before searching for the leader again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Publishes routes until `routes` has no receivers. Signals `found` whenever a leader is found.
+/// Publishes the server addresses from the Raft leader's status on `routes`, until that channel has
+/// no receivers. Signals `found` whenever a leader is found.
 pub(super) async fn run(
     mut client: Client,
     routes: watch::Sender<Arc<Routes>>,

@@ -45,7 +45,8 @@ pub(crate) enum ClientRequest {
     /// The client requests a session whose messages the proxy can read, as opposed to TLS
     /// passthrough.
     Session(StartupMessage),
-    /// TLS passthrough to a server that is ready for the TLS handshake.
+    /// The client requests TLS passthrough, and the proxy has connected to a server that is ready
+    /// for the TLS handshake.
     Tunnel(TlsTunnel),
 }
 

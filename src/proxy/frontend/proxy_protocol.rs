@@ -177,8 +177,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..<_>::default() })]
 
-        /// Any input is accepted or rejected within a bounded length, without reading past the
-        /// header.
+        /// Tests that the PROXY protocol parser accepts or rejects any input within a bounded
+        /// length, without reading past the header.
         #[test]
         fn any_input_is_parsed_or_rejected(
             signature in prop::sample::select(vec![&b""[..], b"PROXY ", b"PROXY TCP4 10.0.0.7 ", V2_SIGNATURE]),

@@ -34,9 +34,9 @@ pub(crate) enum StartupPacket {
 /// Identifies a session in a cancel request.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct CancelKey {
-    /// The process ID that the client sees.
+    /// The backend process ID in a cancel key, as the client sees it.
     pub(crate) pid: u32,
-    /// The secret key: four bytes, or more since protocol 3.2.
+    /// The secret in a cancel key: four bytes, or more since protocol 3.2.
     pub(crate) secret: Vec<u8>,
 }
 
@@ -351,7 +351,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..<_>::default() })]
 
-        /// Any input is either rejected or forwarded in a form that parses the same.
+        /// Tests that any startup packet is either rejected or forwarded in a form that parses the
+        /// same.
         #[test]
         fn any_packet_is_parsed_or_rejected(
             code in prop_oneof![Just(V3), Just(CANCEL_REQUEST_CODE), Just(V3 | 2), any::<u32>()],

@@ -26,10 +26,10 @@ use crate::settings::Settings;
 
 /// Interval at which free connections are checked for expiry, while there are pools.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Free connections are closed this long after the last client has left. `DROP DATABASE` waits 5 s
-/// for them.
+/// Delay after a pool's last client has disconnected until its unused server connections are
+/// closed. `DROP DATABASE` waits 5 s for them.
 const NO_CLIENTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// An empty pool is listed, with its counters, for this long.
+/// How long an empty connection pool stays in the pool listing, with its counters.
 const EMPTY_POOL_TTL: Duration = Duration::from_secs(300);
 /// Once a client has waited this long for a pooled connection, other clients no longer keep theirs
 /// between transactions for a time slice.
@@ -43,9 +43,10 @@ pub(super) struct Pool {
     pub(super) address: Arc<str>,
     pub(super) limits: PoolLimits,
     pub(super) counters: PoolCounters,
-    /// A client waits for a connection of this pool to be released.
+    /// Whether a client is waiting for another client to release a connection of this pool.
     pub(super) is_wanted: AtomicBool,
-    /// A client has waited for [`URGENT_WAIT_THRESHOLD`].
+    /// Whether a client has been waiting for a connection of this pool for at least
+    /// [`URGENT_WAIT_THRESHOLD`].
     pub(super) is_urgent: AtomicBool,
 }
 
@@ -56,7 +57,8 @@ pub(super) struct ConnectionRequest {
     pub(super) epoch: Option<u64>,
     /// ID of the connection slot that the client last used in this pool.
     pub(super) previous: Option<u64>,
-    /// Whether a new connection could be opened. Otherwise the client waits for an existing one.
+    /// Whether the proxy is able to open a new server connection for this client. If not, the
+    /// client waits for an existing one.
     pub(super) can_open: bool,
     /// Whether the client needs a connection that has never been used.
     pub(super) needs_unused: bool,
@@ -74,7 +76,7 @@ impl ConnectionRequest {
 #[derive(Debug)]
 pub(super) enum Allocation {
     Server(Box<PooledServer>),
-    /// A slot in which to open a new connection.
+    /// Reserved capacity in the pool, with which the client opens a new server connection.
     Slot(Slot),
 }
 
@@ -155,7 +157,8 @@ pub(crate) struct Pools {
     size: usize,
     pub(super) settings: PoolSettings,
     pub(super) registry: Mutex<PoolRegistry>,
-    /// The paused databases, with their clusters.
+    /// The databases in which an operator has paused new pooled transactions, each with the name of
+    /// its cluster.
     pub(super) paused: watch::Sender<BTreeSet<(String, String)>>,
     next_id: AtomicU64,
     first_group: Notify,
@@ -266,8 +269,8 @@ impl Pools {
         grant
     }
 
-    /// Reserves a slot for a new connection, if the pool has fewer connections than clients and no
-    /// client is waiting.
+    /// Reserves pool capacity for a new server connection, if the pool has fewer connections than
+    /// clients and no client is waiting.
     pub(super) fn reserve(self: &Arc<Self>, pool: &Arc<Pool>) -> Option<Slot> {
         let mut registry = self.registry.lock_unpoisoned();
         let state = registry.pools.get(&pool.id)?;
@@ -310,7 +313,8 @@ impl Pools {
         });
     }
 
-    /// Records that a connection is pinned, or no longer is.
+    /// Records whether a pooled connection is pinned, that is, reserved for one client because of
+    /// its session state.
     pub(super) fn set_pinned(self: &Arc<Self>, slot: &Slot, is_pinned: bool) {
         self.update(|registry, _| {
             slot.status.set(if is_pinned { SlotUsage::Pinned } else { SlotUsage::Active });
@@ -350,7 +354,8 @@ impl Pools {
         Some(server)
     }
 
-    /// The option whose limit keeps a pool from opening a connection, and its value.
+    /// Returns the name and value of the configuration option whose limit keeps a pool from opening
+    /// another connection.
     pub(super) fn limit_reached(&self, pool: &Pool) -> (&'static str, usize) {
         match self.registry.lock_unpoisoned().reached_limit(pool) {
             Some(ReachedLimit::Shared(limit)) => (limit.option, limit.max),
@@ -560,8 +565,8 @@ impl PoolRegistry {
     }
 }
 
-/// Removes a waiter from the queue when its wait is canceled, and releases a connection that it was
-/// granted too late.
+/// Removes a client from a pool's wait queue when its wait is canceled, and releases any connection
+/// that was assigned to it too late.
 struct WaiterGuard<'a> {
     pools: &'a Arc<Pools>,
     pool: &'a Pool,

@@ -79,15 +79,16 @@ pub(super) struct Attachment<'a> {
     exchange: Exchange,
     to_server: WriteBuffer,
     phase: ClientPhase,
-    /// The client's buffered input must be examined again.
+    /// Whether the client's input buffer must be examined again for messages to forward.
     has_input: bool,
     /// Whether the client's next message has arrived but cannot be forwarded yet, for example until
     /// the server has answered earlier requests.
     is_blocked: bool,
-    /// The server's buffer has unprocessed replies.
+    /// Whether the buffer of the server connection holds replies that the proxy has not processed
+    /// yet.
     has_replies: bool,
-    /// The part of the current batch received so far, kept while it could be retried on another
-    /// connection.
+    /// The client's current batch of messages as received so far, kept while it could be retried on
+    /// another server connection.
     replay: Option<Vec<u8>>,
     /// Whether new transactions must wait, because the primary is about to stop or is cut off from
     /// its cluster.
@@ -103,7 +104,7 @@ pub(super) struct Attachment<'a> {
     /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
     /// It must not be canceled then.
     awaits_standbys: bool,
-    /// The connection is known to be unusable.
+    /// Whether the client's server connection is known to be unusable.
     is_broken: bool,
     /// When the backend's session was first used after the proxy last queried its state.
     uninspected_since: Option<Instant>,
@@ -117,13 +118,14 @@ pub(super) struct Attachment<'a> {
     lingers_until: Option<Instant>,
     /// Time of the client's last activity. Maintained only for `idle_in_transaction_timeout`.
     last_activity: Instant,
-    /// Set once the client has disconnected. Requests that it has sent may run until this time.
+    /// Deadline until which the requests of a disconnected client may keep running; `None` while
+    /// the client is connected.
     disconnect_deadline: Option<Instant>,
     /// Timer that fires no later than the attached client's earliest deadline. It is postponed only
     /// after it has fired.
     timer: Pin<Box<Sleep>>,
     timer_deadline: Option<Instant>,
-    /// Transactions that the pool's counter does not include yet.
+    /// Number of the client's transactions that have not yet been added to the pool's statistics.
     transactions: u64,
 }
 

@@ -127,7 +127,8 @@ pub(super) struct CatalogScan {
     scanned: Instant,
     valid_for: Duration,
     pub(super) setting_names: BTreeSet<String>,
-    /// Whether any code in the database changes a custom setting.
+    /// Whether any code stored in the database changes a custom configuration parameter, which is
+    /// then session state.
     pub(super) has_setters: bool,
     /// Extensions and libraries that may keep state in a backend.
     pub(super) stateful: BTreeSet<String>,
@@ -200,7 +201,8 @@ fn remote_check(extension: &str, schema: &str) -> Option<String> {
     Some(format!("BEGIN {check} WHEN OTHERS THEN RAISE INFO '{HAS_REMOTE}'; END;"))
 }
 
-/// The setting name in a text constant of a stored expression, which is printed as decimal bytes.
+/// Decodes the name of a configuration parameter from a text constant in a stored expression tree,
+/// where PostgreSQL prints it as decimal bytes.
 fn constant_name(bytes: &str) -> Option<String> {
     let bytes: Option<Vec<u8>> =
         bytes.split(' ').map(|n| n.parse::<i16>().ok().map(|n| n as u8)).collect();

@@ -34,7 +34,7 @@ pub(super) const READ_AHEAD: usize = 64 * 1024;
 /// Time that requests sent just before a disconnect get to finish. Then they are canceled or
 /// dropped.
 pub(super) const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
-/// A client whose reads have failed on standbys this often is served by the primary alone.
+/// Number of failed reads on standbys after which a client's statements go only to the primary.
 const STANDBY_FAILURES_MAX: u8 = 3;
 /// Assumed duration of the query for a backend's session state, until one has been measured.
 const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
@@ -51,9 +51,11 @@ pub(super) enum NextInput {
 /// A client's open transaction that the proxy has to continue on its next server connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResumeTransaction {
-    /// A read-only transaction at `READ COMMITTED` that has left a standby between two statements.
+    /// A read-only transaction at `READ COMMITTED` that the proxy moved off a standby between two
+    /// statements.
     ReadOnly,
-    /// A transaction that left a standby after an error.
+    /// A failed transaction that the proxy moved off a standby, and that the client still has to
+    /// end.
     Failed,
     /// A transaction that was lost when its primary went away. The value is the number of
     /// ReadyForQuery messages that the client still expects.
@@ -89,10 +91,10 @@ pub(super) struct PooledClient {
     /// Tracks the LSN that a standby must have replayed to serve this client. `None` if its reads
     /// never go to a standby.
     pub(super) watermark: Option<Arc<Mutex<ReadWatermark>>>,
-    /// The next batch must run on the primary.
+    /// Whether the client's next batch of messages must run on the primary.
     pub(super) needs_primary: bool,
     standby_failures: u8,
-    /// When the client last requested polling of the members' LSNs.
+    /// When this client last asked the proxy to poll the servers for their current LSNs.
     lsns_requested_at: Option<Instant>,
     _membership: GroupMembership,
 }
@@ -194,7 +196,8 @@ impl PooledClient {
         next
     }
 
-    /// Records that a request has arrived after an idle time.
+    /// Records, when an idle client sends a request, whether its pause was too short to be worth
+    /// handing its connection to another client.
     pub(super) fn note_request(&mut self) {
         self.is_eager = self.idle_since.max(self.inspected_at).elapsed() <= 2 * self.handoff_cost;
     }
@@ -235,8 +238,8 @@ impl PooledClient {
         }
     }
 
-    /// Handles control signals while no server is working for the client. Returns whether its
-    /// request was canceled.
+    /// Handles cancel and terminate signals while no server is working for the client. Returns
+    /// whether the client's request was canceled.
     async fn handle_signals_while_waiting(&mut self, signals: u8) -> Result<bool, LoginFailure> {
         let is_canceled = signals & (signals::CANCEL | signals::TERMINATE) == signals::CANCEL
             && self.resume.is_none()
@@ -277,7 +280,8 @@ impl PooledClient {
         true
     }
 
-    /// Obtains a connection, and serves the client on it until it is released.
+    /// Obtains a pooled server connection, and serves the client on it until the connection is
+    /// released.
     async fn use_server(&mut self, port: &ProxyPort) -> Result<(), LoginFailure> {
         let obtained = match self.acquire_standby(port).await {
             Some((server, load_guard)) => Some((server, Some(load_guard))),
@@ -350,7 +354,8 @@ impl PooledClient {
     }
 
     /// Decides whether the client's next batch of messages needs the primary or can run on a
-    /// standby. `in_transaction` means that a movable read-only transaction is open.
+    /// standby. `in_transaction` means that a read-only transaction is open that can still move to
+    /// the primary.
     pub(super) fn route(&self, port: &ProxyPort, in_transaction: bool) -> Route {
         let session = &self.session;
         if port
@@ -377,7 +382,8 @@ impl PooledClient {
             (true, self.standby_failures.saturating_add(1));
     }
 
-    /// Requests polling of the members' LSNs, which the choice of a standby needs.
+    /// Asks the proxy to poll the servers' LSNs, which it needs to choose a standby that is up to
+    /// date for this client.
     pub(super) fn request_lsn_polling(&mut self, port: &ProxyPort) {
         if self.watermark.is_none()
             || self.lsns_requested_at.is_some_and(|at| at.elapsed() <= POLL_REQUEST_INTERVAL)
@@ -397,8 +403,8 @@ impl PooledClient {
         port.cluster.lsns.request_polling(&class.start, keys, may_connect);
     }
 
-    /// Returns the standbys that have not replayed everything that the client has seen, or `None`
-    /// if all of them lag.
+    /// Returns the standbys whose replay is behind data that this client has already read or
+    /// written, or `None` if all of them are.
     pub(super) async fn lagging_standbys(&mut self, port: &ProxyPort) -> Option<Vec<String>> {
         self.request_lsn_polling(port);
         lagging_standbys(&port.cluster, self.watermark.as_ref()?).await

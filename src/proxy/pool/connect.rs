@@ -19,8 +19,8 @@ use crate::session::{ProxyPort, no_server_error};
 
 /// Delay before retrying an unavailable primary.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// How long a client whose login was refused waits for an existing connection before it tries
-/// again.
+/// Retry delay after PostgreSQL has refused a new connection for a pooled client. Meanwhile, the
+/// client waits for an existing connection.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a read query waits for a pooled standby connection to be released before it runs on the
 /// primary instead.
@@ -36,7 +36,8 @@ pub(super) fn is_too_many_connections<T>(result: &Result<T, LoginFailure>) -> bo
     matches!(result, Err(LoginFailure::ServerError(error)) if error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE)) == Some("53300"))
 }
 
-/// Closes a free connection to the pool's member, and returns whether there was one.
+/// Closes an unused pooled connection to the same server as `pool`, and returns whether there was
+/// one.
 pub(super) async fn evict_free_connection(pools: &Pools, pool: &Pool) -> bool {
     let Some(mut server) = pools.evict(pool) else { return false };
     let _ = timeout(CLOSE_TIMEOUT, terminate(&mut server.wire)).await;
@@ -50,7 +51,8 @@ pub(super) struct PoolConnector {
     pub(super) group: Arc<PoolGroup>,
     pub(super) class: Arc<ConnectionClass>,
     pub(super) keys: ScramKeys,
-    /// The pools that the client has used, each with its last slot there.
+    /// The connection pools that the client has used, each with the ID of the server connection
+    /// that it last had from that pool.
     used: Vec<(Arc<Pool>, Option<u64>)>,
     /// Set when the session state could not be restored on a connection that another client had
     /// used.

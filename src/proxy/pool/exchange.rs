@@ -29,7 +29,7 @@ enum PendingRequest {
     Bind,
     Describe,
     Execute,
-    /// A client's Close, with the name if it closes a statement.
+    /// A pending Close message from the client, with the name if it closes a prepared statement.
     Close(Option<Name>),
     Sync,
     Query,
@@ -37,7 +37,8 @@ enum PendingRequest {
     /// A Describe that the proxy sends after a client's Parse, to record the prepared statement's
     /// types.
     Record(Name),
-    /// The proxy's Parse of a statement that the backend lacks.
+    /// A Parse message that the proxy sends to prepare a client's statement on a backend that does
+    /// not have it yet.
     Load(Name, LoadedStatement),
     /// A Describe that the proxy sends after preparing a client's statement again, to check that
     /// its result columns are unchanged.
@@ -49,12 +50,13 @@ enum PendingRequest {
     /// error. That aborts the transaction, as PostgreSQL does when a prepared statement's result
     /// type has changed.
     Reject,
-    /// The proxy's Close, with the name if it closes a statement of the client.
+    /// A Close message sent by the proxy itself, with the name if it closes one of the client's
+    /// prepared statements.
     Unload(Option<Name>),
     /// The Parse, Bind and Execute of a query that the proxy runs while preparing a client's
     /// statement again on another backend.
     InternalQuery,
-    /// The proxy's Sync.
+    /// A Sync message sent by the proxy itself, not by the client.
     InternalSync,
 }
 
@@ -83,13 +85,13 @@ pub(super) struct ObservedCommands {
     pub(super) ddl: bool,
     /// A `RESET` or `DISCARD ALL` command has completed.
     pub(super) reset: bool,
-    /// `INSERT`, which may have used a sequence.
+    /// An `INSERT` has completed, so the session may have used a sequence.
     pub(super) insert: bool,
     /// A transaction has ended whose SQL text indicated a possible change of session state.
     pub(super) touched_and_committed: bool,
 }
 
-/// The part of a long message that has not arrived yet.
+/// Tracks the remaining bytes of a long protocol message that has only partly arrived.
 #[derive(Debug, Default, Clone, Copy)]
 struct Remainder {
     bytes: usize,
@@ -97,7 +99,8 @@ struct Remainder {
 }
 
 impl Remainder {
-    /// Forwards or drops the bytes of `input` that belong to the message, and returns their number.
+    /// Forwards or drops the bytes of `input` that belong to a partly received protocol message,
+    /// and returns their number.
     fn advance(&mut self, input: &[u8], out: &mut Vec<u8>) -> usize {
         let count = self.bytes.min(input.len());
         self.bytes -= count;
@@ -136,7 +139,8 @@ pub(super) struct Exchange {
     /// Name of a prepared statement whose result columns turned out to have changed when the proxy
     /// prepared it again on this backend.
     stale: Option<Name>,
-    /// The backend's unnamed statement is the client's.
+    /// Whether the unnamed prepared statement on the backend is the one that the current client
+    /// prepared.
     has_unnamed: bool,
     to_server: Remainder,
     to_client: Remainder,
@@ -180,7 +184,8 @@ impl Exchange {
         self.copy.is_some_and(|copy| !copy.is_done)
     }
 
-    /// Whether every batch is finished and answered. A transaction may still be open.
+    /// Whether the client has completed every batch of messages and the server has answered them
+    /// all. A transaction may still be open.
     pub(super) fn is_settled(&self) -> bool {
         !self.is_running() && !self.in_batch && !self.is_loading && self.is_between_messages()
     }

@@ -104,7 +104,7 @@ pub(super) struct Inspection<'a> {
     pub(super) session: &'a mut SessionState,
     pub(super) group: &'a PoolGroup,
     pub(super) stateless_extensions: &'a [String],
-    /// The client has left, so its settings need not be saved.
+    /// Whether the client has disconnected, so that its session settings need not be saved.
     pub(super) is_final: bool,
     /// Buffer for the client's asynchronous notifications that arrive while its session state is
     /// being queried.
@@ -112,8 +112,9 @@ pub(super) struct Inspection<'a> {
 }
 
 impl Inspection<'_> {
-    /// Brings the session's state up to date, and decides whether it can move and whether the
-    /// connection can be reused. The caller sets the deadline.
+    /// Queries the backend to update the proxy's record of the session state. Decides whether the
+    /// session can move to another server connection, and whether another client can reuse this
+    /// one. The caller sets the deadline.
     pub(super) async fn run(&mut self) -> Result<(), Error> {
         let sql = self.summary_sql().await?;
         let mut catalog = self.group.catalog.lock_unpoisoned().clone();
@@ -250,8 +251,8 @@ impl Inspection<'_> {
         Ok(scanned)
     }
 
-    /// Fetches the details of state that the summary shows as present or changed. Returns a reason
-    /// to pin the session, if any.
+    /// Queries the details of the session state that the summary query found present or changed.
+    /// Returns the reason, if any, why the session must stay pinned to its server connection.
     async fn fetch_details(
         &mut self,
         summary: &BatchResults,

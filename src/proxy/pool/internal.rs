@@ -50,14 +50,15 @@ fn name(number: u32) -> String {
 /// Bit sets of the internal statements that are prepared on a backend.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct PreparedSet {
-    /// Bit set of the internal statements whose name may already be taken on the backend.
+    /// Bit set of the proxy's internal prepared statements that may exist on the backend, so that
+    /// their names may be taken.
     present: u32,
     /// Bit set of the internal statements that are known to be prepared on the backend.
     usable: u32,
 }
 
 impl PreparedSet {
-    /// Forces each statement to be prepared again before its next use.
+    /// Forces each of the proxy's internal statements to be prepared again before its next use.
     pub(super) fn invalidate(&mut self) {
         self.usable = 0;
     }
@@ -94,7 +95,8 @@ impl InternalBatch {
         self.execute(prepared, InternalStatement::Commit, "COMMIT", &[]);
     }
 
-    /// Adds a statement, and returns its index among the results.
+    /// Adds one of the proxy's internal SQL statements to the batch, and returns the index of its
+    /// result.
     pub(super) fn execute(
         &mut self,
         prepared: &mut PreparedSet,
@@ -120,7 +122,7 @@ impl InternalBatch {
         self.commands - 1
     }
 
-    /// Closes a statement, which need not exist.
+    /// Adds a Close message for a prepared statement, which need not exist.
     pub(super) fn close(&mut self, name: &[u8]) {
         self.push(frontend::CLOSE, &[&[target::STATEMENT], name, b"\0"]);
     }
@@ -141,11 +143,12 @@ impl InternalBatch {
 /// The server's replies to a batch of the proxy's internal statements.
 #[derive(Debug, Default)]
 pub(super) struct BatchResults {
-    /// The rows of each command.
+    /// The result rows of each SQL statement in the batch.
     commands: Vec<Vec<Row>>,
-    /// The bodies of ParameterDescription and of RowDescription or NoData, alternating.
+    /// The server's replies to Describe messages. For each, the body of ParameterDescription is
+    /// followed by that of RowDescription or NoData.
     pub(super) descriptions: Vec<Vec<u8>>,
-    /// The texts of notices.
+    /// The message texts of the notices that the server sent.
     pub(super) notices: Vec<String>,
 }
 

@@ -39,8 +39,9 @@ const TICKET_TTL: Duration = Duration::from_secs(60);
 /// message.
 const TICKETS_MAX: usize = 16;
 
-/// How long a login waits for a pooled connection, and then for the local standby, to make sure
-/// that the catalogs there are current. Otherwise it is checked on a new connection.
+/// How long a login that is to be checked against the local server's catalogs waits for a pooled
+/// connection, and then for the local standby to catch up. After that, the login is checked by
+/// opening a new connection.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(20);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -368,7 +369,8 @@ async fn wait_for_local_standby(
 /// The result of [`LOGIN_FACTS_QUERY`] on the local member.
 struct LoginFacts {
     summary: Vec<u8>,
-    /// The member is a standby, which may not have replayed a change yet.
+    /// Whether the server that was queried is a standby, whose catalogs may lag behind the
+    /// primary's.
     may_lag: bool,
 }
 

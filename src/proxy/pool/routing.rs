@@ -79,7 +79,8 @@ impl RoutingCache {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Primary,
-    /// The batch executes nothing, or only ends the transaction.
+    /// The client's batch may go to any server, because it executes nothing or only ends the
+    /// transaction.
     Anywhere,
     /// The batch may run on a standby, provided that the catalog lookup in [`check`] finds all its
     /// tables and functions safe to use there.
@@ -113,8 +114,8 @@ pub(super) fn route(
     Route::Standby(unchecked)
 }
 
-/// Returns whether a batch reads anything. `None` if its text is not safe for a standby, or it has
-/// not arrived in full.
+/// Classifies a client's batch of messages for read/write splitting, and returns whether it reads
+/// any data. `None` if its SQL is not safe for a standby, or it has not arrived in full.
 fn classify<'a>(
     mut input: &'a [u8],
     session: &'a SessionState,
@@ -175,8 +176,8 @@ fn classify<'a>(
     }
 }
 
-/// Looks names up in the catalogs, and returns whether all are safe for a standby. The caller sets
-/// the deadline.
+/// Looks up table and function names in the catalogs, and returns whether a query that uses them
+/// may run on a standby. The caller sets the deadline.
 pub(super) async fn check(
     server: &mut PooledServer,
     group: &PoolGroup,

@@ -29,8 +29,7 @@ pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// backend exits.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Query for the properties that a login fixes for the life of the session, as the session itself
-/// sees them.
+/// Query for the properties of a session that are fixed at login, such as its role and database.
 const IDENTITY_QUERY: &str = "SELECT concat(usesysid, '/', datid), \
     concat(current_setting('is_superuser'), ARRAY(SELECT setconfig::text FROM pg_db_role_setting \
       WHERE setrole IN (0, usesysid) AND setdatabase IN (0, datid) ORDER BY setdatabase, setrole)), \
@@ -50,14 +49,16 @@ pub(super) struct ConnectionClass {
     defaults: Vec<u8>,
 }
 
-/// Properties that a new session reports about itself.
+/// The properties of a newly opened server session that are fixed at login, as queried from that
+/// session.
 #[derive(Debug)]
 pub(super) struct SessionIdentity {
     pub(super) class: Arc<ConnectionClass>,
     pub(super) isolation: Isolation,
     role: Vec<u8>,
     is_superuser: bool,
-    /// A login trigger may have given the session any state, and has to fire for every client.
+    /// Whether a login event trigger applies. It may have given the session any state, and has to
+    /// fire for every client.
     has_login_trigger: bool,
 }
 
@@ -102,7 +103,7 @@ impl SessionIdentity {
 pub(super) struct ConnectTarget<'a> {
     pub(super) connector: &'a BackendConnector,
     pub(super) address: &'a str,
-    /// The epoch in which the member is primary; `None` for a standby.
+    /// The server's epoch (its term number as primary); `None` for a standby.
     pub(super) epoch: Option<u64>,
     pub(super) start: &'a Arc<StartupMessage>,
     pub(super) keys: &'a ScramKeys,
@@ -173,7 +174,7 @@ pub(super) struct PooledServer {
     pub(super) wire: MessageStream,
     pub(super) backend: BackendState,
     pub(super) class: Arc<ConnectionClass>,
-    /// The epoch in which the member is primary; `None` for a standby.
+    /// The server's epoch (its term number as primary); `None` for a standby.
     pub(super) epoch: Option<u64>,
     pub(super) cancel_key: Option<CancelKey>,
     pub(super) keys: ScramKeys,

@@ -66,8 +66,8 @@ pub(super) struct SessionState {
     /// Hashes over all of a backend's setting values, one per cluster member, taken when `settings`
     /// was known to be current. A matching hash shows that no setting has changed.
     pub(super) digests: Vec<u64>,
-    /// The session has called `lastval` or `currval` for an earlier transaction, which no other
-    /// connection could answer.
+    /// Whether the session has called `lastval` or `currval` for a sequence value from an earlier
+    /// transaction. Only the backend that ran that transaction knows the value.
     pub(super) needs_sequences: bool,
 }
 
@@ -93,16 +93,16 @@ impl SessionState {
 /// State of a backend, as far as the protocol shows it.
 #[derive(Debug, Default)]
 pub(super) struct BackendState {
-    /// The named statements of the backend's latest client.
+    /// The named prepared statements that exist on the backend for the client that used it last.
     pub(super) statements: BTreeMap<Box<[u8]>, LoadedStatement>,
-    /// The proxy's own statements.
+    /// Which of the proxy's internal SQL statements are prepared on the backend.
     pub(super) internal: PreparedSet,
     pub(super) parameters: ReportedParameters,
     /// Whether the backend's ParameterStatus values (`parameters`) may differ from those last sent
     /// to the client.
     pub(super) parameters_changed: bool,
-    /// The client has changed settings that affect how constants are parsed, so cached function
-    /// plans may reflect either value.
+    /// Whether the client has changed settings that affect how SQL constants are parsed. The
+    /// backend's cached function plans may then reflect the old or the new settings.
     pub(super) has_mixed_plans: bool,
     /// The `application_name` that `RESET` returns to on this backend.
     pub(super) default_application: Vec<u8>,

@@ -22,11 +22,11 @@ pub(super) enum SlotUsage {
     Idle,
     /// The connection is about to be returned to the pool or closed.
     Releasing,
-    /// The backend is exiting.
+    /// The server connection is being closed, and its backend is exiting.
     Closing,
-    /// The client cannot release the connection.
+    /// The server connection is pinned to its client, which cannot return it to the pool.
     Pinned,
-    /// In the pool's free list.
+    /// The server connection has no client and is in the pool's free list.
     Free,
 }
 
@@ -41,9 +41,11 @@ pub(super) struct SlotStatus {
     idle_since: AtomicU64,
     is_retired: AtomicBool,
     waker: AtomicWaker,
-    /// The process ID in the cancel key of its client; 0 for none.
+    /// Identifies the client that holds this server connection, by the process ID in the client's
+    /// cancel key; 0 for none.
     pub(super) client: AtomicU32,
-    /// The backend's process ID and the connection's class, once it is open.
+    /// The backend's process ID, and the class that tells which pooled connections are
+    /// interchangeable with this one. Set once the connection is open.
     pub(super) backend: OnceLock<(u32, Arc<ConnectionClass>)>,
 }
 

@@ -37,13 +37,14 @@ pub(super) struct StatementSource {
     constants: OnceLock<ConstantKind>,
 }
 
-/// How the meaning of a statement depends on the moment at which it is parsed.
+/// The kind of constants that make a prepared statement's meaning depend on when, and under which
+/// settings, it is parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ConstantKind {
     None,
-    /// String constants, which are parsed according to the session's settings.
+    /// The statement has string constants, which are parsed according to the session's settings.
     Strings,
-    /// A constant such as `'now'`.
+    /// The statement has a constant such as `'now'`, whose value depends on when it is parsed.
     RelativeTime,
 }
 
@@ -98,16 +99,18 @@ impl StatementSource {
 /// A use of prepared statements in SQL text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StatementReference {
-    /// The statement is executed or described.
+    /// The SQL text executes or describes the prepared statement of this name, so the backend needs
+    /// its definition.
     Definition(Box<[u8]>),
     /// The SQL only needs a prepared statement of this name to exist: it deallocates the name, or
     /// prepares it a second time.
     Name(Box<[u8]>),
-    /// The text reads `pg_prepared_statements`.
+    /// The SQL text reads `pg_prepared_statements`, and so refers to all of the client's prepared
+    /// statements.
     All,
 }
 
-/// The prepared statements that a text refers to.
+/// Returns the prepared statements that an SQL text refers to.
 pub(super) fn references(text: &[u8], effect: StatementEffect) -> Vec<StatementReference> {
     let mut found = Vec::new();
     for lexer in effect.names_statements.then(|| sql::lexers(text)).into_iter().flatten() {
@@ -135,7 +138,8 @@ pub(super) fn references(text: &[u8], effect: StatementEffect) -> Vec<StatementR
 pub(super) struct StatementDescription {
     /// The body of ParameterDescription, which has the layout of the types in Parse.
     pub(super) parameter_types: Box<[u8]>,
-    /// See [`result_columns`]; empty for NoData.
+    /// The prepared statement's result columns, as encoded by [`result_columns`]; empty if the
+    /// server sent NoData.
     pub(super) columns: Box<[u8]>,
 }
 
@@ -281,7 +285,7 @@ impl Statements {
 /// The kind of statement that a server connection has under one of its client's statement names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoadedStatement {
-    /// The statement with this [`Statement::id`].
+    /// The backend has prepared the client's actual statement, identified by its [`Statement::id`].
     Statement(u64),
     /// An empty statement that only occupies the name. Unlike the real one, it can always be
     /// prepared.

@@ -156,7 +156,7 @@ impl ClusterHandle {
         self.wait_for(deadline, open).await
     }
 
-    /// Waits until `epoch` has ended, that is, until its primary is no longer valid.
+    /// Waits until the primary of `epoch` (a primary's term number) has lost its role.
     pub(crate) async fn wait_for_epoch_end(&self, epoch: u64) {
         let mut snapshot = self.snapshot.subscribe();
         if snapshot.wait_for(|snapshot| snapshot.cluster.has_epoch_ended(epoch)).await.is_err() {
@@ -219,7 +219,7 @@ impl ClusterHandle {
 /// The server chosen for a read-only client.
 pub(crate) struct ReadTarget {
     pub(crate) server: ServerEndpoint,
-    /// The epoch, if the server is the primary.
+    /// The chosen server's epoch (its term number as primary); `None` for a standby.
     pub(crate) epoch: Option<u64>,
     pub(crate) load_guard: LoadGuard,
 }

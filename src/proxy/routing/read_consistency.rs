@@ -90,7 +90,7 @@ struct PollDemand {
 struct PollLogin {
     start: Arc<StartupMessage>,
     keys: ScramKeys,
-    /// Checks whether a connection to the client's database is still allowed.
+    /// Checks whether the proxy may still connect to this client's database to poll LSNs.
     may_connect: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
@@ -256,7 +256,7 @@ pub(crate) struct ReadWatermark {
 enum EligibleStandbys<'a> {
     /// Any standby that has replayed up to this LSN.
     From(u64),
-    /// Only this standby.
+    /// Only the standby at this address may serve the read.
     Only(&'a str),
     /// No standby may serve the read until a newer LSN sample is available.
     NoneYet,

@@ -60,7 +60,8 @@ pub struct StandbyRoute {
 }
 
 impl ClusterRoutes {
-    /// Checks whether `epoch` has ended, in which case sessions must leave its primary.
+    /// Checks whether the primary of `epoch` (a primary's term number) has lost its role, in which
+    /// case sessions must leave it.
     pub(crate) fn has_epoch_ended(&self, epoch: u64) -> bool {
         self.epoch > epoch || (self.epoch == epoch && self.ended)
     }
@@ -71,7 +72,7 @@ impl ClusterRoutes {
         (is_primary && !self.ended).then_some(self.epoch)
     }
 
-    /// The standbys and the primary.
+    /// Returns all servers that clients can be routed to: the standbys, then the primary.
     pub(crate) fn servers(&self) -> impl Iterator<Item = &ServerEndpoint> {
         self.standbys.iter().map(|standby| &standby.server).chain(&self.primary)
     }

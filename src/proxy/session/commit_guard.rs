@@ -100,7 +100,8 @@ fn is_interrupted_wait(notice: &[u8]) -> bool {
 /// synchronous standbys have not flushed.
 pub(crate) struct CommitGuard {
     connector: Arc<SideConnector>,
-    /// The epoch of the attached primary; [`NOT_GUARDED`] on a standby.
+    /// The epoch (term number) of the primary that the client is connected to; [`NOT_GUARDED`] on a
+    /// standby.
     epoch: u64,
     /// Whether this is a replication session. Its replies are never held, because the barrier
     /// commit that releases them may be waiting for this session.
@@ -118,8 +119,8 @@ const NOT_GUARDED: u64 = u64::MAX;
 struct ForwardedCancel {
     hold: HoldId,
     sent: Instant,
-    /// Whether a commit may have consumed the cancel request, so that a later `query_canceled`
-    /// error (57014) does not prove that no commit was interrupted.
+    /// Whether the cancel request may have interrupted a commit's wait for synchronous standbys. If
+    /// so, a later `query_canceled` error (57014) does not prove that the request was harmless.
     may_be_absorbed: bool,
 }
 
@@ -224,8 +225,9 @@ impl CommitGuard {
         }
     }
 
-    /// Keeps replies held until a barrier commit proves replication, because a cancel request may
-    /// have interrupted a commit.
+    /// Stops waiting for the outcome of a cancel request and assumes that it interrupted a commit.
+    /// The primary's replies stay withheld until a later synchronous commit proves that the
+    /// standbys have caught up.
     fn abandon_cancel(&mut self) {
         if let Some(cancel) = self.cancel.take() {
             self.require_barrier(Some(cancel.hold));
@@ -238,8 +240,8 @@ impl CommitGuard {
         }
     }
 
-    /// Holds the primary's replies to all clients until a barrier commit that starts at `due` or
-    /// later has completed.
+    /// Withholds the primary's replies from all clients until a barrier (a synchronous commit that
+    /// proves earlier WAL is replicated) has started at `due` or later and completed.
     fn hold(&self, hold: Option<HoldId>, due: Instant) -> HoldId {
         let (hold, needs_worker) = self.gate().hold(self.epoch, hold, due, &self.connector);
         // A guard is also dropped when its runtime shuts down.
@@ -256,8 +258,9 @@ impl CommitGuard {
         self.require_barrier(hold);
     }
 
-    /// Keeps `replies` and returns `true` if the client must not get them yet. Call it after they
-    /// were read: only then is the gate certain to be closed for whatever they may reflect.
+    /// Withholds the server's `replies` and returns `true` if they could reveal an unreplicated
+    /// commit. Call it after reading them from the server: only then is any such commit certain to
+    /// have been registered.
     #[inline]
     pub(crate) fn intercept(&mut self, replies: &[u8]) -> bool {
         if self.held.is_none() && self.gate().is_open(self.epoch) {
@@ -326,8 +329,8 @@ impl CommitGuard {
         ))
     }
 
-    /// Drops the held messages when the session moves on. The caller answers the requests among
-    /// them with errors.
+    /// Discards the server's replies that are being withheld from the client, when the session
+    /// moves on. The caller answers the affected requests with errors.
     pub(crate) fn discard_held(&mut self) {
         self.held = None;
     }

@@ -17,7 +17,7 @@ enum SentMessage {
     Query,
     /// A Sync that ends a batch of requests.
     Batch {
-        /// Whether the batch includes CopyData.
+        /// Whether the client's batch of messages that this Sync ends includes CopyData.
         has_data: bool,
     },
     /// A Sync with no requests before it, which the server answers with only ReadyForQuery.

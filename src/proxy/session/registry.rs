@@ -401,7 +401,8 @@ impl ConnectionSlot {
     }
 }
 
-/// Adds headroom to a limit, for connections that are only refused or that carry a cancel request.
+/// Returns a connection limit plus headroom for connections that are accepted only to be sent an
+/// error, or that carry a cancel request.
 fn with_headroom(max: usize) -> usize {
     max + max / 8 + 8
 }

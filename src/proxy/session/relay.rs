@@ -51,7 +51,8 @@ pub(crate) enum RelayEvent {
     ServerClosed,
     /// The server sent a fatal error, which [`Relay::fatal_error`] returns.
     ServerFatal,
-    /// The client continues a lost transaction or a canceled request, which must be rejected.
+    /// The client has sent a message that must be rejected, because it belongs to a canceled
+    /// request or to a transaction that was lost with its server.
     RejectRequest,
     /// The session state may have changed and must be queried once the session is idle.
     StateChanged,
@@ -108,8 +109,8 @@ impl Direction {
         self.frames.is_at_boundary() && self.backlog.is_empty()
     }
 
-    /// Buffers input from a peer that has to wait, because its disconnect can only be detected
-    /// after that input.
+    /// Reads and buffers input from a peer whose messages cannot be forwarded yet. Otherwise its
+    /// disconnect would go unnoticed behind the unread input.
     fn read_ahead(
         &mut self,
         from: &mut Stream,
@@ -208,7 +209,8 @@ pub(crate) struct Relay {
     /// Whether the proxy must query the session's state before the next transaction, however soon
     /// that starts.
     pub(crate) is_state_query_due: bool,
-    /// Whether a possible state change has been reported as an event.
+    /// Whether the relay has already told the session that its state, such as settings, may have
+    /// changed and must be queried.
     is_change_reported: bool,
     /// Whether the client has yet to be told that its transaction is lost.
     is_transaction_lost: bool,

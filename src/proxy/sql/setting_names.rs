@@ -28,7 +28,8 @@ pub(crate) struct SettingNames {
     guesses: BTreeSet<String>,
     /// The session has used more custom setting names than can be tracked.
     pub(crate) overflowed: bool,
-    /// `SET` or `RESET` has named a built-in setting.
+    /// Whether the client has run `SET` or `RESET` on a built-in setting, as opposed to a custom
+    /// one.
     pub(crate) saw_builtin: bool,
 }
 

@@ -305,7 +305,7 @@ pub(crate) struct SessionTracker {
     /// The caller keeps track of prepared statements itself, so Parse and Close do not set
     /// `is_dirty`.
     pub(crate) ignores_statements: bool,
-    /// `setseed` has been called.
+    /// Whether the session has called `setseed`.
     pub(crate) is_seeded: bool,
     /// The current transaction may have used a sequence.
     pub(crate) advanced_sequence: bool,
@@ -420,7 +420,7 @@ impl SessionTracker {
         }
     }
 
-    /// Forgets the statements that the server no longer has.
+    /// Stops tracking the effects of named prepared statements that no longer exist on the server.
     pub(crate) fn retain_statements(&mut self, has: impl Fn(&[u8]) -> bool) {
         self.named.retain(|name, _| has(name));
     }

@@ -19,7 +19,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// vote may wait for the disk.
 const MISSED_PROBES_MAX: u32 = 4;
 
-/// Probes the core until it terminates. Sets `hangs` if it stops responding.
+/// Periodically checks that the Raft core task responds, until it terminates. Sets `hangs` if it
+/// stops responding.
 pub(crate) async fn monitor_core<RT: AsyncRuntime>(core: RaftCore<RT>, hangs: watch::Sender<bool>) {
     let mut unanswered = 0;
     while unanswered < MISSED_PROBES_MAX {

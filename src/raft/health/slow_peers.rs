@@ -36,9 +36,9 @@ impl<R> Default for Heartbeats<R> {
 }
 
 impl<R: Send> Heartbeats<R> {
-    /// Returns the reply to `request`. If that takes longer than `wait`, returns the reply to an
-    /// earlier identical request instead, and `true`. The request stays open when this future is
-    /// dropped.
+    /// Waits for a peer's reply to the Raft heartbeat `request`. If that takes longer than `wait`,
+    /// returns the reply to an earlier identical heartbeat instead, and `true`. The request stays
+    /// open when this future is dropped.
     pub(crate) async fn exchange<RT: AsyncRuntime>(
         &mut self,
         subject: HeartbeatKey,
@@ -70,7 +70,7 @@ impl<R: Send> Heartbeats<R> {
 
 #[derive(Debug, Clone, Default)]
 struct AckState {
-    /// Number of appends sent.
+    /// Number of Raft append requests sent so far.
     sent: u64,
     /// Number of times that a late reply to an earlier Raft heartbeat was returned as the reply to
     /// a newer one.
@@ -136,8 +136,8 @@ impl Acknowledgements {
         AppendMark { sent: record.sent, substituted: record.substituted }
     }
 
-    /// Whether openraft was given a late reply to an earlier heartbeat in place of a current one
-    /// after `mark`.
+    /// Whether, since `mark` was taken, a peer's late reply to an earlier Raft heartbeat was passed
+    /// to openraft as the reply to a newer one.
     pub(crate) fn substituted_since(&self, mark: AppendMark) -> bool {
         self.0.borrow().substituted != mark.substituted
     }

@@ -14,8 +14,8 @@ impl<I: Instant> StallTracker<I> {
         Self(BTreeMap::new())
     }
 
-    /// Takes the matching index of every follower that answers and lacks entries. Returns for how
-    /// long each has not advanced.
+    /// Takes the last matching Raft log index of every follower that responds but lags. Returns how
+    /// long each one's index has not advanced.
     pub(crate) fn update(
         &mut self,
         lagging: impl Iterator<Item = (u64, Option<u64>)>,

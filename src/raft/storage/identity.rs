@@ -57,8 +57,8 @@ pub(crate) struct StoreIdentity {
 #[serde(rename_all = "snake_case")]
 pub enum EndOfService {
     /// The operator permanently disabled this Raft store without naming the controller on which the
-    /// control plane is to be recovered. It therefore does not count toward the majority of retired
-    /// stores that makes a recovery safe.
+    /// control plane is to be recovered. A safe recovery needs a majority of the old stores to be
+    /// disabled, and this one does not count toward it.
     Retired,
     /// The operator permanently disabled this Raft store so that the control plane can be recovered
     /// on the given controller. It counts toward a majority only for that controller, so that two
@@ -114,7 +114,8 @@ pub(crate) struct IdentityManager {
 }
 
 impl IdentityManager {
-    /// Loads the identity, for a version that supports feature levels up to `supported`.
+    /// Loads the Raft store's identity record. Fails if the stored state may use features newer
+    /// than `supported`, the highest feature level of this version.
     pub(crate) fn open(
         engine: Arc<dyn KvEngine>,
         supported: FeatureLevel,
@@ -203,8 +204,9 @@ pub(crate) fn check_level(
     }
 }
 
-/// Builds the write that assigns the first generation to a store that has a Raft log but no
-/// generation, because its group predates generations. Returns `None` if nothing needs writing.
+/// Builds the write that upgrades a Raft store from a release without generation numbers (which
+/// tell Raft groups from before and after a recovery apart) by assigning it the first one. Returns
+/// `None` if nothing needs writing.
 pub(crate) fn backfill_generation(engine: &dyn KvEngine) -> Result<Option<Batch>, IdentityError> {
     let Some(mut identity) = StoreIdentity::load(engine)? else { return Ok(None) };
     if identity.generation != Generation::NONE {

@@ -44,8 +44,8 @@ pub struct LogTail {
 }
 
 impl LogTail {
-    /// Creates the tail from the bounds found on disk. `held` is the first and last entry of a
-    /// non-empty log.
+    /// Creates the in-memory state of the Raft log from the bounds found on disk. `held` is the
+    /// first and last entry of a non-empty log.
     pub fn new(purged: Option<LogId>, held: Option<(LogId, LogId)>) -> Self {
         let first = held.map_or(next_index(purged), |(first, _)| first.index);
         Self { purged, last: held.map(|(_, last)| last).or(purged), first, ..Self::default() }

@@ -42,11 +42,11 @@ pub struct StoreContents {
     /// Control plane generation of the store's Raft group. Each recovery from a lost majority
     /// starts a higher one.
     pub generation: Generation,
-    /// Set if the store may never participate again, with the reason.
+    /// The reason why this Raft store is permanently out of service, if it is.
     pub ended: Option<EndOfService>,
     /// Whether the store records that it was removed from its group.
     pub removed: bool,
-    /// Highest term voted in.
+    /// The highest Raft term in which this node has voted.
     pub vote_term: u64,
     /// Term and index of the last log entry.
     pub last: (u64, u64),

@@ -20,8 +20,9 @@ use crate::types::{Snapshot, SnapshotMeta};
 
 const KEY: &[u8] = b"snapshot";
 
-/// Header line of a state above the first feature level. Versions that predate feature levels would
-/// ignore unknown fields and continue with a partial state. They parse this line as the state,
+/// First line of a Raft snapshot whose state uses features above the first feature level (the
+/// compatibility number for rolling upgrades). Versions that predate feature levels would ignore
+/// unknown fields and continue with a partial state. Instead, they parse this line as the state,
 /// fail, and show its text in the error. Later versions may change the text: any JSON string on its
 /// own line is accepted.
 const LEVEL_HEADER: &str = "\"the control plane uses features that this version of hanode does not know: \

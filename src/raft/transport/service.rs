@@ -50,7 +50,7 @@ struct Inner<RT: AsyncRuntime> {
     log: LogStore<RT>,
     floor: CommitFloor,
     core: OnceLock<RaftCore<RT>>,
-    /// The locally applied state, once the core runs.
+    /// Receiver of the control plane state as applied on this node. Set once the Raft core runs.
     applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
     /// When the last message from a leader arrived.
     last_leader_contact: Mutex<Option<RT::Instant>>,

@@ -164,8 +164,9 @@ pub struct Hello {
 /// The reply to a hello. Its header identifies the responding node and store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
-    /// The responder stores entries from a leader, so the group exists. The initial membership,
-    /// which every founder writes for itself, does not count.
+    /// Whether the responder has Raft log entries from an elected leader, which shows that the Raft
+    /// group exists. The initial membership entry, which every founding node writes for itself,
+    /// does not count.
     pub established: bool,
     /// The store ID under which the responder knows the caller.
     pub known: Option<StoreId>,

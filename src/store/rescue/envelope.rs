@@ -29,7 +29,7 @@ pub enum EnvelopeError {
     Version { got: String },
     #[error("the file is corrupt or truncated: checksum mismatch")]
     Damaged,
-    /// The checksum matches, but the content is invalid.
+    /// The file's checksum matches, but its JSON content is invalid.
     #[error("invalid contents: {0}")]
     Content(String),
 }

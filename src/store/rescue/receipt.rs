@@ -28,7 +28,7 @@ pub struct Receipt {
     /// Node name of the controller.
     pub node: String,
     pub store: StoreId,
-    /// Highest term voted in.
+    /// The highest Raft term in which the retired controller has voted.
     pub vote_term: u64,
     /// Term and index of the last log entry.
     pub last: (u64, u64),

@@ -31,7 +31,8 @@ pub struct OperatorStatement {
     pub receipts: Vec<Receipt>,
     /// Names of nodes whose machines are permanently off.
     pub lost: Vec<String>,
-    /// Whether the operator asserts that the recovered state lists all cluster members that exist.
+    /// Whether the operator asserts that the recovered control plane state, which may be stale,
+    /// lists every existing PostgreSQL cluster member.
     pub members_complete: bool,
     /// The operator's name.
     pub by: String,
@@ -54,7 +55,8 @@ pub enum RecoveryRefusal {
     )]
     Removed {
         node: String,
-        /// The other nodes of the group, according to this store's log.
+        /// Names of the other nodes of the Raft group, according to the Raft log of the store being
+        /// recovered.
         others: Vec<String>,
     },
     #[error("node {0} is not a voter according to its own Raft log: recover on another controller")]

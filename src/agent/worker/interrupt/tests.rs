@@ -26,8 +26,8 @@ use crate::worker::fixture::{self, WorkerFixture, stub_health_probes, worker_fix
 
 type Outcome<T> = std::result::Result<T, Error>;
 
-/// A mock database whose maintenance, barrier and follow calls hang. All other calls return
-/// immediately.
+/// A mock database on which maintenance, waiting for standby acknowledgments (the barrier) and
+/// following a primary hang. All other calls return immediately.
 struct HangingDatabase {
     tree: watch::Sender<ProcessTree>,
     hangs_started: watch::Sender<u32>,

@@ -192,7 +192,8 @@ impl Harness {
         (Self { bench, database, shared, _stop: stop }, worker)
     }
 
-    /// Starts the server in sealed mode, without completing the seal.
+    /// Starts the mock server as a standby that receives no WAL (sealed), without waiting for its
+    /// end LSN to become final.
     async fn started() -> (Self, TestWorker) {
         let (harness, mut worker) = Self::new();
         harness.start(&mut worker).await;

@@ -37,8 +37,8 @@ const END_OF_WAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Bounds of the interval between searches for a WAL gap. Each search lists all archived WAL.
 const GAP_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const GAP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
-/// Time after the next poll for which a failed download is still reported. The poll retries for 30
-/// s.
+/// How long a failed WAL download is still reported after the next repository poll, which itself
+/// retries for 30 s.
 const ERROR_GRACE: Duration = Duration::from_secs(45);
 
 /// The two sources of a standby cluster's configuration: the backup repository and the local

@@ -57,8 +57,8 @@ fn cluster_tag(prefix: &str) -> [u8; 2] {
         .expect("the key is long enough")
 }
 
-/// Whether this is a format 2 key that was created for the cluster with this prefix,
-/// `CLUSTER/SYSTEM`.
+/// Checks whether an encryption key belongs to the cluster with the repository prefix
+/// `CLUSTER/SYSTEM`. False for a key in the old format 1, which names no cluster.
 pub(super) fn is_of_cluster(key: &Key, prefix: &str) -> bool {
     generation(key) > 0 && key[TAG_AT..GENERATION_AT] == cluster_tag(prefix)
 }
@@ -80,9 +80,10 @@ pub(super) fn first_key(prefix: &str) -> Result<Key, Error> {
     Ok(format_2(key, prefix, 1))
 }
 
-/// Derives the successor of a key. That requires both the key and the secret, so neither a printed
-/// key nor a retired secret yields it. Members that rotate at the same time, or again after a
-/// crash, derive the same key. `None` after the last generation.
+/// Derives the next encryption key for a rotation. That requires both the current key and the
+/// control plane secret, so neither an exported key nor a retired secret yields it. Members that
+/// rotate at the same time, or again after a crash, derive the same key. `None` if the rotation
+/// counter is exhausted.
 pub(crate) fn next_key(newest: &Key, secret: &[u8], prefix: &str) -> Option<Key> {
     let key = derive_key(secret, [b"quorate backup next key\0", &newest[..]].concat());
     Some(format_2(key, prefix, u16::try_from(generation(newest) + 1).ok()?))

@@ -39,7 +39,8 @@ pub(super) struct PromotionConfig {
     stored: Option<StoredSpec>,
     /// PostgreSQL parameters given with `--set` for the promoted cluster.
     set: BTreeMap<String, String>,
-    /// Parameters in the data directory's files, once they have been read.
+    /// PostgreSQL parameters from the data directory's configuration files, once those have been
+    /// read.
     in_files: BTreeMap<String, String>,
     requested_by: String,
 }
@@ -87,8 +88,8 @@ impl PromotionConfig {
         merged
     }
 
-    /// Gives the stopped data directory the stored configuration, and overrides it where the
-    /// cluster will differ.
+    /// Writes the cluster configuration from the backup repository into the stopped data directory,
+    /// and overrides the settings that will differ after the promotion.
     pub(super) fn install(&mut self, local: &LocalClusterMember<'_>) -> Result<(), Error> {
         let (data, user) = (&local.member.data_dir, &local.user);
         let stored = self.stored.as_ref().map(|stored| &stored.spec);
@@ -107,7 +108,8 @@ impl PromotionConfig {
         standalone::detach(data, user, Some(&overrides)).map(drop).map_err(failed)
     }
 
-    /// Submits the configuration to the control plane, or only has it validated.
+    /// Submits the promoted cluster's configuration to the control plane. With `dry_run` it is only
+    /// validated.
     pub(super) async fn submit(
         &self,
         client: &mut Client,

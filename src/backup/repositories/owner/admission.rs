@@ -63,7 +63,8 @@ struct PassedCheck {
 pub(super) struct Admissions {
     pub known: RepositoryIdentities,
     passed: BTreeMap<String, PassedCheck>,
-    /// When a location was last found not to hold the known repository, and why.
+    /// For each storage location that did not hold the expected backup repository: when that was
+    /// last detected, and why it was rejected.
     rejected: BTreeMap<String, (Instant, String)>,
     /// The location of each repository that passed the pre-write check, by repository ID.
     locations: BTreeMap<String, String>,
@@ -478,8 +479,9 @@ impl Repositories {
         location(&self.repositories[index])
     }
 
-    /// Makes a location a repository of `owner`, whatever it holds now. The signed `id` object
-    /// records the time of acceptance, so every member prefers it to the identity in `before`.
+    /// Makes a storage location a backup repository of `owner`, whatever it holds now. Its signed
+    /// `id` object records the time of this decision, so every member prefers it to the previously
+    /// known identity in `before`.
     pub(crate) async fn accept(
         &self,
         index: usize,
@@ -524,7 +526,8 @@ impl Repositories {
         accept.await.map_err(|store_error| Self::repository_error(repository, &store_error))
     }
 
-    /// Whether `text` is an authentic `id`, and that of the repository known at this location.
+    /// Checks whether `text` is an authentic identity object (`id`) of the repository that is
+    /// expected at this location.
     pub(crate) fn is_own_identity(&self, at: usize, text: &[u8]) -> bool {
         self.claim
             .as_ref()

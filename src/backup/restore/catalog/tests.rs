@@ -16,8 +16,8 @@ const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 const OLD_BACKUP: &str = "20260101T000000Z-0001";
 const NEW_BACKUP: &str = "20260102T000000Z-0001";
 
-/// The start of a WAL page. Page 0 has the last WAL that retention keeps with the old backup, and
-/// all forks are at page 1.
+/// Returns the start LSN of a WAL page in these tests. Page 0 has the last WAL that retention keeps
+/// with the old backup, and all timelines fork at page 1.
 fn page(number: u64) -> Lsn {
     Lsn(5 * SLICE_BYTES + number * PAGE_BYTES)
 }
@@ -81,7 +81,8 @@ async fn add_backup(
     manifest.create(&repository.repositories, &repository.cipher).await.unwrap();
 }
 
-/// Timeline 1 with a backup at 1 s and its last commit before the fork at 2 s.
+/// Creates a test repository with timeline 1: a backup at 1 s, and at 2 s the last commit before
+/// other timelines fork from it.
 async fn first_timeline(dir: &std::path::Path) -> OpenRepository {
     let repositories = Repositories::directory(dir).unwrap();
     let keys = Keys::open(&repositories, &[b"secret"]).await.unwrap();
@@ -108,7 +109,7 @@ async fn fork(repository: &OpenRepository, timeline: Timeline, commits: &[u64]) 
     archive(repository, timeline, 1, commits).await;
 }
 
-/// Forks the current timeline at 6 s, and takes a backup on it.
+/// Adds the newest timeline to a test repository: it forks at 6 s and has one backup.
 async fn current_timeline(repository: &OpenRepository, timeline: Timeline) {
     fork(repository, timeline, &[6000, 7000, 8000, 9000]).await;
     add_backup(repository, NEW_BACKUP, timeline, page(2), 7000).await;
@@ -132,7 +133,8 @@ async fn expire(repository: &OpenRepository, pinned: &[&str]) {
     }
 }
 
-/// Timeline 1 committed until 5 s and was then abandoned. Only its pinned backup is left.
+/// Creates a test repository in which timeline 1 had commits until 5 s and was then abandoned.
+/// Retention has left only its pinned backup.
 async fn expired_after_restore(dir: &std::path::Path) -> OpenRepository {
     let repository = first_timeline(dir).await;
     archive(&repository, Timeline(1), 1, &[3000, 4000, 5000]).await;

@@ -23,13 +23,14 @@ const BATCH_BYTES: usize = 8 * PAGE_BYTES;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SearchResult<T> {
     Found(T),
-    /// The WAL ends without a match.
+    /// The search reached the end of the timeline's archived WAL without finding a matching record.
     Absent,
     /// The search hit a gap or a damaged WAL chunk before any match.
     Unknown,
 }
 
-/// Decodes a timeline's WAL from `from` until `select` accepts an event.
+/// Decodes a timeline's archived WAL from `from` until `select` accepts a commit or timeline switch
+/// record.
 async fn search<T>(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -127,7 +128,8 @@ pub(crate) async fn last_time_before(
     Ok(upload_time_before(repositories, cipher, (parent, fork)).await?.map(WallMicros::from))
 }
 
-/// Returns the latest commit time in a part of one WAL slice, up to the first gap or damaged chunk.
+/// Returns the latest commit time in a range of archived WAL within one 16 MiB slice. Reading stops
+/// at the first gap or damaged chunk.
 async fn last_commit(
     repositories: &Repositories,
     cipher: &Cipher,
@@ -263,7 +265,8 @@ async fn from_wal(
     Ok(Some(HistoryEntry { timeline: parent, end, reason: "rebuilt from the WAL".to_owned() }))
 }
 
-/// The end of the segment that begins at `from`; `None` if none begins there, or it is unreadable.
+/// Returns the end LSN of the archived WAL segment that begins at `from`; `None` if none begins
+/// there, or it is unreadable.
 async fn segment_end(
     repositories: &Repositories,
     cipher: &Cipher,

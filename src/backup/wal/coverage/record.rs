@@ -38,7 +38,7 @@ pub(super) enum WalEvent {
     },
 }
 
-/// A record that continues on the next page.
+/// A partly decoded WAL record that continues on the next page.
 #[derive(Debug)]
 struct PartialRecord {
     remaining: usize,
@@ -49,7 +49,8 @@ struct PartialRecord {
 #[derive(Debug, Default)]
 pub(super) struct EventDecoder {
     partial: Option<PartialRecord>,
-    /// The end of the previous record, which is how a timeline history names a switch point.
+    /// End LSN of the previous WAL record. A timeline history file identifies a switch point by
+    /// this LSN.
     previous_end: Lsn,
 }
 

@@ -51,8 +51,9 @@ impl EventCursor {
         Some((id > next).then(|| EventGap { from: next, to: id - 1 }))
     }
 
-    /// Rewinds the cursor if the leader's newest event is older than the last accepted one, which
-    /// means that the control plane was reverted. Returns whether it did.
+    /// Rewinds the event cursor if the Raft leader's newest event is older than the last one shown,
+    /// which means that the control plane was reverted to an earlier state. Returns whether it
+    /// rewound.
     pub(super) fn rewind_to(&mut self, newest: u64) -> bool {
         let reverted = newest < self.0;
         if reverted {

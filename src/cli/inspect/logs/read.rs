@@ -107,10 +107,11 @@ impl LogReader {
 /// The last log lines shown, so that an interrupted log stream resumes without duplicates.
 #[derive(Debug, Default)]
 struct LogCursor {
-    /// Whether all log lines that already existed have been shown once.
+    /// Whether the initial backlog of log lines has been printed, so that only new lines follow.
     caught_up: bool,
     at_ms: u64,
-    /// The log lines already shown that have the latest timestamp.
+    /// The printed log lines that share the latest timestamp, kept to skip duplicates if the stream
+    /// is resumed.
     latest: Vec<v1::LogLine>,
     /// Log lines already shown that a resumed stream will repeat, because it starts at their
     /// timestamp.

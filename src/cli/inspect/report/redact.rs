@@ -40,7 +40,8 @@ impl Redactor {
         Self { secret_values: Vec::new(), keep_statements }
     }
 
-    /// Collects the values in a cluster spec that may be secrets.
+    /// Collects the values in a cluster configuration that may be secrets, so that they are
+    /// redacted from the incident report.
     pub(super) fn add_spec_secrets(&mut self, spec: &v1::ClusterSpec) {
         let secret = spec.parameters.iter().filter(|p| may_be_secret(&p.name));
         let values = secret.map(|p| p.value.clone());

@@ -185,7 +185,7 @@ fn role_name(role: v1::MemberRole) -> String {
     text::of::<v1::MemberRole>(role.into())
 }
 
-/// Returns a one-sentence summary of a cluster's health, and the tone that selects its color. A
+/// Returns a one-sentence summary of a cluster's health for `hactl top`, and its color. A Raft
 /// leader of an older version sends a shorter summary.
 fn health_summary(cluster: &v1::Cluster) -> (Tone, String) {
     let Some(summary) = &cluster.glance else { return (Tone::Plain, cluster.summary.clone()) };

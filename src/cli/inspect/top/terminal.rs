@@ -46,7 +46,7 @@ impl AlternateScreen {
         write(ENTER_ALTERNATE_SCREEN)
     }
 
-    /// Restores the terminal temporarily.
+    /// Temporarily leaves full-screen mode and restores the terminal's original settings.
     pub(super) fn leave(&mut self) {
         restore();
     }

@@ -18,8 +18,8 @@ const STEP_MS: u64 = 250;
 const PROBE_INTERVAL_MS: u64 = 2_000;
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
 const STALL_TIMEOUT_MS: u64 = 10_000;
-/// Allowance for the delay until a fault is first probed and sampled. Several samples are needed,
-/// because the first is only the baseline for the next.
+/// Extra time that health monitor tests allow until a fault is first probed and sampled. Several
+/// samples are needed, because the first is only the baseline for the next.
 const SLACK_MS: u64 = PROBE_INTERVAL_MS + 3 * SAMPLE_INTERVAL_MS + STEP_MS;
 
 /// Simulated behavior of one server process.
@@ -51,7 +51,7 @@ struct FakeServer {
     new_backends: Vec<ProcessBehavior>,
     held: ProcessBehavior,
     writer: ProcessBehavior,
-    /// Whether other sessions advance the flush LSN.
+    /// Whether other sessions of the simulated server advance its WAL flush LSN.
     wal_grows: bool,
     /// Whether the disk completes any writes.
     disk_progresses: bool,

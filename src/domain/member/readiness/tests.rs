@@ -40,8 +40,8 @@ fn crashed() -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Builds the failover evidence of a member that is sealed for the next epoch, with WAL of epoch 2
-/// up to `lsn`.
+/// Builds the report of a member that has stopped streaming for a failover, with WAL of epoch 2 up
+/// to `lsn`.
 fn sealed_at(bench: &Bench, name: &str, lsn: u64) -> SealedState {
     let state = bench.state();
     SealedState { lineage: state.lineage.clone(), ..sealed(name, state.epoch.0 + 1, 2, lsn) }
@@ -52,8 +52,8 @@ fn report_sealed(bench: &Bench, leader: &mut TestLeader, b: u64, c: u64) {
     leader.receive("c", sealed_report(&sealed_at(bench, "c", c)));
 }
 
-/// Applies the planner's grant of the next epoch, lets the promotion fail, and returns the name of
-/// the member that was granted the epoch.
+/// Applies the planner's choice of the next primary, lets the promotion fail, and returns the name
+/// of the chosen member.
 fn fail_promotion(bench: &mut Bench, leader: &mut TestLeader) -> String {
     let change = leader.plan(bench).proposal;
     bench.ok(change.clone().unwrap());

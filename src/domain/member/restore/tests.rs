@@ -34,7 +34,8 @@ fn with_restored(
     report
 }
 
-/// Builds the report of a sealed member whose data counts in no quorum.
+/// Builds the report of a member that has stopped streaming for a failover, and whose data may be
+/// incomplete and so counts in no quorum.
 fn uncounted(s: &SealedState) -> MemberReport {
     let mut report = sealed_report(s);
     if let MemberCondition::Standby(view) = &mut report.condition {
@@ -65,8 +66,8 @@ fn closed() -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Reports all members other than the restoring one to the test leader, as sealed with complete
-/// WAL.
+/// Reports to the simulated Raft leader that all members but the restoring one have stopped
+/// streaming and have complete WAL.
 fn seal_others(leader: &mut TestLeader) {
     leader.receive("a", sealed_report(&holder("a", 3, 2, 500, 2)));
     leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));

@@ -1,4 +1,4 @@
-//! Tests of candidate selection among sealed members, and of each reason for rejection.
+//! Tests of choosing the next primary in a failover, and of each reason for rejecting a candidate.
 
 use quorate_types::Epoch;
 

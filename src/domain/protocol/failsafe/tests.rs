@@ -1,4 +1,5 @@
-//! Tests of the individual failsafe rules.
+//! Tests of each rule of failsafe mode, in which a primary keeps running while no controller
+//! responds.
 
 use std::collections::BTreeSet;
 

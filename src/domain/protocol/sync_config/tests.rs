@@ -176,7 +176,7 @@ proptest! {
         }
     }
 
-    /// A read quorum that is met stays met when more members are sealed.
+    /// A failover's read quorum that is met stays met when more members report their final LSN.
     #[test]
     fn coverage_is_monotonic(first in config(5), second in config(5), bits in 0u32..32, more in 0u32..32) {
         let in_force = [first, second];

@@ -63,7 +63,8 @@ fn switchover_ends_with_one_primary_even_if_target_fails() {
     assert_eq!(grantee(leader.plan(&bench).proposal), "a", "a and b have the same WAL");
 }
 
-/// The checkpoint before the shutdown may take any time as long as it makes progress.
+/// A switchover's deadline is extended for as long as the primary's checkpoint before shutdown
+/// makes progress.
 #[test]
 fn pre_shutdown_checkpoint_extends_switchover_deadline() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
@@ -247,8 +248,8 @@ fn failed_switchover_reports_the_actual_reason() {
     assert!(message.starts_with("the promotion of c was aborted, so a became"), "{message}");
 }
 
-/// Replication slots that clients use on the primary must exist on the next one, if they can be
-/// synchronized.
+/// A switchover waits until the replication slots that clients use on the primary exist on the
+/// target, if they can be synchronized.
 #[test]
 fn switchover_waits_for_client_slots() {
     let (bench, mut leader) = healthy_cluster("a b c", 1);

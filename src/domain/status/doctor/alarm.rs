@@ -29,7 +29,8 @@ pub(super) fn alarms(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Reports waiting commits, which only the leader can detect.
+/// Reports commits that are blocked waiting for synchronous standbys, which only the Raft leader
+/// can detect.
 pub(super) fn waiting_commits(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let Some(primary) = input.primary() else { return };
     let alarm = input.live_status().commit_wait_alarm(primary, Duration::ZERO);

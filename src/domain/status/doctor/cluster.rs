@@ -15,7 +15,8 @@ use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::MemberCondition;
 use crate::state::{ClusterPhase, Member, SynchronousMode, TenureStage, invariants};
 
-/// Failover wait for lease expiry, in milliseconds, above which a warning is reported.
+/// `hactl doctor` warns if a failover would wait longer than this many milliseconds for the old
+/// primary's lease to expire.
 const FAILOVER_WAIT_MS_MAX: u128 = 15_000;
 
 pub(super) fn invariants(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {

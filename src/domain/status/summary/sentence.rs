@@ -58,7 +58,8 @@ fn summarize_standby_cluster(input: &DoctorInput<'_>) -> Option<ClusterSummary> 
     Some(labeled(urgency, &standby.summary()))
 }
 
-/// Rates a cluster that has no problem. A pause disables failover, so it counts as degraded.
+/// Returns the urgency of a cluster that has no problem: healthy, or degraded if automatic failover
+/// is paused.
 fn health(input: &DoctorInput<'_>) -> Urgency {
     if input.state.paused.is_some() { Urgency::Degraded } else { Urgency::Healthy }
 }

@@ -1,4 +1,5 @@
-//! Tests that adoption parses and saves an existing configuration without leaking secrets.
+//! Tests that taking over an existing PostgreSQL server parses and saves its configuration without
+//! leaking secrets.
 
 use super::saved_config::{CLEARED_BASE_CONF, SAVED_VERSIONS_MAX, save_original_config};
 use super::*;

@@ -11,7 +11,7 @@ use super::{DebianCluster, canonical};
 pub(super) struct MatchContext<'a> {
     /// Canonical path of the data directory.
     pub data_dir: &'a Path,
-    /// `PGDATA` of the command's environment.
+    /// Value of `PGDATA` in the environment of the systemd unit's command.
     pub pgdata: Option<&'a str>,
     /// The Debian clusters that use this data directory.
     pub debian: &'a [DebianCluster],
@@ -21,7 +21,7 @@ pub(super) struct MatchContext<'a> {
 struct Wrapper {
     name: &'static str,
     value_options: &'static [&'static str],
-    /// Number of positional arguments before the wrapped command.
+    /// Number of positional arguments that a wrapper program takes before the command that it runs.
     positional_args: usize,
 }
 

@@ -99,7 +99,7 @@ fn read(path: &Path) -> Result<Option<String>, files::Error> {
 /// directory.
 #[derive(Debug, Default)]
 struct ServiceUnit {
-    /// The last `PGDATA` in `Environment`.
+    /// The last value of `PGDATA` in the systemd service's `Environment` settings.
     pgdata: Option<String>,
     /// The `ExecStart` commands.
     exec_start: Vec<String>,

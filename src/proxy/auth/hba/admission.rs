@@ -14,12 +14,13 @@ use crate::message_stream::MessageStream;
 /// The first authentication request of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AuthChallenge {
-    /// AuthenticationOk: the server trusts the proxy.
+    /// The server sent AuthenticationOk at once: it accepts the proxy's connection without a
+    /// password.
     None,
     Cleartext,
     Md5,
     Scram,
-    /// GSSAPI, SSPI or OAuth.
+    /// The server requests GSSAPI, SSPI or OAuth authentication.
     Other,
 }
 

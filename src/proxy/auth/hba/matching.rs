@@ -46,7 +46,8 @@ type MatchResult = Result<bool, Uncertainty>;
 pub(super) struct LoginAttempt {
     pub(super) user: Vec<u8>,
     pub(super) database: Vec<u8>,
-    /// Physical replication. A connection for logical replication matches like an ordinary one.
+    /// Whether the connection is for physical replication. One for logical replication matches
+    /// `pg_hba.conf` rules like an ordinary connection.
     pub(super) is_replication: bool,
     verifiers: Option<LocalCatalog>,
     /// The user and every role of which it is a member; `None` if unknown.
@@ -246,8 +247,9 @@ impl CandidateRules {
         self.uncertain.iter().map(|(index, _)| *index).chain(self.certain)
     }
 
-    /// Returns a reason why a `pg_hba.conf` match is uncertain that PostgreSQL cannot resolve
-    /// either, because it does not see the client's address.
+    /// Returns a reason, if any, why it is uncertain which `pg_hba.conf` rule matches that depends
+    /// on the client's address. PostgreSQL cannot resolve such a case either, because it sees only
+    /// the proxy's address.
     pub(super) fn address_uncertainty(&self) -> Option<Uncertainty> {
         self.uncertain.iter().map(|(_, reason)| *reason).find(|reason| reason.depends_on_address())
     }

@@ -11,7 +11,8 @@ use tokio::time::timeout;
 use super::rules::Subnet;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Limits the number of threads that an unresponsive resolver can block.
+/// Limits concurrent DNS lookups, and so the number of threads that an unresponsive resolver can
+/// block.
 static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
 /// The addresses of this host with their masks.

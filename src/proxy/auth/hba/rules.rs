@@ -54,13 +54,14 @@ pub(super) enum AddressEntry {
     SameHost,
     SameNet,
     Subnet(Subnet),
-    /// A host name in lower case, or a suffix if it begins with a dot.
+    /// A host name in a `pg_hba.conf` rule, in lower case. If it begins with a dot, it matches as a
+    /// suffix.
     Host(String),
     /// The `pg_hba.conf` line could not be parsed, so it may match any connection.
     Unreadable,
 }
 
-/// An address and a mask, which need not be contiguous.
+/// The IP address and netmask of a `pg_hba.conf` rule. The mask need not be contiguous.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Subnet {
     pub(super) address: IpAddr,
@@ -179,7 +180,7 @@ impl HbaRules {
 #[derive(Debug, Default)]
 struct Token {
     text: Vec<u8>,
-    /// A token that begins with a quote is never a keyword.
+    /// Whether the `pg_hba.conf` token begins with a quote, in which case it is never a keyword.
     is_quoted: bool,
 }
 

@@ -34,8 +34,8 @@ const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest idle time between transactions for which a client keeps its pooled connection while
 /// other clients wait.
 const LINGER_MAX: Duration = Duration::from_millis(20);
-/// How long a connection is kept after an INSERT, where clients are known to follow it with
-/// `lastval`.
+/// How long a client keeps its pooled connection after an INSERT, if clients are known to call
+/// `lastval` next, which must run on the same connection.
 const LASTVAL_LINGER: Duration = Duration::from_millis(50);
 
 /// Identifies the backend on which the proxy's own statements run.
@@ -430,7 +430,8 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Puts the backend into the transaction state that the client believes it is in.
+    /// Recreates a client's open transaction on its new server connection, so that the backend is
+    /// in the transaction state that the client expects.
     pub(super) async fn resume_transaction(
         &mut self,
         resume: ResumeTransaction,

@@ -25,7 +25,8 @@ use crate::stats::increment;
 /// Number of consecutive connections on which restoring the session state may fail before the
 /// client's statement fails.
 const RESET_ATTEMPTS: u8 = 3;
-/// How long to wait for a routing change that explains a server shutdown.
+/// How long the proxy waits, after a server has shut down, for a routing update that explains the
+/// shutdown.
 const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const ADMIN_SHUTDOWN: &str = "57P01";
@@ -78,8 +79,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// Puts the current batch back into the client's input. Returns `false` if it cannot be
-    /// repeated.
+    /// Puts the client's current batch of messages back into its input buffer, to be retried.
+    /// Returns `false` if the batch cannot be retried.
     fn requeue_batch(&mut self) -> bool {
         let Some(mut replay) = self.replay.take() else { return false };
         let client = &mut *self.client;
@@ -161,7 +162,8 @@ impl Attachment<'_> {
         self.exchange.observed.touched_and_committed || may_be_outdated
     }
 
-    /// Whether only this backend was terminated, and its server is not shutting down.
+    /// Whether a fatal error means that only this client's backend was terminated, rather than that
+    /// its whole server is shutting down.
     async fn is_terminated(&self, error: &[u8]) -> bool {
         let (Some(epoch), ADMIN_SHUTDOWN) = (self.server.epoch, sqlstate(error)) else {
             return false;
@@ -262,8 +264,8 @@ impl Attachment<'_> {
     }
 }
 
-/// Whether the statement at the start of the input resets all settings, and whether it replaces the
-/// role.
+/// Classifies the client's next statement. Returns whether it resets all settings, as `RESET ALL`
+/// does, and whether it replaces the session's role.
 fn classify_reset(input: &[u8]) -> (bool, bool) {
     let text = match frames::parse_header(input) {
         Ok(Some((frontend::QUERY, length))) => input.get(HEADER_BYTES..length),

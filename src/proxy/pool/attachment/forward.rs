@@ -400,7 +400,7 @@ impl Attachment<'_> {
     }
 }
 
-/// Whether the batch at the start of `input` contains a Flush.
+/// Whether the first batch of client messages in `input` contains a Flush message.
 fn has_flush(input: &[u8]) -> bool {
     let mut at = 0;
     while let Some(Ok(Some((tag, length)))) = input.get(at..).map(frames::parse_header) {

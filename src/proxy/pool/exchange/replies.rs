@@ -27,7 +27,8 @@ pub(crate) enum Interruption {
     /// Resetting the backend's session for this client failed with this ErrorResponse, and the
     /// server has skipped the client's messages.
     ResetFailed(Vec<u8>),
-    /// The server raised an error with one of the SQLSTATEs that the caller intercepts.
+    /// The server raised an error whose SQLSTATE the caller asked to handle itself, instead of
+    /// having it forwarded to the client.
     Refused,
     /// A server reply does not match the oldest pending request.
     OutOfSync,
@@ -36,8 +37,8 @@ pub(crate) enum Interruption {
 impl Exchange {
     /// Moves the server's replies in `input` that are meant for the client to `out`, and returns
     /// how many bytes are consumed. Stops with an error at an ErrorResponse whose SQLSTATE is in
-    /// `refusals`. `observe` is called with the messages that the commit guard needs to detect
-    /// unreplicated commits.
+    /// `refusals`. `observe` is called with the messages that are needed to detect commits that the
+    /// synchronous standbys have not flushed.
     pub(crate) fn receive(
         &mut self,
         input: &[u8],
@@ -301,8 +302,8 @@ impl Exchange {
         session.parameters = Arc::new(current);
     }
 
-    /// The `application_name` of the client's login, if a `RESET` has replaced it with the
-    /// backend's default.
+    /// Returns the `application_name` that the client logged in with, if it must be set again
+    /// because a `RESET` has replaced it with the pooled backend's default.
     pub(crate) fn application_to_restore<'a>(
         &self,
         session: &'a SessionState,

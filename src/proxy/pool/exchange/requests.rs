@@ -22,7 +22,8 @@ pub(crate) const TEXT_MAX: usize = 64 * 1024 * 1024;
 /// Why [`Exchange::send`] has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendStop {
-    /// The next message has not arrived, or not enough of it.
+    /// Forwarding has stopped because the client's next message has not arrived, or not enough of
+    /// it.
     NeedsInput,
     /// The client's next message cannot be forwarded until the server has answered earlier
     /// requests.
@@ -301,8 +302,8 @@ impl Exchange {
         self.push(PendingRequest::Record(name.into()));
     }
 
-    /// Prepares those of the referenced statements that the backend lacks. Returns whether the
-    /// client has to wait.
+    /// Prepares on this backend those prepared statements that a client's message refers to and
+    /// that the backend lacks. Returns whether the message has to wait for that.
     fn load(
         &mut self,
         referenced: &[StatementReference],

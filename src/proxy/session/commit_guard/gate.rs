@@ -40,8 +40,9 @@ pub(super) struct GateState {
     /// never sent to clients.
     pub(super) has_ended: bool,
     is_cut_off: bool,
-    /// The active reasons to hold replies, each with the earliest start time of a barrier commit
-    /// that releases it.
+    /// The active reasons to withhold the primary's replies from clients. Each is cleared by a
+    /// barrier (a synchronous commit that proves earlier WAL is replicated) that starts at the
+    /// stored time or later.
     holds: BTreeMap<HoldId, Instant>,
     next_hold: HoldId,
     /// Logins of the clients whose replies are held, newest last, for opening a connection that
@@ -84,7 +85,8 @@ impl GateState {
         self.holds.retain(|_, due| *due > started);
     }
 
-    /// Returns whether the task that runs barrier commits may exit because it has nothing to do.
+    /// Returns whether the background task that waits for synchronous replication may exit, because
+    /// no reason to withhold the primary's replies remains.
     pub(super) fn retire_worker(&mut self) -> bool {
         self.has_worker = !self.holds.is_empty();
         !self.has_worker
@@ -158,8 +160,9 @@ impl ReplyGate {
         self.update(|state| _ = state.holds.remove(&id));
     }
 
-    /// Completes once replies that were read before this call may pass. Later holds do not delay
-    /// them, so a stream of cancel requests cannot starve a client.
+    /// Completes once the primary's replies that were read before this call may be sent to the
+    /// client. Reasons to withhold replies that arise later do not delay them, so a stream of
+    /// cancel requests cannot starve a client.
     pub(super) fn released(
         &self,
         epoch: u64,

@@ -51,8 +51,8 @@ pub(super) struct SideConnector {
     user: String,
     database: String,
     keys: Option<ScramKeys>,
-    /// The server wants credentials that the proxy does not have. Retries would only fill the
-    /// server log.
+    /// Whether the server has asked for credentials that the proxy does not have. Retrying the
+    /// login would only fill the server log.
     is_rejected: AtomicBool,
 }
 
@@ -122,7 +122,7 @@ impl SideConnector {
 pub(super) enum BackendActivity {
     /// Committed locally and waiting for synchronous standbys.
     WaitsForStandbys,
-    /// Waiting for the next statement. A cancel request would be ignored.
+    /// The backend is idle, waiting for its next statement. It would ignore a cancel request.
     Idle,
     Running,
     Unknown,
