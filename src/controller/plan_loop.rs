@@ -322,7 +322,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
 fn is_decisive(finding: &Finding) -> bool {
     !matches!(
         finding,
-        Finding::MemberUnreachable { .. }
+        Finding::Settled
+            | Finding::MemberUnreachable { .. }
             | Finding::SpecRefused { .. }
             | Finding::MemberProblem { .. }
             | Finding::RegistrationRefused { .. }

@@ -199,7 +199,7 @@ impl PgDatabase {
             )));
         }
         let (start, end, aside) = (copied.start, copied.end, copied.old_data_dir);
-        info!(%start, %end, ?aside, from = address, "copied");
+        info!(%start, %end, old_data_dir = ?aside, from = address, "clone finished");
         self.state.lock_unpoisoned().segment_bytes = 0;
         self.prune_set_aside();
         Ok(copied.control.system_id)

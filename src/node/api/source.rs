@@ -14,6 +14,7 @@ use quorate_controller::decision_log;
 use quorate_domain::state::access::AccessCommand;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::nodes::NodesCommand;
+use quorate_domain::state::stored_text;
 use quorate_domain::status::view::NodeView;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::clock::{BootClock, Clock};
@@ -102,7 +103,7 @@ impl DaemonSource {
             let state = (&*applied.state, applied.term);
             decision_log::log_decision(
                 state,
-                (cluster.as_ref(), &change),
+                (cluster.as_ref(), &stored_text::audit_entry(&change)),
                 (before, &reply),
                 &reason,
             );
