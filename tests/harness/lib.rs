@@ -112,9 +112,10 @@ where
             return found;
         }
         assert!(started.elapsed() < limit, "timed out after {limit:?} waiting until {what}");
-        // Pause longer after expensive checks, such as a run of `hactl`.
-        let pause =
-            check_started.elapsed().clamp(Duration::from_millis(20), Duration::from_millis(200));
+        // Pause longer after expensive checks, such as a run of `hactl`, so that polling leaves the
+        // CPU to the servers.
+        let pause = (check_started.elapsed() * 4)
+            .clamp(Duration::from_millis(20), Duration::from_millis(200));
         tokio::time::sleep(pause).await;
     }
 }
