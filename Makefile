@@ -29,7 +29,7 @@ SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packag
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
-.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-background test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -70,14 +70,19 @@ check: export PROPTEST_RNG_SEED ?= 1
 check: native lint ## quick checks: rustfmt, clippy, and every test that starts no PostgreSQL server
 	cargo nextest run $(ALL) --profile check
 
-# Everything is built first, so that no compiler competes with a cluster for the disk.
+# Cluster tests take longest and leave part of the CPU idle, so everything else that is slow runs beside them.
 test: export PROPTEST_RNG_SEED ?= 1
 test: ## install missing prerequisites, then run the lints and all tests
 	scripts/setup.sh build
 	scripts/with-background-make.sh native scripts/setup.sh
-	$(MAKE) verify
+	cargo fmt --all --check
 	cargo nextest run $(ALL) --no-run
-	scripts/with-background-make.sh test-simulated cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE)
+	scripts/with-background-make.sh test-background cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE)
+
+# The simulator comes first: clippy locks the build directory, which nextest needs while it starts.
+test-background:
+	$(MAKE) test-simulated
+	$(MAKE) verify
 	cargo test $(ALL) --doc
 
 # Uses the programs that the test build produced: `cargo run` would compile them again with other features.
