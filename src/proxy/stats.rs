@@ -54,7 +54,7 @@ pub struct ClusterStats {
 /// Cumulative counts for a cluster's clients since the proxy started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SessionCounters {
-    /// Sessions that migrated to another primary.
+    /// Number of client sessions that the proxy migrated to a new primary.
     pub moved: u64,
     /// Transactions lost with their primary, in sessions that survived.
     pub lost: u64,

@@ -155,7 +155,7 @@ impl Disks {
 pub struct SetAsideDir {
     /// Absolute path.
     pub path: String,
-    /// Total size in bytes.
+    /// Total size of the replaced data directory, in bytes.
     pub bytes: u64,
     /// Why the data directory was replaced, taken from the name under which it was set aside.
     pub reason: String,

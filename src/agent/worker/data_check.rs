@@ -212,7 +212,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// Checks right before a clone or a start whether the data directory has changed.
+    /// Inspects the data directory again right before a clone or a start. Returns whether its state
+    /// differs from the one for which `action` was chosen, for example after a volume was mounted.
     pub(super) async fn has_data_changed(
         &mut self,
         action: &Action,

@@ -18,8 +18,8 @@ const PACK_BYTES: usize = 6 << 20;
 /// Amount of file data at which a pack (a repository object with data blocks) is completed and
 /// uploaded. Data that is in no pack yet is processed again after an interrupted backup.
 const PLAIN_BYTES: usize = 64 << 20;
-/// Total size of its block lists at which a pack (a repository object with data blocks) is
-/// completed and uploaded. The lists are kept in memory for deduplication.
+/// Bytes of metadata (lists that describe the data blocks) at which a pack, a repository object
+/// with data blocks, is completed and uploaded. The lists are kept in memory for deduplication.
 const LISTS_BYTES: usize = 1 << 20;
 /// Maximum size of the table of contents of a pack (a repository object with data blocks).
 const CONTENTS_BYTES_MAX: usize = 8 << 20;

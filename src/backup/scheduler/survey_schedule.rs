@@ -26,7 +26,7 @@ pub(super) struct SurveySchedule {
 }
 
 impl SurveySchedule {
-    /// Makes a survey of the backup repositories due now.
+    /// Requests that the state of the backup repositories is read again without delay.
     pub(super) fn request(&mut self) {
         self.started = None;
     }

@@ -42,8 +42,8 @@ pub struct MergeDestination<'a> {
     pub ran_before: bool,
     /// Number of cluster members in the destination control plane.
     pub members: usize,
-    /// Feature level (the version of the feature set) that all nodes support in the control plane
-    /// that takes over the data.
+    /// Version of the feature set that all nodes support in the control plane into which the backed
+    /// up configuration is restored.
     pub level: FeatureLevel,
 }
 

@@ -11,7 +11,7 @@ use crate::state::command::{Change, Grant, GrantBasis};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, SealedState};
 
-/// Enables or disables early failover.
+/// Enables or disables early failover, which promotes before the old lease has expired.
 fn set_early_failover(bench: &mut Bench, early: bool) {
     let (expect_revision, mut spec) = (bench.state().spec_revision, bench.state().spec.clone());
     spec.early_takeover = early;

@@ -99,7 +99,8 @@ impl Layout {
         Ok(all)
     }
 
-    /// Lists the set-aside directories without measuring them: every size is 0.
+    /// Lists the old data directories that were kept when the data was replaced, without measuring
+    /// them: every size is 0.
     pub fn list_aside_names(&self) -> Result<Vec<SetAsideDir>, Error> {
         let mut found = Vec::new();
         // Entries from before the data moved into a subdirectory are next to the mount point.

@@ -102,7 +102,8 @@ pub struct Header {
     pub store: StoreId,
     /// Node ID of the intended recipient.
     pub to: u64,
-    /// Control plane generation of the sender.
+    /// Generation of the sender's Raft group, which increases when the group is recovered from
+    /// quorum loss.
     #[serde(default)]
     pub generation: Generation,
 }

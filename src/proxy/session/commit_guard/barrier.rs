@@ -127,8 +127,9 @@ impl Drop for Barrier {
     }
 }
 
-/// Runs barrier commits until the primary's replies need no longer be held or the epoch ends.
-/// Outlives the session that caused them to be held.
+/// Makes synchronous commits on the primary until one proves that an interrupted commit has reached
+/// the standbys, so that held replies can go to clients, or until the primary changes. Outlives the
+/// session whose commit was interrupted.
 pub(super) async fn run_until_open(origin: Arc<SideConnector>, epoch: u64) {
     let handle = &origin.cluster;
     tokio::select! {
