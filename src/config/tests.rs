@@ -211,15 +211,15 @@ fn warnings_do_not_fail_parsing() {
     assert!(c.warnings[0].problem.contains("2 controllers tolerate no more failures (0) than 1"));
 
     let later = parse(&edited("name = \"a\"", "name = \"d\"")).unwrap();
-    assert!(later.warnings[0].problem.contains("joins as a standby"));
+    assert_eq!(later.warnings[0].key, "member[main/d].name");
 
     let failsafe = edited("hba =", "failsafe = true\nhba =");
     assert!(only_cluster(&parse(&failsafe).unwrap()).failsafe);
     let alone = failsafe.replace("[\"a\", \"b\", \"c\"]", "[\"a\"]");
-    assert!(parse(&alone).unwrap().warnings[0].problem.contains("no effect with a single member"));
+    assert_eq!(parse(&alone).unwrap().warnings[0].key, "cluster[main].failsafe");
 
     let soft = parse(&edited("\"/srv/a\"", "\"/srv/a\"\nfencing = \"best-effort\"")).unwrap();
-    assert!(soft.warnings[0].problem.contains("two primaries"));
+    assert_eq!(soft.warnings[0].key, "member[main/a].fencing");
 }
 
 #[test]
@@ -240,9 +240,8 @@ fn syntax_errors_name_line_and_column() {
         other => panic!("{other:?}"),
     }
     let missing = Config::load(Path::new("/nonexistent/hanode.toml")).unwrap_err();
-    assert!(
-        missing.to_string().contains("could not read configuration file /nonexistent/hanode.toml")
-    );
+    assert!(matches!(missing, Error::Read { .. }), "{missing}");
+    assert!(missing.to_string().contains("/nonexistent/hanode.toml"), "{missing}");
 }
 
 const PROXY: &str = r#"
@@ -283,7 +282,11 @@ fn parses_proxy_only_host() {
     assert_eq!(proxy.proxy_protocol_from.iter().map(|n| n.bits).collect::<Vec<_>>(), [32, 8]);
     let without_ca = "endpoints = [\"a:1\"]\n[proxy]\nserver_encryption = \"verify\"\n[[proxy.cluster]]\n\
                  name = \"main\"\nrw_port = 1";
-    assert!(parse(without_ca).is_err_and(|e| e.to_string().contains("requires a CA certificate")));
+    let error = parse(without_ca).unwrap_err();
+    assert!(
+        error.problems().iter().any(|p| p.key == "proxy.server_encryption" && p.value == "verify"),
+        "{error}"
+    );
     for (from, to, key, part) in [
         ("authority", "authorities", "authorities", "unknown option"),
         ("key =", "keys =", "keys", "unknown option"),

@@ -299,7 +299,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        assert!(read_if_exists(&pipe).unwrap_err().to_string().contains("regular file"));
+        let error = read_if_exists(&pipe).unwrap_err();
+        assert_eq!(error.source.kind(), io::ErrorKind::InvalidInput, "{error}");
+        assert_eq!(error.source.raw_os_error(), None, "the file is refused before it is read");
     }
 
     #[test]

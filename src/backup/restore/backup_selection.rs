@@ -300,11 +300,10 @@ mod tests {
             let chosen = select_backup(&backups, &archived, &target);
             assert_eq!(chosen.as_ref().map(|c| &*c.backup.id).ok(), expected, "{target:?}");
         }
-        let outside = select_backup(&backups, &archived, &lsn(501)).unwrap_err().to_string();
-        assert!(
-            outside.contains("0/1F5 cannot be reached") && outside.contains("0/64"),
-            "{outside}"
-        );
+        let outside = select_backup(&backups, &archived, &lsn(501)).unwrap_err();
+        assert!(matches!(outside, SelectionError::Outside { .. }), "{outside}");
+        let message = outside.to_string();
+        assert!(message.contains("0/1F5") && message.contains("0/64"), "{message}");
         // A damaged backup is better than none.
         assert_eq!(
             select_backup(&backups[5..], &archived, &RecoveryTarget::Latest).unwrap().backup.id,

@@ -311,9 +311,11 @@ mod tests {
         assert!(refused(&with(|j| j.authority = None)).contains("authority"));
         assert!(refused(&with(|j| j.node.name = "N 4".to_owned())).contains("node.name"));
         assert!(refused(&with(|j| j.node.address = "nowhere".to_owned())).contains("address"));
-        assert!(refused(&with(|j| j.controller.clear())).contains("at least one controller"));
+        refused(&with(|j| j.controller.clear()));
+        assert!(matches!(JoinFile::load(&path), Err(JoinError::Field { field: "controller", .. })));
         std::fs::write(&path, "secret = \"0123456789\"\nx = 1\n").unwrap();
-        let error = JoinFile::load(&path).unwrap_err().to_string();
-        assert!(error.contains("invalid join file") && !error.contains("0123456789"), "{error}");
+        let error = JoinFile::load(&path).unwrap_err();
+        assert!(matches!(error, JoinError::Syntax { .. }), "{error}");
+        assert!(!error.to_string().contains("0123456789"), "{error}");
     }
 }

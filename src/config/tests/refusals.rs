@@ -480,7 +480,7 @@ fn missing_or_conflicting_sections_are_refused() {
     let no_controllers =
         format!("{}{}", &VALID_CONFIG[..at("[[controller]]")], &VALID_CONFIG[at("[timing]")..]);
     let error = parse(&no_controllers).unwrap_err();
-    assert!(error.problems()[0].problem.contains("at least one controller"), "{error}");
+    assert_eq!(error.problems()[0].key, "controller", "{error}");
 
     let member = |name: &str, port: u16, dir: &str| {
         format!(
@@ -499,8 +499,8 @@ fn missing_or_conflicting_sections_are_refused() {
         assert!(hit, "{key}: {part}: {error}");
     }
     let two = parse(&member("b", 5502, "/srv/b")).unwrap();
-    assert!(two.warnings.iter().all(|w| w.problem.contains("fail together")));
-    assert_eq!(two.warnings.len(), 2);
+    let keys: Vec<&str> = two.warnings.iter().map(|w| w.key.as_str()).collect();
+    assert_eq!(keys, ["member[main/a].cluster", "member[main/b].cluster"]);
 
     let twin = edited("[\"a\", \"b\", \"c\"]", "[\"x_y\", \"b\", \"c\"]")
         .replace("name = \"a\"", "name = \"x-y\"");

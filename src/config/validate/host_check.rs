@@ -372,7 +372,7 @@ mod tests {
         c.members[0].run_as = Some("daemon".into());
         // The tests do not run as this user, so it does not own the parent directory.
         let problem = check_run_as(&c.members[0], true).unwrap();
-        assert!(problem.problem.contains("not accessible"), "{problem}");
+        assert_eq!(problem.key, "member[main/a].data_dir", "{problem}");
         assert!(problem.hint.contains("chmod o+x"), "{problem}");
         c.members[0].run_as = Some("root".into());
         assert!(check_run_as(&c.members[0], true).unwrap().problem.contains("UID 0"));

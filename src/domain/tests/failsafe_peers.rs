@@ -12,9 +12,9 @@ use crate::fixture::{
 };
 use crate::protocol::failsafe::Witnesses;
 use crate::protocol::lineage::Lineage;
-use crate::state::command::{Change, Command, Grant, GrantBasis};
+use crate::state::command::{Change, Command, Grant, GrantBasis, Rejection};
 use crate::state::generation::Generation;
-use crate::state::membership::MembershipChange;
+use crate::state::membership::{MembershipChange, MembershipRefusal};
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 use crate::state::recovery::{Recovery, RecoverySource};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
@@ -226,10 +226,8 @@ fn last_failsafe_peer_cannot_be_removed() {
     // The same holds while the other peer's removal is pending.
     let refused = bench.rejected(begin_removal("b", 2));
     assert_eq!(refused.rule().name, "failsafe.last-peer");
-    assert!(
-        refused.to_string().contains("b is the last reachable failsafe peer of primary a"),
-        "{refused}"
-    );
+    let last_peer = MembershipRefusal::LastPeer { member: m("b"), holder: m("a"), epoch: EPOCH };
+    assert_eq!(refused, Rejection::Membership(last_peer));
     // The leader also considers whether the other peers respond.
     let mut leader = TestLeader::new();
     leader.plan(&bench);

@@ -167,6 +167,10 @@ mod tests {
         assert!(check.is_due(&one, after(50)));
         assert!(!check.is_due(&other, after(50)), "no check is due yet for different files");
         assert!(check.is_due(&other, after(80)));
-        assert!(alarm("x").text.contains("would fail to restart: x"));
+        let raised = alarm("missing.so");
+        assert!(
+            raised.code == AlarmCode::NextStart && raised.text.contains("missing.so"),
+            "{raised:?}"
+        );
     }
 }

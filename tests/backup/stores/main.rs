@@ -361,8 +361,9 @@ async fn repository_has_one_owner() {
     let theirs = repositories.take_ownership(owner("two"), 13).await.unwrap();
     theirs.create("b", sample_content()).await.unwrap();
     repositories.claim(owner("one")).await.unwrap_err();
-    let lost = mine.verify_ownership().await.unwrap_err().to_string();
-    assert!(lost.contains("control plane two") && lost.contains("demote main"), "{lost}");
+    let lost = mine.verify_ownership().await.unwrap_err();
+    assert!(matches!(&lost, Error::Deposed { leader, .. } if leader == "two"), "{lost}");
+    assert_contains(&lost.to_string(), "demote main");
     theirs.verify_ownership().await.unwrap();
 
     // The owner changes while a repository is unreachable. That repository is updated when it

@@ -428,12 +428,11 @@ async fn foreign_data_problem_clears_after_removal() {
     let (harness, mut worker) = Harness::new();
     harness.shared.lock().data = DataDirState::Present { system_id: SystemId(9) };
     worker.step().await;
-    let is_reported = |text: &String| text.contains("move the directory away");
-    assert!(harness.shared.lock().problems.values().any(is_reported));
+    assert!(harness.shared.lock().problems.contains_key("foreign"));
     // The cluster's own data is present now.
     worker.step().await;
     let inner = harness.shared.lock();
-    assert!(!inner.problems.values().any(is_reported) && inner.process != ProcessState::Down);
+    assert!(!inner.problems.contains_key("foreign") && inner.process != ProcessState::Down);
 }
 
 #[tokio::test]

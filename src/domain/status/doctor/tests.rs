@@ -366,7 +366,7 @@ fn tags_that_make_failover_impossible() {
     for name in ["b", "c"] {
         case.state.members.get_mut(&m(name)).unwrap().tags.nofailover = true;
     }
-    assert!(case.finding("cluster.tags").message.contains("no failover is possible"));
+    assert_eq!(case.finding("cluster.tags").severity, Severity::Problem);
     case = Fixture::healthy();
     let b = case.state.members.get_mut(&m("b")).unwrap();
     (b.tags.nofailover, b.priority) = (true, 5);
@@ -464,7 +464,7 @@ fn reports_standby_that_counts_in_no_quorum() {
 fn reports_best_effort_fencing() {
     let mut case = Fixture::healthy();
     case.edit_report("a", |r| r.fencing = Fencing::BestEffort);
-    assert!(case.finding("member.fencing").message.contains("two primaries are possible"));
+    assert_eq!(case.finding("member.fencing").member, Some(m("a")));
     case.edit_report("a", |r| r.fencing = Fencing::Cgroup);
     assert!(case.passes("member.fencing"));
 }
@@ -536,7 +536,7 @@ fn reports_active_alarms() {
     case.receive("a", primary("a", 2, "", None));
     let finding = case.finding("member.alarm");
     assert!(
-        finding.severity == Severity::Problem && finding.message.contains("commits are blocked"),
+        finding.severity == Severity::Problem && finding.message.contains("commits-wait"),
         "{finding}"
     );
 }

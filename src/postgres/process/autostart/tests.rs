@@ -399,8 +399,10 @@ async fn failed_or_ineffective_mask_is_an_error() {
     let mode = std::fs::Permissions::from_mode(0o755);
     host.put("systemctl", "#!/bin/sh\necho Access denied >&2\nexit 1\n");
     std::fs::set_permissions(host.path("systemctl"), mode).unwrap();
-    let error = host.disable_autostart().await.unwrap_err().to_string();
-    assert!(error.contains("already changed") && error.contains("undo.sh"), "{error}");
+    let error = host.disable_autostart().await.unwrap_err();
+    assert!(matches!(&error, Error::Mask { done, .. } if !done.is_empty()), "{error}");
+    let error = error.to_string();
+    assert!(error.contains("undo.sh"), "{error}");
     assert!(error.contains("Access denied") && error.contains("run as root"), "{error}");
     host.put("systemctl", "#!/bin/sh\n");
     let error = host.disable_autostart().await.unwrap_err();
