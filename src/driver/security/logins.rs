@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_postgres::auth::credentials::{Credentials, Login};
-use quorate_postgres::auth::internal_roles::{self, LoginDatabaseState, RoleProblem};
+use quorate_postgres::auth::internal_roles::{
+    self, LoginDatabaseState, RoleProblem, RoleProblemKind,
+};
 use quorate_postgres::auth::login_fallback::DEFAULT_DATABASE;
 use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
@@ -150,15 +152,15 @@ async fn repair_roles(
     memory: &Mutex<DriverState>,
 ) -> std::result::Result<Vec<Alarm>, Error> {
     let mut alarms = Vec::new();
-    for RoleProblem { role, description: what, fix_sql: mend } in
+    for RoleProblem { role, kind, description: what, fix_sql: mend } in
         internal_roles::find_problems(session, credentials, major).await?
     {
         let text = match session.query(&mend).await {
-            Ok(_) if what == internal_roles::SETTINGS_MISSING => {
+            Ok(_) if kind == RoleProblemKind::Settings => {
                 info!(%role, "applied the settings of an internal role");
                 continue;
             }
-            Ok(_) if what == internal_roles::ROLE_MISSING => {
+            Ok(_) if kind == RoleProblemKind::Missing => {
                 format!("created missing role {role}, which failover requires")
             }
             Ok(_) => {

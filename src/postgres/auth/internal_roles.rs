@@ -123,10 +123,22 @@ fn grant_connect(user: &str) -> String {
     format!("GRANT CONNECT ON DATABASE \"{DEFAULT_DATABASE}\" TO \"{user}\";")
 }
 
+/// Kind of a [`RoleProblem`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoleProblemKind {
+    /// The role does not exist, because it was dropped or is new in this Quorate version.
+    Missing,
+    /// The role lacks its role-level settings. This is normal if it has never been checked.
+    Settings,
+    /// A privilege or attribute of the role is wrong.
+    Privilege,
+}
+
 /// A missing privilege or attribute of an internal role, with the SQL that restores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleProblem {
     pub role: String,
+    pub kind: RoleProblemKind,
     /// Description of what is wrong with the role, phrased to follow the role's name in a message.
     pub description: String,
     /// SQL that fixes the problem. It can contain a SCRAM verifier, so it must never be shown.
@@ -237,7 +249,7 @@ pub async fn find_problems(
         let row = rows.first().ok_or_else(|| Error::InvalidColumn("a row".to_owned()))?;
         found.extend(role_problems(&role, row, &settings)?);
     }
-    if found.iter().any(|problem| problem.description == ROLE_MISSING) {
+    if found.iter().any(|problem| problem.kind == RoleProblemKind::Missing) {
         // The remaining checks need the roles to exist.
         return Ok(found);
     }
@@ -253,6 +265,7 @@ pub async fn find_problems(
         let function = row.text("name")?;
         found.push(RoleProblem {
             role: rewind.to_owned(),
+            kind: RoleProblemKind::Privilege,
             description: format!("has no EXECUTE privilege on {function}"),
             fix_sql: grant_function(function, rewind),
         });
@@ -264,16 +277,13 @@ pub async fn find_problems(
     if !session.row(&sql).await?.flag("granted")? {
         found.push(RoleProblem {
             role: rewind.to_owned(),
+            kind: RoleProblemKind::Privilege,
             description: "has no SELECT privilege on pg_tablespace".to_owned(),
             fix_sql: format!("GRANT SELECT ON pg_catalog.pg_tablespace TO \"{rewind}\";"),
         });
     }
     Ok(found)
 }
-
-/// Problem description for an internal role that does not exist, because it was dropped or is new
-/// in this Quorate version.
-pub const ROLE_MISSING: &str = "does not exist";
 
 /// Returns the query for a role's attributes, privileges and settings.
 fn role_status_sql(role: &InternalRole<'_>, settings: &[(&str, &str)]) -> String {
@@ -304,21 +314,23 @@ fn role_problems(
     settings: &[(&str, &str)],
 ) -> Result<Vec<RoleProblem>, Error> {
     let name = role.name;
-    let problem = |description: &str, fix_sql: String| RoleProblem {
+    let problem = |kind: RoleProblemKind, description: &str, fix_sql: String| RoleProblem {
         role: name.to_owned(),
+        kind,
         description: description.to_owned(),
         fix_sql,
     };
     if !row.flag("there")? {
         return Ok(vec![problem(
-            ROLE_MISSING,
+            RoleProblemKind::Missing,
+            "does not exist",
             format!("{} {}", role.create_sql(), role.alter_sql()),
         )]);
     }
     if role.name == AGENT_ROLE && !row.flag("super")? {
         let fix_sql =
             format!("{} {} {}", evict_agent_impostor_sql(), role.create_sql(), role.alter_sql());
-        return Ok(vec![problem("is not a superuser", fix_sql)]);
+        return Ok(vec![problem(RoleProblemKind::Privilege, "is not a superuser", fix_sql)]);
     }
     let mut found = Vec::new();
     let replicates = role.attribute != "REPLICATION" || row.flag("replication")?;
@@ -329,7 +341,8 @@ fn role_problems(
         (replicates, "has no REPLICATION attribute", "REPLICATION"),
     ] {
         if !is_ok {
-            found.push(problem(description, format!("ALTER ROLE \"{name}\" {fix_sql};")));
+            let fix_sql = format!("ALTER ROLE \"{name}\" {fix_sql};");
+            found.push(problem(RoleProblemKind::Privilege, description, fix_sql));
         }
     }
     if role.login.is_none() {
@@ -338,7 +351,7 @@ fn role_problems(
     }
     if !row.flag("connect")? {
         let description = format!("has no CONNECT privilege on database {DEFAULT_DATABASE}");
-        found.push(problem(&description, grant_connect(name)));
+        found.push(problem(RoleProblemKind::Privilege, &description, grant_connect(name)));
     }
     if !row.flag("set")? {
         let mut fix_sql = format!("ALTER ROLE \"{name}\" RESET ALL;");
@@ -346,14 +359,11 @@ fn role_problems(
         for (setting, value) in settings {
             fix_sql.push_str(&format!(" ALTER ROLE \"{name}\" SET {setting} = {value};"));
         }
-        found.push(problem(SETTINGS_MISSING, fix_sql));
+        let description = "does not have its required settings";
+        found.push(problem(RoleProblemKind::Settings, description, fix_sql));
     }
     Ok(found)
 }
-
-/// Problem description for one of Quorate's internal roles that lacks its expected role-level
-/// settings. This is normal for a role that has never been checked.
-pub const SETTINGS_MISSING: &str = "does not have its required settings";
 
 /// Returns a hash that changes with our roles' passwords but reveals nothing about them.
 pub async fn password_fingerprint(
