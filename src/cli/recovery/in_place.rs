@@ -88,8 +88,8 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
         problems,
     };
     let estimate = output::age(plan.about_ms.max(1000));
-    let data_loss = data_loss_text(&options.target);
     if args.dry_run {
+        let data_loss = data_loss_text(&options.target, "is discarded");
         let would = format!(
             "{member} would be restored from backup {} in about {estimate} and become the \
              primary. {data_loss}. {UNLOGGED_WARNING}. Recovery window: {}",
@@ -102,7 +102,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
         "Restore cluster {cluster} in place? {}. {UNLOGGED_WARNING}. The cluster keeps running \
          while {member} prepares the data, for about {estimate}. Then {member} becomes the \
          primary, and the other members become its standbys. The old data directories are kept.",
-        data_loss.replace("is discarded", "IS DISCARDED")
+        data_loss_text(&options.target, "IS DISCARDED")
     );
     consent.ask_for_name(&question, &cluster)?;
 
@@ -122,17 +122,17 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
     .await
 }
 
-/// Describes the data that a restore to `target` discards.
-fn data_loss_text(target: &RecoveryTarget) -> String {
+/// Describes the data that a restore to `target` discards, with `verb` as the sentence's verb.
+fn data_loss_text(target: &RecoveryTarget, verb: &str) -> String {
     match target {
         RecoveryTarget::Time(at) => {
             let ago = BootClock.wall().0.saturating_sub(at.millis().0);
             format!(
-                "Everything written since {} is discarded ({})",
+                "Everything written since {} {verb} ({})",
                 output::time(at.millis().0),
                 output::age(ago)
             )
         }
-        _ => "Everything written after the recovery target is discarded".to_owned(),
+        _ => format!("Everything written after the recovery target {verb}"),
     }
 }
