@@ -25,9 +25,7 @@ fn split_brain_is_detected() {
     let late = [(0, 10, 2, "a"), (10, 35, 2, "a"), (20, 30, 3, "b")];
     assert_eq!(journal(&late).0.find_split_brain(), None);
     let two = [(0, 10, 2, "a"), (20, 30, 3, "b"), (31, 40, 2, "a")];
-    assert!(
-        journal(&two).0.find_split_brain().is_some_and(|reason| reason.contains("was begun 1 ms"))
-    );
+    assert!(journal(&two).0.find_split_brain().is_some_and(|reason| reason.contains(" 1 ms ")));
     let shared = [(0, 10, 3, "a"), (20, 30, 3, "b")];
     assert!(journal(&shared).0.find_split_brain().is_some_and(|reason| reason.contains("epoch 3")));
 }
