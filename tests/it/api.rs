@@ -484,7 +484,8 @@ async fn history_pages_and_follows() {
     let request = v1::WatchHistoryRequest { cluster: "main".into(), after_event: 4 };
     let mut stream = api.watch_history(request).await.unwrap().into_inner();
     let first = with_timeout(stream.message()).await.unwrap().unwrap().event.unwrap();
-    assert_eq!((first.id, first.text.as_str()), (5, "a is accepting writes"));
+    assert_eq!(first.id, 5);
+    assert_eq!(first.kind, Some(v1::event::Kind::Activated(v1::Activated { member: "a".into() })));
     served.fake.update_cluster(|c| {
         let kind = EventKind::StopProven { closed: Epoch(3), member: member("a") };
         c.history.push_back(Event::new(6, WallMillis(6), Epoch(3), kind));

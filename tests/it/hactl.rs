@@ -146,7 +146,7 @@ async fn exit_codes_reflect_the_outcome() {
     let cases = [
         ("status", 0, "cluster main: primary a, timeline 3, lease renewed 0.2 s ago"),
         ("status -c nope", 1, "rule: cluster.exists"),
-        ("status -c NOPE", 2, "starting with a letter"),
+        ("status -c NOPE", 2, "rule: request.valid"),
         ("explain", 0, "a is primary on timeline 3"),
         ("history -n 2", 0, "a is accepting writes"),
         ("dsn", 0, "postgresql://10.0.0.1:5432,10.0.0.2:5432,10.0.0.3:5432/postgres?"),
@@ -156,7 +156,7 @@ async fn exit_codes_reflect_the_outcome() {
         ("switchover --yes --to A", 2, "rule: request.valid"),
         ("failover --yes", 1, "rule: failover.primary-gone"),
         // The switchover starts, but nothing completes it.
-        ("switchover --yes --to b --timeout 2s", 4, "timed out waiting for operation 1"),
+        ("switchover --yes --to b --timeout 2s", 4, "hactl operation wait 1"),
         ("switchover --yes --to b", 1, "rule: operation.one-at-a-time"),
     ];
     for (args, code, part) in cases {

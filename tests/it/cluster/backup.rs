@@ -75,7 +75,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     until("the status shows both kinds of backup", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
         let backups = &status["clusters"][0]["backups"];
-        let recoverable = backups["summary"].as_str()?.starts_with("recoverable from");
+        let recoverable = backups["from_unix_ms"].is_u64() && backups["until_unix_ms"].is_u64();
         let by_tool = backups["command_ended_unix_ms"].is_u64();
         (recoverable && by_tool && backups["behind_ms"].as_u64()? < 60_000).then_some(())
     })

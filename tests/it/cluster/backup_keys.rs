@@ -36,7 +36,7 @@ async fn wait_for_key_warning(cluster: &Cluster, is_expected: bool) {
         HEAL_TIMEOUT,
         || async {
             let doctor = cluster.hactl(&["doctor"]).await;
-            let warns = doctor.stdout.contains("hactl backup key");
+            let warns = doctor.stdout.contains("cluster.backup-key");
             (!doctor.stdout.is_empty() && warns == is_expected).then_some(())
         },
     )

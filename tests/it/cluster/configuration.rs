@@ -196,8 +196,9 @@ async fn edit_of_a_stale_revision_is_refused() {
     assert_eq!(unknown.code, 2, "confirmation requires a terminal: {unknown:?}");
     cluster.config(&["apply", "-f", file, "--yes"]).await;
     cluster.wait_for_setting("work_mem", "5MB").await;
-    let same = cluster.config(&["apply", "-f", file, "--yes"]).await;
-    assert!(same.stdout.contains("no changes"), "{same:?}");
+    let same = cluster.config(&["apply", "-f", file, "--yes", "-o", "json"]).await;
+    let changes = same.json().expect("JSON output")["changes"].as_array().map(Vec::len);
+    assert_eq!(changes, Some(0), "{same:?}");
 
     eprintln!("-- a concurrent change is committed during hactl config edit");
     let editor = cluster.dir().join("editor.sh");
@@ -227,8 +228,11 @@ async fn max_connections_change_survives_any_restart_order() {
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
-    let dry = cluster.config(&["set", "parameters.max_connections=150", "--dry-run"]).await;
-    assert!(dry.stdout.contains("requires a PostgreSQL restart"), "{dry:?}");
+    let dry =
+        cluster.config(&["set", "parameters.max_connections=150", "--dry-run", "-o", "json"]).await;
+    let checked = dry.json().expect("JSON output");
+    let changes = checked["changes"].as_array().expect("a list of changes");
+    assert!(changes.iter().any(|change| change["restart"] == true), "{dry:?}");
     cluster.config(&["set", "parameters.max_connections=150", "--yes"]).await;
     let waits = |all: &[Value]| all.iter().all(|m| pending_restart_names(m) == ["max_connections"]);
     let members = cluster.wait_for_member_specs("every member has a pending restart", waits).await;

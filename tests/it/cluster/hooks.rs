@@ -187,9 +187,12 @@ async fn hooks_run_and_events_and_doctor_report_them() {
 
     eprintln!("-- hactl doctor finds no problems");
     until("hactl doctor finds no problems", HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&["doctor"]).await;
+        let output = cluster.hactl(&["doctor", "-o", "json"]).await;
         eprintln!("{}", output.stdout);
-        (output.code == 0 && output.stdout.contains("no problems found")).then_some(())
+        let report = output.json()?;
+        let is_clean = report["findings"].as_array()?.is_empty();
+        let is_complete = report["unheard"].as_str()?.is_empty();
+        (output.code == 0 && is_clean && is_complete).then_some(())
     })
     .await;
     let follower = EventFollower::start(cluster, hooks.dir.path());

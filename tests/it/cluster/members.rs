@@ -170,8 +170,8 @@ async fn two_clusters_on_one_control_plane() {
         second().await.filter(|c| c["primary"] == "x").map(drop)
     })
     .await;
-    let shown = cluster.hactl(&["history", "-c", "second"]).await;
-    assert!(shown.stdout.contains("cluster created by"), "{shown:?}");
+    let shown = cluster.hactl(&["history", "-c", "second", "-o", "json"]).await;
+    assert!(shown.stdout.contains("\"cluster_defined\""), "{shown:?}");
 
     eprintln!("-- removing a running cluster requires --force");
     // Another rule refuses it while the member's report is late.

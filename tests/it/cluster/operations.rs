@@ -172,7 +172,10 @@ async fn paused_cluster_does_not_fail_over() {
         status.cluster()["paused"]["by"].as_str().expect("the cluster is still paused").to_owned();
     assert!(by.contains('@'), "{by}");
     let shown = cluster.hactl(&["status"]).await;
-    assert!(shown.stdout.contains("PAUSED by"), "{shown:?}");
+    assert!(
+        shown.stdout.lines().any(|line| line.contains("PAUSED") && line.contains(&by)),
+        "{shown:?}"
+    );
 
     eprintln!("-- the primary's PostgreSQL is killed: no failover happens");
     let tree = primary.tree();

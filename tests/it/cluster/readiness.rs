@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
 use quorate_harness::nemesis::{FailingPromotion, install_promotion_hook};
 use quorate_harness::{
     Cluster, HEAL_TIMEOUT, Node, Options, postgres_program, restart_timing, until, write_file,
@@ -47,8 +48,8 @@ async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
     primary.kill_everything().await;
 
     eprintln!("-- both promotions fail, and their errors are shown");
-    wait_for_output(&cluster, &["doctor"], &["promotion failed", "before_promotion"]).await;
-    wait_for_output(&cluster, &["explain"], &["promotion failed"]).await;
+    wait_for_output(&cluster, &["doctor"], &[PROMOTION_FAILED, "before_promotion"]).await;
+    wait_for_output(&cluster, &["explain"], &[PROMOTION_FAILED]).await;
     until("an epoch is granted to the standby that was behind", HEAL_TIMEOUT, || async {
         let events = cluster.history().await;
         events.iter().any(|e| e["kind"]["granted"]["member"] == behind.member).then_some(())
@@ -131,7 +132,7 @@ async fn standbys_check_readiness_and_restart_after_an_update() {
     })
     .await;
     cluster.wait_healthy().await;
-    wait_for_output(&cluster, &["history"], &["binaries replaced"]).await;
+    wait_for_output(&cluster, &["history"], &[AUTOMATIC_RESTART]).await;
     let replaced = format!("{}: binaries-replaced", primary.member);
     wait_for_output(&cluster, &["doctor"], &[&replaced, "could not access file", "citext"]).await;
     let to_lacking = ["switchover", "--to", &lacking.member, "--dry-run"];
