@@ -11,7 +11,11 @@ async fn pre_checkpoint_is_awaited_only_while_it_progresses() {
     let (a, ..) = first_primary(&env).await;
     let frozen = FrozenProcess::new(find_pid(&a, "checkpointer"));
     let pending = a.db.prepare_shutdown().await.unwrap().expect("the checkpoint is still pending");
-    assert!(!pending.description.is_empty() && !pending.is_progressing, "{pending:?}");
+    // Proxies recognize this step by its wording.
+    assert!(
+        pending.description.contains("a checkpoint is written") && !pending.is_progressing,
+        "{pending:?}"
+    );
     // The wait for a checkpoint that makes no progress times out.
     let error = eventually("the wait for the checkpoint times out", || async {
         a.db.prepare_shutdown().await.err()
