@@ -87,6 +87,10 @@ TEXT
   exit 0
 fi
 
+# A scheduled backup begins with a spread checkpoint. After CREATE DATABASE that would take minutes.
+print_line "Waiting for a base backup."
+wait_for "a base backup" has_backup
+
 # Other users of this machine can reach loopback, so the password is random.
 if [ ! -s "$dir/password" ]; then
   (umask 077 && od -An -N8 -tx1 /dev/urandom | tr -d ' \n' >"$dir/password")
@@ -103,8 +107,6 @@ wait_for "database $database to be created" create_database
 
 can_connect() { PGPASSWORD=$password PGCONNECT_TIMEOUT=5 psql -X "$(proxy_uri rw_port)" -c ''; }
 wait_for "the proxy to accept connections" can_connect
-print_line "Database $database is ready. Waiting for a base backup."
-wait_for "a base backup" has_backup
 
 uri() {
   local plain
