@@ -70,7 +70,7 @@ check: export PROPTEST_RNG_SEED ?= 1
 check: native lint ## quick checks: rustfmt, clippy, and every test that starts no PostgreSQL server
 	cargo nextest run $(ALL) --profile check
 
-# Cluster tests take longest and leave part of the CPU idle, so everything else that is slow runs beside them.
+# Cluster tests take longest, so everything else that is slow runs beside them and uses the CPU time that they leave.
 test: export PROPTEST_RNG_SEED ?= 1
 test: ## install missing prerequisites, then run the lints and all tests
 	scripts/setup.sh build
