@@ -62,7 +62,7 @@ pub use quorate_domain::spec::{
     former_value, is_setting_name, managed_setting,
 };
 use quorate_domain::state::ClusterSpec;
-use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags};
+use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags, ZoneName};
 
 /// Maximum length of a Unix socket path in bytes: `sun_path` has 108, including the terminating NUL
 /// (see unix(7)).
@@ -227,6 +227,8 @@ pub struct Config {
     pub control_plane: String,
     /// File of the secret that all nodes of the control plane share; read by [`Secret::load`].
     pub secret_file: PathBuf,
+    /// The zone of this node, and so of its controller, members and proxy.
+    pub zone: Option<ZoneName>,
     /// The operator's own TLS certificate, presented to clients instead of the node's, if any.
     pub tls: Option<TlsFiles>,
     /// Settings of this node, from section `[node]`.

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::ClusterSpec;
-use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName};
+use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName, ZoneName};
 use toml::Table;
 
 use crate::control_plane::timing;
@@ -31,6 +31,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
 
     let control_plane = root.required::<ControlPlaneName>("control_plane", "\"demo\"");
     let secret_file = root.required_path("secret_file", "\"/etc/quorate/secret\"", base);
+    let zone = root.parsed::<ZoneName>("zone", "\"eu-west-1a\"");
     let tls = root.has("tls").then(|| root.table("tls"));
     let node = root.table("node");
     let raft = root.table("raft");
@@ -58,7 +59,8 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
         .collect();
 
     let listen = node.as_ref().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |n| n.listen.ip());
-    let proxy = proxy.and_then(|s| crate::proxy::read(s, listen, base, &mut problems));
+    let proxy =
+        proxy.and_then(|s| crate::proxy::read(s, listen, zone.clone(), base, &mut problems));
     let http = crate::http::read(http, listen, &mut problems);
     let backup = backup.and_then(|s| crate::backup::read(s, base, &mut problems));
 
@@ -73,6 +75,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
         file: file.to_path_buf(),
         control_plane: control_plane.map(|n| n.to_string()).unwrap_or_default(),
         secret_file: secret_file.unwrap_or_default(),
+        zone,
         tls,
         node: match node {
             Some(node) => node,

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use quorate_types::ClusterName;
+use quorate_types::{ClusterName, ZoneName};
 use toml::{Table, Value};
 
 use crate::parse::section::{Section, describe_type};
@@ -22,6 +22,8 @@ use crate::{
 pub struct ProxyConfig {
     /// Listen address of all proxy ports.
     pub listen: IpAddr,
+    /// The zone of this host, from the top level of its file. Reads prefer standbys in it.
+    pub zone: Option<ZoneName>,
     /// Maximum number of concurrent clients.
     pub clients_max: u64,
     /// Maximum number of concurrent sessions per user and cluster.
@@ -181,11 +183,12 @@ impl ProxyHostConfig {
             }
             _ => None,
         };
+        let zone = root.parsed::<ZoneName>("zone", "\"eu-west-1a\"");
         let section = root.table("proxy");
         root.finish(&mut problems);
         let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let base = file.parent().unwrap_or(Path::new(""));
-        let proxy = read(section, localhost, base, &mut problems);
+        let proxy = read(section, localhost, zone, base, &mut problems);
         let lacks_certificate = |p: &ProxyConfig| {
             p.certificate.is_none()
                 && p.clusters.iter().any(|c| c.encryption == Encryption::Terminate)
@@ -249,6 +252,7 @@ impl ProxyConfig {
 pub(super) fn read(
     mut s: Section,
     listen: IpAddr,
+    zone: Option<ZoneName>,
     base: &Path,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<ProxyConfig> {
@@ -283,6 +287,7 @@ pub(super) fn read(
     let clusters = clusters.filter(|_| clean)?;
     Some(ProxyConfig {
         listen,
+        zone,
         clients_max,
         user_clients_max,
         address_clients_max,

@@ -113,6 +113,11 @@ name_type!(
 );
 
 name_type!(
+    /// Name of a zone: a set of nodes that can fail together, such as an availability zone.
+    ZoneName,
+    "zone name"
+);
+name_type!(
     /// Name of a control plane.
     ControlPlaneName,
     "control plane name"

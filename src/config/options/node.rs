@@ -24,6 +24,13 @@ pub(super) const ROOT: SectionInfo = SectionInfo {
              characters. Node certificates and default passwords are derived from it. It is \
              reread while `hanode` runs; see [Security](../security.md).",
         ),
+        option(
+            "zone",
+            Type::String,
+            Unset,
+            "The availability zone, data center or rack of this node. It applies to the node's \
+             controller, members and proxy; see [Zones](../zones.md).",
+        ),
     ],
 };
 

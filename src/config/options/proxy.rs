@@ -288,5 +288,11 @@ pub(super) const STANDALONE: SectionInfo = SectionInfo {
             Unset,
             "CA certificate in PEM format, from `hactl access add`. Required with `token`.",
         ),
+        option(
+            "zone",
+            Type::String,
+            Unset,
+            "The zone of this host. Reads prefer standbys in it; see [Zones](../zones.md).",
+        ),
     ],
 };
