@@ -128,13 +128,15 @@ impl PgDatabase {
                     alarms.push(login_alarm(DEFAULT_DATABASE, &text));
                 }
             }
-            for (login, what) in [
+            for (login, consequence) in [
                 (&credentials.replication, "standbys can neither stream nor be cloned"),
                 (&credentials.rewind, "members can be neither rewound nor cloned"),
             ] {
                 let tried = try_login(&target, &credentials, login, &memory).await;
                 alarms.extend(
-                    tried.err().and_then(|e| diagnose_login_failure(login, &member, what, &e)),
+                    tried
+                        .err()
+                        .and_then(|e| diagnose_login_failure(login, &member, consequence, &e)),
                 );
             }
             let state = &mut memory.lock_unpoisoned().process.logins;
@@ -152,10 +154,10 @@ async fn repair_roles(
     memory: &Mutex<DriverState>,
 ) -> std::result::Result<Vec<Alarm>, Error> {
     let mut alarms = Vec::new();
-    for RoleProblem { role, kind, description: what, fix_sql: mend } in
+    for RoleProblem { role, kind, description, fix_sql } in
         internal_roles::find_problems(session, credentials, major).await?
     {
-        let text = match session.query(&mend).await {
+        let text = match session.query(&fix_sql).await {
             Ok(_) if kind == RoleProblemKind::Settings => {
                 info!(%role, "applied the settings of an internal role");
                 continue;
@@ -164,10 +166,12 @@ async fn repair_roles(
                 format!("created missing role {role}, which failover requires")
             }
             Ok(_) => {
-                format!("role {role} {what}; repaired it, because failover requires this role")
+                format!(
+                    "role {role} {description}; repaired it, because failover requires this role"
+                )
             }
             Err(e) => {
-                let text = format!("role {role} {what}, and could not be repaired: {e}");
+                let text = format!("role {role} {description}, and could not be repaired: {e}");
                 alarms.push(login_alarm(&role, &text));
                 continue;
             }
