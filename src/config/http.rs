@@ -21,6 +21,9 @@ pub struct HttpConfig {
     /// Whether cluster status and configuration are readable over HTTP without authentication even
     /// after `hactl access close` has restricted the control API.
     pub open: bool,
+    /// Whether `/cluster`, `/history` and `/config` are readable without a token while the API is
+    /// closed. If unset, they are where the control plane was closed by `initial_access`.
+    pub patroni_reads: Option<bool>,
 }
 
 /// Reads the `[http]` section. The default listen address is `host`.
@@ -45,8 +48,9 @@ pub(super) fn read(mut s: Section, host: IpAddr, problems: &mut Vec<ConfigProble
         s.refuse("names", format!("{name:?}"), "is not a host name", hint);
     }
     let open = s.flag("open", false);
+    let patroni_reads = s.has("patroni_reads").then(|| s.flag("patroni_reads", false));
     s.finish(problems);
-    HttpConfig { listen, listen_is_explicit, names, open }
+    HttpConfig { listen, listen_is_explicit, names, open, patroni_reads }
 }
 
 /// Disables the HTTP server if its default port is used by another configured server, so that an

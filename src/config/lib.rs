@@ -229,6 +229,8 @@ pub struct Config {
     pub secret_file: PathBuf,
     /// The zone of this node, and so of its controller, members and proxy.
     pub zone: Option<ZoneName>,
+    /// Whether the API requires authentication from the first start: `initial_access = "closed"`.
+    pub starts_closed: bool,
     /// The operator's own TLS certificate, presented to clients instead of the node's, if any.
     pub tls: Option<TlsFiles>,
     /// Settings of this node, from section `[node]`.

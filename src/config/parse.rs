@@ -32,6 +32,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
     let control_plane = root.required::<ControlPlaneName>("control_plane", "\"demo\"");
     let secret_file = root.required_path("secret_file", "\"/etc/quorate/secret\"", base);
     let zone = root.parsed::<ZoneName>("zone", "\"eu-west-1a\"");
+    let starts_closed = root.choice("initial_access", &[("open", false), ("closed", true)], false);
     let tls = root.has("tls").then(|| root.table("tls"));
     let node = root.table("node");
     let raft = root.table("raft");
@@ -76,6 +77,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
         control_plane: control_plane.map(|n| n.to_string()).unwrap_or_default(),
         secret_file: secret_file.unwrap_or_default(),
         zone,
+        starts_closed,
         tls,
         node: match node {
             Some(node) => node,

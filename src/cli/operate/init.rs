@@ -21,6 +21,11 @@ use crate::render::output;
 /// digits.
 const SECRET_BYTES: usize = 32;
 
+const OPEN_API_WARNING: &str = "Warning: the API of this control plane will be open: anyone who can \
+    reach a node has full access until you run `hactl access close`.\n\
+    Hint: add --closed to require an API token from the first start, or --open to silence this \
+    warning.";
+
 /// Arguments of `hactl init`.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
@@ -49,9 +54,25 @@ pub(crate) struct InitArgs {
     /// Client network to allow, as in pg_hba.conf. May be given more than once
     #[arg(long = "clients", default_value = "samenet", value_name = "NETWORK")]
     clients: Vec<String>,
+    /// Require an API token from the first start, except from root on a node. This is the default
+    /// when you are prompted for the nodes
+    #[arg(long, conflicts_with = "open")]
+    closed: bool,
+    /// Leave the API open to anyone who can reach a node, without a warning
+    #[arg(long)]
+    open: bool,
     /// Output directory, which must not exist. It gets one subdirectory per node
     #[arg(long, default_value = "quorate-nodes", value_name = "DIR")]
     out: PathBuf,
+}
+
+impl InitArgs {
+    /// Checks whether the control plane starts closed. A command line that lists the nodes must ask
+    /// for it, because existing scripts rely on an open API.
+    fn is_closed(&self) -> bool {
+        let is_prompted = self.nodes.is_empty() && self.witnesses.is_empty();
+        self.closed || (is_prompted && !self.open)
+    }
 }
 
 /// A node of the new control plane, given to `hactl init` on the command line or at the prompt.
@@ -84,7 +105,11 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         write(&dir.join("hactl.toml"), &client, 0o644)?;
         write(&dir.join("secret"), &secret, 0o600)?;
     }
-    output::line(next_steps(args, &nodes).trim_end())
+    output::line(next_steps(args, &nodes).trim_end())?;
+    match args.is_closed() || args.open {
+        true => Ok(()),
+        false => output::note(OPEN_API_WARNING),
+    }
 }
 
 /// Returns the nodes of the new control plane from the command line, or else prompts for them.
@@ -174,12 +199,19 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     let Some(local) = nodes.get(this) else { return String::new() };
     let roles = if local.has_postgres { r#"["controller", "agent"]"# } else { r#"["controller"]"# };
+    let access = match args.is_closed() {
+        true => {
+            "# The API requires a token from the first start. Root on a node needs none.\n\
+             initial_access = \"closed\"\n"
+        }
+        false => "",
+    };
     let mut out = format!(
         "# Configuration of node {}, written by `hactl init`.\n\
          # All options are described in docs/reference/options.md.\n\n\
          # The name and the shared secret must be the same on all nodes.\n\
          control_plane = {}\n\
-         secret_file = \"/etc/quorate/secret\"\n\n\
+         secret_file = \"/etc/quorate/secret\"\n{access}\n\
          [node]\n\
          name = {}\n\
          # A controller votes in Raft. An agent runs PostgreSQL.\n\
@@ -291,9 +323,15 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
     }
     text.push_str(
         "\nThen, on every node:\n  hanode check --config /etc/quorate/hanode.toml\n  \
-         systemctl enable --now quorate quorate-members\n\nAnd on any of them:\n  hactl status\n  \
-         hactl access close\n",
+         systemctl enable --now quorate quorate-members\n\nAnd on any of them:\n  hactl status\n",
     );
+    text.push_str(match args.is_closed() {
+        true => {
+            "\nThe API is closed. To use hactl from another host, or the web UI, create an API \
+             token as root on a node:\n  hactl access add NAME --role admin\n"
+        }
+        false => "  hactl access close\n",
+    });
     if nodes.len() == 2 {
         text.push_str(
             "\nWarning: with two nodes, losing either one loses the quorum, so no failover is \
@@ -345,6 +383,26 @@ mod tests {
         assert!(configs[2].members.is_empty() && configs[2].clusters.is_empty());
         let ids: BTreeSet<_> = configs.iter().map(|c| c.raft.node_id).collect();
         assert_eq!(ids.len(), 3);
+    }
+
+    #[test]
+    fn only_the_flag_and_the_prompts_close_the_api() {
+        const NODE: &str = "--node=n1=10.0.0.1";
+        let nodes = nodes(&args(&[NODE, "--witness=w=10.0.0.2"])).unwrap();
+        for (given, closed) in [
+            (&[NODE][..], false),
+            (&[NODE, "--open"], false),
+            (&[NODE, "--closed"], true),
+            (&[], true),
+            (&["--open"], false),
+        ] {
+            for node in 0..nodes.len() {
+                let text = validated_config(&args(given), &nodes, node).unwrap();
+                let config = Config::parse(&text, Path::new("/etc/quorate/hanode.toml")).unwrap();
+                assert_eq!(config.starts_closed, closed, "{given:?}");
+            }
+        }
+        assert!(TestCommand::try_parse_from(["init", "--open", "--closed"]).is_err());
     }
 
     #[test]

@@ -25,6 +25,14 @@ pub(super) const ROOT: SectionInfo = SectionInfo {
              reread while `hanode` runs; see [Security](../security.md).",
         ),
         option(
+            "initial_access",
+            Type::String,
+            Value("\"open\""),
+            "`\"closed\"` requires an API token from the first start, except from root on a node. \
+             Set it on every node. `hactl access open` overrides it; see \
+             [Security](../security.md#close-the-api).",
+        ),
+        option(
             "zone",
             Type::String,
             Unset,
@@ -124,8 +132,15 @@ pub(super) const HTTP: SectionInfo = SectionInfo {
             "open",
             Type::Boolean,
             Value("false"),
-            "Serve cluster status and configuration without authentication even after `hactl \
-             access close`.",
+            "Serve the web UI and the JSON endpoints without an API token even while the API is \
+             closed.",
+        ),
+        option(
+            "patroni_reads",
+            Type::Boolean,
+            Derived("`true` if `initial_access` closed the API"),
+            "Serve `/cluster`, `/history` and `/config` without an API token while the API is \
+             closed. Secrets in `/config` are masked.",
         ),
     ],
 };
