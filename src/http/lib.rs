@@ -16,6 +16,7 @@ mod request;
 mod routes;
 mod server;
 mod snapshot;
+mod token;
 pub mod web_ui;
 
 #[cfg(test)]
@@ -28,6 +29,7 @@ pub use server::serve;
 pub use snapshot::{
     ClusterSnapshot, LeaderClusterStatus, MemberSnapshot, NodeSnapshot, RaftSnapshot, VoterSnapshot,
 };
+pub use token::{TokenError, api_token};
 
 #[cfg(test)]
 mod tests;

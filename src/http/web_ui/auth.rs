@@ -1,12 +1,11 @@
 //! Authentication and origin checks for web UI requests.
 
-use std::net::IpAddr;
-
 use quorate_domain::state::access::Role;
 
 use super::{WebUiBackend, WebUiError};
 use crate::request::{HttpCaller, HttpRequest, host_of};
 use crate::routes::HttpPort;
+use crate::token::api_token;
 
 /// Authorizes one web UI request.
 pub(super) struct WebUiAuth<'a> {
@@ -18,8 +17,7 @@ pub(super) struct WebUiAuth<'a> {
 
 /// Checks whether the connection is safe from eavesdropping: encrypted, or from this machine.
 pub(super) fn is_private(backend: &dyn WebUiBackend, caller: HttpCaller) -> bool {
-    let is_local = |address: IpAddr| address.is_loopback() || backend.is_local_address(address);
-    caller.encrypted || caller.address.is_some_and(|address| is_local(address.ip().to_canonical()))
+    caller.is_private(|address| backend.is_local_address(address))
 }
 
 impl WebUiAuth<'_> {
@@ -54,26 +52,9 @@ impl WebUiAuth<'_> {
 
     /// Returns the request's bearer token, if any. Fails if it was sent over an unencrypted
     /// connection from another machine.
-    fn bearer_token(&self) -> Result<Option<&str>, WebUiError> {
-        let Some(header) = self.request.authorization else { return Ok(None) };
-        let token = header.strip_prefix("Bearer ").map(str::trim).filter(|token| !token.is_empty());
-        let token = token.ok_or_else(|| {
-            WebUiError::new(
-                401,
-                "no API token in the Authorization header",
-                "send `Authorization: Bearer TOKEN`",
-            )
-        })?;
-        if !is_private(self.backend, self.caller) {
-            let hint = "use HTTPS or connect from the node itself, and replace this token, because it \
-                        was sent in clear text: run `hactl access remove`, then `hactl access add`";
-            return Err(WebUiError::new(
-                403,
-                "API tokens are accepted only over encrypted connections",
-                hint,
-            ));
-        }
-        Ok(Some(token))
+    fn bearer_token(&self) -> Result<Option<String>, WebUiError> {
+        api_token(self.request, self.caller, |address| self.backend.is_local_address(address))
+            .map_err(|error| WebUiError::new(error.status(), error.message(), error.hint()))
     }
 
     /// Returns the name and role of the user that the API token belongs to.
@@ -84,7 +65,7 @@ impl WebUiAuth<'_> {
         match self.bearer_token()? {
             Some(token) => self
                 .backend
-                .authenticate(token)
+                .authenticate(&token)
                 .map_err(|message| WebUiError::new(401, message, hint)),
             None => Err(WebUiError::new(401, "an API token is required", hint)),
         }
@@ -116,6 +97,6 @@ impl WebUiAuth<'_> {
                 hint,
             ));
         }
-        Ok(self.bearer_token()?.unwrap_or_default().to_owned())
+        Ok(self.bearer_token()?.unwrap_or_default())
     }
 }
