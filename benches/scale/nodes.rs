@@ -299,8 +299,12 @@ impl SimulatedNode {
                 continue;
             }
             let generation = *self.generation.lock_unpoisoned();
-            let request =
-                RenewRequest { node: self.name.clone(), claims: claims.clone(), generation };
+            let request = RenewRequest {
+                node: self.name.clone(),
+                claims: claims.clone(),
+                generation,
+                timing_changes: [].into(),
+            };
             let Ok(reply) = self.client.renew(&request, RENEW_TIMEOUT).await else {
                 *self.world.failed_renewals.lock_unpoisoned() += 1;
                 sleep(self.client.retry_pacing().renew_backoff(RETRY_BACKOFF)).await;

@@ -275,6 +275,10 @@ pub struct PollReply {
 pub struct RenewRequest {
     pub node: NodeName,
     pub claims: Vec<LeaseClaim>,
+    /// The revision of each pending timing change that the agent knows. With it the agent confirms
+    /// that no later lease of that cluster has an earlier timing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub timing_changes: BTreeMap<ClusterName, u64>,
     /// Highest control plane generation that the agent obeys. Each recovery from quorum loss
     /// increases the generation, so a controller with a lower one has been replaced and stops
     /// permanently.

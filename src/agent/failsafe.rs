@@ -96,8 +96,10 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     loop {
         // Mark the state as seen before reading it, so that no change is missed.
         drop(changes.borrow_and_update());
-        let state = shared.state();
+        // Read the clock first, so that a round with an old timing counts from before the agent
+        // confirmed the new one.
         let now = shared.clock.now();
+        let state = shared.state();
         let candidate = state.as_deref().and_then(|state| extendable_lease(&shared, state, now));
         let Some(candidate) = candidate else {
             let tenure = state.as_ref().and_then(|state| state.tenure.as_ref());
@@ -114,7 +116,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             RT::sleep(candidate.due.since(now).clamp(MIN_DELAY, IDLE_INTERVAL)).await;
             continue;
         }
-        let sent = shared.clock.now();
+        let sent = now;
         let promised = request_promises::<RT, T, D, C>(&shared, &client, &candidate).await;
         match promised {
             Ok(()) => {

@@ -41,7 +41,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     let mut due = clock.now();
     let mut held: Vec<LeaseClaim> = Vec::new();
     let mut changes = cache.watch();
-    let mut requests: Pipeline<'_, T, Vec<LeaseClaim>, RenewReply> =
+    let mut requests: Pipeline<'_, T, Vec<(LeaseClaim, Option<LeaseTiming>)>, RenewReply> =
         Pipeline::new(&client, Method::Renew, HEDGE_DELAY);
     loop {
         let claims = claims(&members, &cache);
@@ -62,9 +62,20 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let (interval, timeout) = schedule(&members, &cache, &claims);
         let overdue = requests.expire(now);
         if !claims.is_empty() && (now >= due || has_new_claim || overdue) {
-            let generation = cache.get().generation;
-            let request = RenewRequest { node: node.clone(), claims: claims.clone(), generation };
-            requests.send(&request, claims.clone(), now, timeout);
+            // A lease has the timing from before its renewal was sent. A leader that acknowledges
+            // the renewal knows that timing, but perhaps not one that was committed later.
+            let known = cache.get();
+            let state = |claim: &LeaseClaim| known.clusters.get(&claim.cluster);
+            let timed = claims.iter().map(|c| (c.clone(), state(c).map(|s| s.spec.timing)));
+            let pending =
+                |c: &LeaseClaim| Some((c.cluster.clone(), state(c)?.timing_change?.revision));
+            let request = RenewRequest {
+                node: node.clone(),
+                claims: claims.clone(),
+                timing_changes: claims.iter().filter_map(pending).collect(),
+                generation: known.generation,
+            };
+            requests.send(&request, timed.collect(), now, timeout);
             due = now.plus(interval.max(HEDGE_DELAY));
         }
         let wake_at = requests.overdue_at().map_or(due, |at| at.min(due));
@@ -98,11 +109,12 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                     if without(Mutant::LeaseFromAnswer) { clock.now() } else { sent };
                 // A late reply may be about an epoch that the member no longer claims.
                 let current = self::claims(&members, &cache);
-                for (claim, renewal) in claimed.iter().zip(reply.renewals) {
+                for ((claim, timing), renewal) in claimed.iter().zip(reply.renewals) {
                     if current.contains(claim)
-                        && let Some((member, timing)) = claimant(&members, &cache, claim)
+                        && let Some(timing) = timing
+                        && let Some((member, _)) = claimant(&members, &cache, claim)
                     {
-                        apply_renewal::<RT, D, C>(member, claim, renewal, counted_from, &timing)
+                        apply_renewal::<RT, D, C>(member, claim, renewal, counted_from, timing)
                             .await;
                     }
                 }

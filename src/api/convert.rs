@@ -13,6 +13,7 @@ mod rescue;
 mod spec;
 mod status;
 mod summary;
+mod timing;
 
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ pub use operation::{find_operation, latest_operation, operations};
 pub use spec::{member_settings, spec, spec_change, spec_from, spec_revision};
 pub use status::{LeaderView, cluster, committed_status_text, status_text};
 pub use summary::{committed_summary, diagnosis, live_summary, sort_by_urgency};
+pub use timing::{timing_change, timing_update, timing_update_from};
 
 /// Returns `d` in milliseconds, saturating at `u64::MAX`.
 pub fn millis(d: Duration) -> u64 {

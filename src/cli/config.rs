@@ -7,6 +7,7 @@ pub(crate) mod document;
 pub(crate) mod file;
 pub(crate) mod rollout;
 pub(crate) mod settings;
+pub(crate) mod timing;
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -206,6 +207,8 @@ async fn set_options(
     }
     let base = current_spec(&mut context).await?;
     let mut table = document::from_response(&base)?;
+    // Only the timing options that are named are sent, so that others can be derived from them.
+    table.remove("timing");
     for key in resets {
         unset(&mut table, key)?;
     }
@@ -259,7 +262,7 @@ pub(super) async fn show(mut context: CommandContext, args: &ShowArgs) -> Result
 
 /// Returns one line for each reason why a member has not fully applied the configuration.
 fn member_lines(response: &v1::GetSpecResponse) -> Vec<String> {
-    let mut lines = Vec::new();
+    let mut lines: Vec<String> = response.timing_change.iter().map(timing::describe).collect();
     for m in &response.members {
         if let Some(refused) = &m.refused {
             lines.push(format!(
@@ -344,6 +347,12 @@ async fn change(
     }
     let members: BTreeSet<String> = base.members.iter().map(|m| m.member.clone()).collect();
     let spec = document::read(table, &base.cluster, &members)?;
+    if spec.timing.is_some() && base.spec.as_ref().is_none_or(|current| current.timing.is_none()) {
+        return Err(Failure::refused(
+            "the Quorate version on the Raft leader cannot change the lease timing",
+            "upgrade all nodes first",
+        ));
+    }
     let has_rules = base.spec.as_ref().is_some_and(|current| !current.hba.is_empty());
     if has_rules && spec.hba.is_empty() && !args.allow_empty_hba {
         return Err(Failure::Usage(format!(
@@ -377,6 +386,9 @@ async fn change(
     let updated = context.client.update_spec(request).await?;
     if !args.no_wait {
         wait_until_applied(&mut context, &base.cluster, updated.revision).await?;
+        if updated.changes.iter().any(|change| change.key.starts_with("timing.")) {
+            timing::wait_until_in_effect(&mut context, &base.cluster, updated.revision).await?;
+        }
     }
     output::value(context.format, &updated, || {
         format!("cluster {} is now at revision {}", base.cluster, updated.revision)

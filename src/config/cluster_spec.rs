@@ -22,20 +22,20 @@ use crate::parse::section::{Section, describe_type};
 
 /// Cluster options that cannot be changed and so must not appear in an edited cluster
 /// configuration, each with the reason.
-const IMMUTABLE_KEYS: [(&str, &str); 3] = [
+const IMMUTABLE_KEYS: [(&str, &str); 2] = [
     ("name", "a cluster cannot be renamed"),
     ("bootstrap_members", "cannot be changed after the cluster is created"),
-    (
-        "timing",
-        "cannot be changed after the cluster is created, because existing leases depend on it",
-    ),
 ];
 
 /// Returns all option names that the cluster configuration parser recognizes, including those that
 /// it rejects with a specific reason.
 pub fn spec_keys() -> impl Iterator<Item = &'static str> {
     let fixed = IMMUTABLE_KEYS.iter().map(|(key, _)| *key);
-    SPEC_OPTIONS.iter().map(|key| standard_spec_key(key.name)).chain(fixed).chain(["strict"])
+    SPEC_OPTIONS
+        .iter()
+        .map(|key| standard_spec_key(key.name))
+        .chain(fixed)
+        .chain(["strict", "timing"])
 }
 
 /// Returns the standard name of the cluster option `key`, which may be a former name.
@@ -67,7 +67,8 @@ pub fn definition_with_former_keys(text: &str) -> String {
 }
 
 /// Parses a spec document. `members` are the cluster's current members; defaults and bounds depend
-/// on their number.
+/// on their number. A `[timing]` section is checked and then left out, because it has a meaning
+/// only as a change to the current timing: see [`crate::parse_timing_update`].
 ///
 /// # Errors
 /// Every problem that was found.
@@ -86,6 +87,9 @@ pub fn parse_spec_document(
                 "remove it from the cluster configuration",
             ));
         }
+    }
+    if let Some(Err(problems)) = table.remove("timing").map(crate::parse_timing_update) {
+        found.extend(problems);
     }
     let all = members.iter().map(|m| Value::String(m.to_string())).collect();
     table.insert("bootstrap_members".to_owned(), Value::Array(all));

@@ -4,3 +4,4 @@
 pub(crate) mod join;
 pub(crate) mod peer_cache;
 pub(crate) mod timing;
+pub(crate) mod timing_update;

@@ -40,6 +40,9 @@ pub use control_plane::peer_cache::{
     KnownController, PEER_CACHE_FILE, peer_cache_path, read_peer_cache, write_peer_cache,
 };
 pub use control_plane::timing::RaftConfig;
+pub use control_plane::timing_update::{
+    parse_timing_update, resolve_timing_update, timing_to_document,
+};
 pub use error::Error;
 pub use http::{HTTP_PORT, HttpConfig};
 pub use member::hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
@@ -239,8 +242,7 @@ pub struct Config {
     pub raft: RaftConfig,
     /// All initial controllers, the same on every node.
     pub controllers: Vec<ControllerConfig>,
-    /// Timing of the primary's lease. It must be equal on all nodes, because the primary's node and
-    /// the Raft leader both use it to compute when a lease expires.
+    /// Initial lease timing of the clusters that this node creates.
     pub timing: LeaseTiming,
     /// Interval between a member's reports to the leader, in milliseconds.
     pub report_ms: u64,

@@ -219,6 +219,17 @@ impl LeaderMemory {
         all_known
     }
 
+    /// Records that the primary of `cluster` knows the timing change of `revision`.
+    pub(super) fn confirm_timing(&self, cluster: &ClusterName, revision: u64, now: BootTime) {
+        if let Some(leadership) = &mut *self.lock() {
+            leadership
+                .observations
+                .entry(cluster.clone())
+                .or_default()
+                .confirm_timing(revision, now);
+        }
+    }
+
     /// Returns the leader's view of these members of a cluster; empty if this node is not the
     /// leader.
     pub(super) fn presence<'a>(

@@ -368,6 +368,7 @@ fn change_name(change: &Change) -> &'static str {
         Change::NotePosition { .. } => "record LSN",
         Change::NoteHealth { .. } => "record health",
         Change::UpdateSpec { .. } => "change cluster configuration",
+        Change::FinishTimingChange { .. } => "finish change of lease timing",
         Change::RollBackSpec { .. } => "roll back cluster configuration",
         Change::FinishOperation { .. } => "finish operation",
         Change::Adopt(_) => "begin adoption",

@@ -474,6 +474,11 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         };
         let acknowledged = |i: usize| matches!(renewals.get(i), Some(Renewal::Acknowledged));
         let still_leads = pending.resolve(acknowledged);
+        for (_, claim) in request.claims.iter().enumerate().filter(|(i, _)| acknowledged(*i)) {
+            if let Some(revision) = request.timing_changes.get(&claim.cluster) {
+                self.memory.confirm_timing(&claim.cluster, *revision, self.clock.now());
+            }
+        }
         match barrier {
             Err(error) => Err(barrier_error(error)),
             Ok(_) if !still_leads => Err(self.not_leader()),
@@ -573,8 +578,7 @@ fn without_history(cluster: &ClusterState) -> ClusterState {
 /// the initial spec.
 fn spec_differences(cluster: &ClusterState, local: &ClusterSpec) -> Vec<String> {
     let committed = &cluster.spec;
-    let matters =
-        |key: &str| cluster.spec_revision <= 1 || matches!(key, "timing" | "bootstrap_members");
+    let matters = |key: &str| cluster.spec_revision <= 1 || key == "bootstrap_members";
     let as_map = |spec: &ClusterSpec| match serde_json::to_value(spec) {
         Ok(serde_json::Value::Object(map)) => map,
         _ => serde_json::Map::new(),

@@ -11,6 +11,7 @@ mod members;
 mod operation;
 mod recovery;
 mod spec;
+mod timing;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +66,9 @@ pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command
             cluster: command.cluster.clone(),
         });
     };
+    if let Err(rejection) = timing::check_level(state.level, cluster, &command.change) {
+        return CommandReply::Rejected(rejection);
+    }
     match apply_to_cluster(cluster, position, command.at, &command.change) {
         Ok(reply) => reply,
         Err(rejection) => CommandReply::Rejected(rejection),
@@ -140,6 +144,7 @@ fn apply_to_cluster(
             let rejected = spec::RejectedSetting { member, setting, reason: why };
             spec::roll_back(state, at, *expect_revision, *to, &rejected)
         }
+        Change::FinishTimingChange { revision } => Ok(timing::finish_change(state, at, *revision)),
         Change::Adopt(adoption) => adopt::begin_adoption(state, at, adoption),
         Change::Membership(change) => members::change(state, at, change),
         Change::StartSwitchover { .. }

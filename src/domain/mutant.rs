@@ -195,6 +195,20 @@ pub enum Mutant {
     /// the members at the time its epoch was granted.
     OldPeersAsked,
 
+    // ---- changes of the lease timing ----
+    /// Injected fault: a shorter lease timing applies to the Raft leader once it is committed.
+    TimingShortenedAtOnce,
+    /// Injected fault: a timing change ends when the primary confirms it, although its old leases
+    /// still run.
+    OldLeasesIgnored,
+    /// Injected fault: a second timing change forgets the timing from before the first.
+    EarlierTimingForgotten,
+    /// Injected fault: the command that ends one timing change also ends a later one.
+    AnyTimingChangeFinishes,
+    /// Injected fault: a restarted failsafe peer abstains for the new lease duration during a
+    /// timing change.
+    AbstainsByNewTiming,
+
     // ---- behind the agent's interface to the database ----
     /// Injected fault: the timer that kills PostgreSQL before its lease expires uses
     /// CLOCK_MONOTONIC, which stops while a machine is suspended.

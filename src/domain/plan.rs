@@ -26,6 +26,7 @@ mod slots;
 mod spec_rollback;
 mod successors;
 mod sync;
+mod timing;
 mod version;
 
 use std::ops::ControlFlow;
@@ -129,6 +130,7 @@ pub fn plan(
         .or_else(|| pass.plan_jobs(&mut findings))
         .or_else(|| pass.start_scheduled(&mut findings))
         .or_else(|| pass.roll_back_spec(&mut findings))
+        .or_else(|| pass.finish_timing_change())
         .or_else(|| pass.record_primary_lsn())
         .or_else(|| pass.record_health())
         .or_else(|| pass.restart_for_replaced_binaries());

@@ -10,3 +10,4 @@ pub mod lease;
 pub mod lineage;
 pub mod primary_probe;
 pub mod sync_config;
+pub mod timing_change;

@@ -303,6 +303,9 @@ fn keys(spec: &ClusterSpec) -> BTreeMap<String, String> {
             }
         }
     }
+    for (name, value) in spec.timing.options() {
+        put(&format!("timing.{name}"), value.to_string());
+    }
     all
 }
 

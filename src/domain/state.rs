@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::lease::LeaseTiming;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
+use crate::protocol::timing_change::TimingChange;
 use crate::spec::{DatabaseSpec, RoleSpec, SpecRevision};
 use crate::state::access::AccessState;
 use crate::state::adoption::AdoptedData;
@@ -115,6 +116,9 @@ pub struct ClusterState {
     /// changed. Bounded by `REVISIONS_MAX`.
     #[serde(default)]
     pub spec_history: VecDeque<SpecRevision>,
+    /// Set from a change of the lease timing until no lease under an earlier timing can exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timing_change: Option<TimingChange>,
     pub phase: ClusterPhase,
     /// Details of the initial data, if the cluster was created from an existing PostgreSQL data
     /// directory.
@@ -210,6 +214,7 @@ impl ClusterState {
             spec,
             spec_revision: first_revision(),
             spec_history: VecDeque::new(),
+            timing_change: None,
             phase: ClusterPhase::AwaitingMembers,
             adopted: None,
             system_id: None,
@@ -273,11 +278,10 @@ fn first_revision() -> u64 {
 /// The cluster configuration.
 ///
 /// It comes from the first configuration file that names the cluster, and is then the same for
-/// every node, because lease safety needs a single set of timings. `Change::UpdateSpec` can change
-/// everything except `timing` and `bootstrap_members`.
+/// every node. `Change::UpdateSpec` can change everything except `bootstrap_members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// Timing of the lease protocol.
+    /// Timing of new leases. Use [`ClusterState::timing_bound`] to wait for a lease.
     pub timing: LeaseTiming,
     /// The cluster's initial members. `initdb` runs only once all of them have reported that they
     /// hold no data.

@@ -147,8 +147,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 RunRole::Primary { epoch, promoted, writes_open } => {
                     let kill_at = attached.kill_at;
                     // The kernel timer's deadline is an upper bound. The next renewal refines it.
-                    postmaster.lease =
-                        kill_at.map(|kill_at| HolderLease { epoch, stop_at: kill_at, kill_at });
+                    postmaster.lease = kill_at.map(|kill_at| HolderLease {
+                        epoch,
+                        stop_at: kill_at,
+                        kill_at,
+                        renewed_at: None,
+                    });
                     postmaster.claim = Some((epoch, attached.guard));
                     postmaster.lineage = promoted;
                     let promoted = postmaster.lineage.is_some();

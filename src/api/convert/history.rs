@@ -194,6 +194,9 @@ fn kind(kind: &EventKind) -> Option<Kind> {
                 more: *more,
             })
         }
+        EventKind::TimingApplied { revision } => {
+            Kind::TimingApplied(v1::TimingApplied { revision: *revision })
+        }
         EventKind::SpecRolledBack {
             revision,
             refused,
@@ -337,6 +340,9 @@ fn text(kind: &EventKind) -> String {
         EventKind::SpecChanged { revision, by, changes, more } => {
             let what = changes_text(changes, *more);
             format!("cluster configuration changed to revision {revision} by {by}: {what}")
+        }
+        EventKind::TimingApplied { revision } => {
+            format!("the lease timing of revision {revision} is in effect")
         }
         EventKind::SpecRolledBack { revision, refused, to, member, why, changes, more, .. } => {
             let what = changes_text(changes, *more);

@@ -46,6 +46,7 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
         crash_failovers_max: spec.crash_failovers_max,
         crash_window_ms: spec.crash_window_ms,
         failsafe: spec.failsafe,
+        timing: Some(super::timing::timing_spec(&spec.timing)),
         early_takeover: Some(spec.early_takeover),
         encryption_required: Some(spec.encryption_required),
         parameters: spec.parameters.iter().map(parameter).collect(),
@@ -92,7 +93,7 @@ pub fn spec_from(
         extensions: d.extensions,
     };
     Ok(ClusterSpec {
-        timing: now.timing,
+        timing: super::timing_update_from(requested.timing).applied_to(&now.timing),
         bootstrap_members: now.bootstrap_members.clone(),
         synchronous,
         write_quorum: requested.write_quorum,

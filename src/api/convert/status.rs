@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_domain::member::desired::{DesiredState, desired};
 use quorate_domain::member::standby_cluster::{StandbyCluster, StandbyClusterMember};
-use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_domain::state::backup::BackupCoverage;
 use quorate_domain::state::live_status::{LiveStatus, Reachability};
@@ -78,7 +77,7 @@ pub fn cluster(
         tenure: state.tenure.as_ref().map(tenure),
         lease_age_ms: leader_view.and_then(|s| s.lease_age).map(millis),
         syncs: syncs.collect(),
-        timing: Some(timing(&state.spec.timing)),
+        timing: Some(super::timing::timing(state, leader_view.map(|s| (s.observations, s.now)))),
         operation: state
             .operation
             .as_ref()
@@ -507,17 +506,6 @@ fn tenure(tenure: &Tenure) -> v1::Tenure {
         stage: stage.into(),
         closed,
         stopped: tenure.stopped,
-    }
-}
-
-fn timing(timing: &LeaseTiming) -> v1::Timing {
-    v1::Timing {
-        renew_ms: timing.renew_ms,
-        ttl_ms: timing.ttl_ms,
-        fence_margin_ms: timing.fence_margin_ms,
-        kill_margin_ms: timing.kill_margin_ms,
-        suspect_ms: timing.suspect_ms,
-        takeover_wait_ms: millis(timing.failover_wait()),
     }
 }
 

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_config::resolve_timing_update;
 use quorate_domain::apply;
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::spec::{ConfigProblem, diff_specs, preload_libraries, validate_spec};
 use quorate_domain::state::command::Change;
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::Observations;
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
 use quorate_pb::v1;
@@ -49,6 +51,7 @@ impl Operations {
             spec: Some(convert::spec(spec)),
             current_revision: cluster.spec_revision,
             members: convert::member_settings(cluster, &observed),
+            timing_change: convert::timing_change(cluster, Some((&observed, view.now))),
         })
     }
 
@@ -86,13 +89,22 @@ impl Operations {
         })?;
         let state = self.confirmed_state().await?;
         let cluster = find_cluster(&state, &name)?;
-        let spec =
+        let timing_update = convert::timing_update_from(requested.timing);
+        let mut spec =
             convert::spec_from(requested, &cluster.spec).map_err(|(field, value, problem)| {
                 Error::Field { field, value, problem: problem.to_owned() }
             })?;
         let expect_revision = request.expect_revision;
         // Check the revision first, so that a caller with a stale one gets that error and no other.
+        if expect_revision == cluster.spec_revision {
+            let (current, node) = (&cluster.spec.timing, self.source.join_settings());
+            spec.timing = resolve_timing_update(current, &timing_update, &node.raft, &node.timing)
+                .map_err(Error::Spec)?;
+        }
         apply::check_spec(cluster, expect_revision, &spec)?;
+        if spec.timing != cluster.spec.timing && state.level < FeatureLevel::THIRD {
+            return Err(AccessError::OutdatedNodes.into());
+        }
         let mut members: BTreeSet<_> = cluster.members.keys().collect();
         members.extend(&cluster.spec.bootstrap_members);
         refuse(validate_spec(&spec, members.len()))?;

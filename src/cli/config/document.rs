@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 
 use quorate_api::convert;
+use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::spec::settings_catalog::edit_distance;
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
@@ -21,9 +22,16 @@ pub(crate) fn from_response(response: &v1::GetSpecResponse) -> Result<Table, Fai
         Failure::refused("the response contains no valid cluster configuration", "upgrade hactl")
     };
     let spec = response.spec.clone().ok_or_else(unusable)?;
+    // Earlier releases do not send the timing.
+    let has_timing = spec.timing.is_some();
     // Immutable settings are not part of the document.
     let spec = convert::spec_from(spec, &ClusterSpec::new(Vec::new())).map_err(|_| unusable())?;
-    Ok(quorate_config::spec_to_document(&spec))
+    let mut document = quorate_config::spec_to_document(&spec);
+    if has_timing {
+        document
+            .insert("timing".to_owned(), quorate_config::timing_to_document(&spec.timing).into());
+    }
+    Ok(document)
 }
 
 /// Chooses between current and former option names for printing the cluster configuration: the
@@ -64,11 +72,14 @@ pub(crate) fn read(
     let name = cluster.parse().map_err(|_| unusable("an invalid cluster name"))?;
     let members = members.iter().map(|m| m.parse()).collect::<Result<BTreeSet<_>, _>>();
     let members = members.map_err(|_| unusable("an invalid member name"))?;
+    // Parsing the whole document reports the problems of this section too.
+    let timing = table.get("timing").cloned().map(quorate_config::parse_timing_update);
+    let timing = timing.and_then(Result::ok).as_ref().map(convert::timing_update);
     let spec = quorate_config::parse_spec_document(table, &name, &members).map_err(|problems| {
         let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
         Failure::Usage(messages.join("\n       "))
     })?;
-    Ok(convert::spec(&spec))
+    Ok(v1::ClusterSpec { timing, ..convert::spec(&spec) })
 }
 
 /// Qualifies a key with its table. A bare `work_mem`, which users type first, can only mean
@@ -83,6 +94,9 @@ fn qualify_key(key: &str) -> Result<String, Failure> {
                 "{key} is a Patroni option: see docs/migrate.md for its equivalent"
             ))),
         };
+    }
+    if LeaseTiming::default().options().iter().any(|(name, _)| *name == key) {
+        return Ok(format!("timing.{key}"));
     }
     let is_known = |key: &str| quorate_config::spec_keys().any(|known| known == key);
     if let Some(name) = key.strip_prefix("parameters.").filter(|name| is_known(name)) {
@@ -116,17 +130,12 @@ fn parent_table<'a, 'k>(
     match key.split_once('.') {
         None => Ok((table, key)),
         // The name of an extension's parameter contains a dot itself.
-        Some(("parameters", name)) if !name.is_empty() => {
-            let inner = table
-                .entry("parameters")
-                .or_insert_with(|| Value::Table(Table::new()))
-                .as_table_mut();
-            let inner = inner
-                .ok_or_else(|| Failure::Usage("parameters must be a TOML table".to_owned()))?;
+        Some((section @ ("parameters" | "timing"), name)) if !name.is_empty() => {
+            let inner =
+                table.entry(section).or_insert_with(|| Value::Table(Table::new())).as_table_mut();
+            let inner =
+                inner.ok_or_else(|| Failure::Usage(format!("{section} must be a TOML table")))?;
             Ok((inner, name))
-        }
-        Some(("timing", _)) => {
-            Err(Failure::Usage(format!("{key} cannot be changed after the cluster is created")))
         }
         Some(_) => Err(Failure::Usage(format!(
             "{key}: nested options cannot be set this way; use `hactl config edit`, or \
@@ -153,7 +162,17 @@ pub(crate) fn set(table: &mut Table, assignment: &str) -> Result<(), Failure> {
 
 pub(crate) fn unset(table: &mut Table, key: &str) -> Result<(), Failure> {
     let key = qualify_key(key)?;
+    // A timing option that is left out would keep its value, so name its default.
+    let mut defaults = quorate_config::timing_to_document(&LeaseTiming::default());
+    if key == "timing" {
+        table.insert(key, defaults.into());
+        return Ok(());
+    }
     let (inner, name) = parent_table(table, &key)?;
+    if let Some(default) = defaults.remove(name).filter(|_| key.starts_with("timing.")) {
+        inner.insert(name.to_owned(), default);
+        return Ok(());
+    }
     if inner.remove(name).is_some() {
         return Ok(());
     }
@@ -204,6 +223,23 @@ mod tests {
         assert!(message.contains("omit"), "{message}");
         assert!(set(&mut t, "write_quorum").is_err());
         assert!(set(&mut t, "role.app=1").is_err());
+    }
+
+    #[test]
+    fn only_the_named_timing_options_are_sent() {
+        let members = ["a", "b", "c"].map(str::to_owned).into();
+        let sent = |table: &Table| read(table.clone(), "main", &members).unwrap().timing;
+        let mut t = table();
+        assert_eq!(sent(&t), None);
+        set(&mut t, "timing.ttl_ms=10s").unwrap();
+        let ttl = v1::TimingSpec { ttl_ms: Some(10_000), ..Default::default() };
+        assert_eq!(sent(&t), Some(ttl));
+        unset(&mut t, "renew_ms").unwrap();
+        assert_eq!(sent(&t), Some(v1::TimingSpec { renew_ms: Some(500), ..ttl }));
+        unset(&mut t, "timing").unwrap();
+        assert_eq!(sent(&t).unwrap().suspect_ms, Some(2200));
+        set(&mut t, "timing.ttl_ms=soon").unwrap();
+        assert!(read(t, "main", &members).is_err());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::render::output;
 use crate::render::progress::Progress;
 
 /// Interval between status requests while waiting for members to apply a configuration revision.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to keep polling after a member rejects a configuration revision, to learn whether it is
 /// rolled back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,12 +45,7 @@ pub(crate) async fn wait_until_applied(
     let mut rejected_at: Option<Instant> = None;
     let mut pending = Vec::new();
     while Instant::now() < deadline {
-        let state = match context.client.status(cluster).await {
-            Ok(status) => status.clusters.first().map(|c| rollout_state(c, revision)),
-            // The leader may be changing, so ask again.
-            Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => None,
-            Err(error) => return Err(error.into()),
-        };
+        let state = cluster_status(context, cluster).await?.map(|c| rollout_state(&c, revision));
         match state {
             Some(RolloutState::Applied(absent)) => {
                 progress.clear();
@@ -87,6 +82,18 @@ pub(crate) async fn wait_until_applied(
     }
     progress.clear();
     Err(Failure::RevisionPending { revision, members: pending })
+}
+
+/// Returns the status of a cluster, or `None` while the Raft leader may be changing.
+pub(super) async fn cluster_status(
+    context: &mut CommandContext,
+    cluster: &str,
+) -> Result<Option<v1::Cluster>, Failure> {
+    match context.client.status(cluster).await {
+        Ok(status) => Ok(status.clusters.into_iter().next()),
+        Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn rollout_state(cluster: &v1::Cluster, revision: u64) -> RolloutState {

@@ -212,6 +212,9 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         out.push_str(&tenure_line(t, cluster));
     }
     out.push_str(&format!("  replication: {}\n", sync_text(cluster)));
+    if let Some(change) = cluster.timing.as_ref().and_then(|timing| timing.change.as_ref()) {
+        out.push_str(&format!("  {}\n", crate::config::timing::describe(change)));
+    }
     if let Some(paused) = &cluster.paused {
         let until = match paused.until_unix_ms {
             0 => String::new(),

@@ -45,7 +45,7 @@ fn problems_name_the_option_and_cause() {
     for (text, key, part) in [
         ("name = \"x\"", "name", "cannot be renamed"),
         ("bootstrap_members = []", "bootstrap_members", "cannot be changed"),
-        ("[timing]\nttl_ms = 5", "timing", "leases"),
+        ("[timing]\nttl_ms = 5", "timing.ttl_ms", "must be between"),
         ("write_quorom = 2", "write_quorom", "unknown option"),
         ("write_quorum = 3", "write_quorum", "number of standbys"),
         ("write_quorum = 0", "write_quorum", "without a standby"),

@@ -9,11 +9,15 @@
 //! ```
 
 use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::protocol::timing_change::TimingUpdate;
 use quorate_domain::spec::KILL_MARGIN_MS_MIN;
 use quorate_types::NodeId;
 
 use crate::ConfigProblem;
 use crate::parse::section::Section;
+
+/// Default of `timing.report_ms`.
+pub(super) const REPORT_MS: u64 = 500;
 
 /// Section `[raft]`: this node's Raft ID, and the heartbeat and election timing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +37,7 @@ pub struct RaftConfig {
 
 /// Returns the worst-case time planned for replacing a lost leader: one split election, one
 /// successful election, and two heartbeats for members to find the new leader.
-fn reelection_ms(raft: &RaftConfig) -> u64 {
+pub(super) fn reelection_ms(raft: &RaftConfig) -> u64 {
     raft.election_max_ms.saturating_mul(2).saturating_add(raft.heartbeat_ms.saturating_mul(2))
 }
 
@@ -56,19 +60,24 @@ pub(crate) fn read_timing(
     mut s: Section,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<(LeaseTiming, u64)> {
-    let timing = LeaseTiming {
-        renew_ms: s.number_or("renew_ms", 20..=60_000, 500),
-        ttl_ms: s.number_or("ttl_ms", 500..=600_000, 3000),
-        fence_margin_ms: s.number_or("fence_margin_ms", 1..=600_000, 300),
-        kill_margin_ms: s.number_or("kill_margin_ms", 1..=600_000, 200),
-        suspect_ms: s.number_or("suspect_ms", 50..=600_000, 2200),
-        // At least 1000, because time daemons slew CLOCK_BOOTTIME by up to 500 ppm on either side.
-        clock_error_ppm: s.number_or("clock_error_ppm", 1000..=100_000, 10_000),
-    };
-    let report_ms = s.number_or("report_ms", 50..=60_000, 500);
+    let timing = read_lease_options(&mut s).applied_to(&LeaseTiming::default());
+    let report_ms = s.number_or("report_ms", 50..=60_000, REPORT_MS);
     let clean = s.is_clean();
     s.finish(problems);
     clean.then_some((timing, report_ms))
+}
+
+/// Reads the options of `[timing]` that belong to a cluster.
+pub(super) fn read_lease_options(s: &mut Section) -> TimingUpdate {
+    TimingUpdate {
+        renew_ms: s.number("renew_ms", 20..=60_000),
+        ttl_ms: s.number("ttl_ms", 500..=600_000),
+        fence_margin_ms: s.number("fence_margin_ms", 1..=600_000),
+        kill_margin_ms: s.number("kill_margin_ms", 1..=600_000),
+        suspect_ms: s.number("suspect_ms", 50..=600_000),
+        // At least 1000, because time daemons slew CLOCK_BOOTTIME by up to 500 ppm on either side.
+        clock_error_ppm: s.number("clock_error_ppm", 1000..=100_000),
+    }
 }
 
 /// Checks the constraints between the timing options. Each message shows its arithmetic.

@@ -198,8 +198,9 @@ pub(super) const TIMING: SectionInfo = SectionInfo {
     file: FileKind::Node,
     path: "timing",
     title: "[timing]",
-    summary: "Lease timing, which determines how fast a failover is. It must be the same on \
-              every node. The lease timing of an existing cluster cannot be changed. See \
+    summary: "Lease timing, which determines how fast a failover is. These are a new \
+              cluster's initial values, which `hactl config set timing.NAME=VALUE` changes \
+              later. Only `report_ms` stays with the node. See \
               [Leases](../design/leases.md).",
     options: &[
         option(

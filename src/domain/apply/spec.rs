@@ -56,16 +56,6 @@ pub fn check_spec(
     spec: &ClusterSpec,
 ) -> Result<(), Rejection> {
     expect_current_revision(state, expect_revision)?;
-    // Lease holders and the leader must use the same timing, and no command can change it for all
-    // of them at once. A shorter TTL on the leader than on the holder would allow two primaries.
-    if spec.timing != state.spec.timing {
-        return Err(Rejection::SpecFixed {
-            key: "timing".to_owned(),
-            why: "current leases were granted with the existing timing, and the primary and the \
-                 Raft leader must use the same values"
-                .to_owned(),
-        });
-    }
     if spec.bootstrap_members != state.spec.bootstrap_members {
         return Err(Rejection::SpecFixed {
             key: "bootstrap_members".to_owned(),
@@ -167,6 +157,7 @@ fn push_revision(
     }
     state.spec_revision += 1;
     let revision = state.spec_revision;
+    state.begin_timing_change(revision, &spec.timing);
     state.spec = spec.clone();
     state.spec_history.push_back(SpecRevision { revision, at, by, changes, why: reason, spec });
     while state.spec_history.len() > REVISIONS_MAX {

@@ -142,7 +142,7 @@ impl PlanPass<'_> {
         if tenure.stopped {
             return Ok(GrantBasis::Stopped);
         }
-        let expires = self.ledger.expires(self.cluster, tenure.epoch, &self.state.spec.timing);
+        let expires = self.ledger.expires(self.cluster, tenure.epoch, self.state.timing_bound());
         if self.now >= expires {
             return Ok(GrantBasis::Expired { term: self.ledger.term() });
         }

@@ -161,7 +161,7 @@ impl PlanPass<'_> {
         findings: &mut Vec<Finding>,
     ) -> Option<Option<Change>> {
         let seen = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch).map(|(_, at)| at);
-        let timing = &self.state.spec.timing;
+        let timing = self.state.timing_bound();
         let last_renewal =
             self.ledger.unreachable_since(self.cluster, tenure.epoch, timing, self.now);
         let silence = self.now.since(last_renewal.max(seen.unwrap_or(self.now)));

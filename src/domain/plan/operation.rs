@@ -430,7 +430,7 @@ pub fn check_failover(
         problems.push(OperationProblem::NoPrimary);
     }
     // A primary is healthy if it renews its lease and reports itself as primary.
-    let renews = lease_age.is_some_and(|s| s < state.spec.timing.suspect_timeout());
+    let renews = lease_age.is_some_and(|s| s < state.timing_bound().suspect_timeout());
     if let Some(primary) = state.active_primary()
         && renews
         && current_primary_view(state, observed, now).is_some()

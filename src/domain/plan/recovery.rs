@@ -70,7 +70,7 @@ impl PlanPass<'_> {
             }));
         }
         // Give members that this state does not know time to register.
-        let earliest = self.ledger.elected().plus(self.state.spec.timing.failover_wait());
+        let earliest = self.ledger.elected().plus(self.state.timing_bound().failover_wait());
         let missing: Vec<MemberName> =
             self.state.members_to_verify().filter(|m| !known.contains_key(*m)).cloned().collect();
         let accepted = self.data_loss_operation();
@@ -100,8 +100,9 @@ impl PlanPass<'_> {
         // The timeout is longer than a daemon restart or a brief network outage.
         let unreachable = |m: &MemberName| {
             let report_age = self.observed.members.get(m).map(|o| self.now.since(o.at));
-            report_age
-                .is_none_or(|age| age >= self.state.spec.timing.failover_wait() + DATA_LOSS_DELAY)
+            report_age.is_none_or(|age| {
+                age >= self.state.timing_bound().failover_wait() + DATA_LOSS_DELAY
+            })
         };
         let is_lost = |m: &MemberName| {
             !known.contains_key(m) && self.state.members.contains_key(m) && unreachable(m)

@@ -169,7 +169,11 @@ impl Abstention {
             None => BootTime::from_nanos(u64::MAX),
             Some(_) if mutant::without(Mutant::PromiseNotKept) => BootTime::default(),
             Some(state) if failsafe(state) && !mutant::without(Mutant::PromiseForgotten) => {
-                self.until.max(self.started.plus(state.spec.timing.failover_wait()))
+                let timing = match mutant::without(Mutant::AbstainsByNewTiming) {
+                    true => &state.spec.timing,
+                    false => state.timing_bound(),
+                };
+                self.until.max(self.started.plus(timing.failover_wait()))
             }
             Some(_) => self.until,
         }
@@ -203,7 +207,13 @@ pub fn next_request_time(lease: &HolderLease, extended: bool, timing: &LeaseTimi
         true => timing.renew_interval(),
         false => Duration::from_millis(timing.ttl_ms / 2),
     };
-    lease.sent(timing).plus(after)
+    let sent = lease.sent(timing);
+    let length = lease.stop_at.since(sent);
+    match length < timing.write_window() {
+        // The lease dates from a shorter timing, and might expire before `after`.
+        true => sent.plus(after.min(length / 2)),
+        false => lease.implied_start(timing).plus(after),
+    }
 }
 
 /// Members that take part in a failover, each with the lowest epoch whose WAL it still accepts.

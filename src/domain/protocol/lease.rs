@@ -90,6 +90,8 @@ pub struct HolderLease {
     pub stop_at: BootTime,
     /// When the kernel kills PostgreSQL's process tree unless the lease is renewed.
     pub kill_at: BootTime,
+    /// When the newest renewal was sent. Unknown for a lease taken over from a running guard.
+    pub renewed_at: Option<BootTime>,
 }
 
 impl HolderLease {
@@ -102,11 +104,17 @@ impl HolderLease {
             epoch,
             stop_at: sent.plus(before_end(timing.fence_margin_ms)),
             kill_at: sent.plus(before_end(timing.kill_margin_ms)),
+            renewed_at: Some(sent),
         }
     }
 
-    /// Returns the send time of the renewal that the lease is counted from.
+    /// Returns the send time of the newest acknowledged renewal.
     pub fn sent(&self, timing: &LeaseTiming) -> BootTime {
+        self.renewed_at.unwrap_or_else(|| self.implied_start(timing))
+    }
+
+    /// Returns when a renewal under `timing` would have been sent to give this lease's deadline.
+    pub fn implied_start(&self, timing: &LeaseTiming) -> BootTime {
         let runs = Duration::from_millis(timing.ttl_ms.saturating_sub(timing.kill_margin_ms));
         let nanos = u64::try_from(runs.as_nanos()).unwrap_or(u64::MAX);
         BootTime::from_nanos(self.kill_at.as_nanos().saturating_sub(nanos))
@@ -118,13 +126,14 @@ impl HolderLease {
         self.epoch == epoch && (now < self.stop_at || mutant::without(Mutant::LeaseNeverEnds))
     }
 
-    /// Returns the later of two leases of one epoch, or the lease of the newer epoch.
+    /// Returns the later of two leases of one epoch, or the lease of the newer epoch. After the
+    /// timing was shortened, the later lease need not be that of the newer renewal.
     pub fn extend(self, other: HolderLease) -> HolderLease {
-        if other.epoch > self.epoch || (other.epoch == self.epoch && other.kill_at > self.kill_at) {
-            other
-        } else {
-            self
+        if other.epoch != self.epoch {
+            return if other.epoch > self.epoch { other } else { self };
         }
+        let later = if other.kill_at > self.kill_at { other } else { self };
+        HolderLease { renewed_at: self.renewed_at.max(other.renewed_at), ..later }
     }
 }
 

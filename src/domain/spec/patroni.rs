@@ -14,9 +14,9 @@ pub fn patroni_equivalent(name: &str) -> Option<String> {
         "postgresql.use_pg_rewind" | "postgresql.use_slots" => {
             "omit it; pg_rewind and replication slots are always used"
         }
-        "ttl" | "loop_wait" | "retry_timeout" => {
-            "omit it; lease timing is set in [timing] when the cluster is created"
-        }
+        "ttl" => "set timing.ttl_ms",
+        "loop_wait" => "set timing.renew_ms",
+        "retry_timeout" => "set timing.suspect_ms",
         "maximum_lag_on_failover" => "set max_lag_bytes",
         "synchronous_mode" => "set synchronous",
         "synchronous_mode_strict" => "set write_quorum_min",

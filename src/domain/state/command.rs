@@ -238,6 +238,9 @@ pub enum Change {
         /// End of the primary's flushed WAL.
         lsn: Lsn,
     },
+    /// Ends the change of the lease timing that `revision` made: no lease under an earlier timing
+    /// can exist any more. Needs `FeatureLevel::THIRD`.
+    FinishTimingChange { revision: u64 },
     /// Records a member's alarms and notices in the event history.
     NoteHealth {
         member: MemberName,

@@ -90,6 +90,7 @@ impl EventKind {
                 | Self::MemberChanged { .. }
                 | Self::Paused { .. }
                 | Self::Resumed { .. }
+                | Self::TimingApplied { .. }
         );
         !unrelated && !self.is_member_report()
     }
@@ -266,6 +267,8 @@ pub enum EventKind {
         #[serde(default)]
         more: u64,
     },
+    /// The lease timing that `revision` set has taken effect. Needs `FeatureLevel::THIRD`.
+    TimingApplied { revision: u64 },
     /// A configuration that PostgreSQL rejected was rolled back.
     SpecRolledBack {
         /// Revision of the cluster configuration that the rollback created.

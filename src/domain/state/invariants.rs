@@ -122,8 +122,13 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
                 new.spec_revision.to_string(),
             );
         }
-        if new.spec.timing != old.spec.timing {
-            broken("lease timing never changes", format!("{:?}", new.spec.timing));
+        let bound = new.timing_change.map_or(new.spec.timing, |change| change.bound);
+        // Steps in between may have ended a change, and would have recorded an event.
+        let is_change = new.spec.timing != old.spec.timing && new.next_event == old.next_event + 1;
+        let earlier = old.timing_change.map_or(old.spec.timing, |change| change.bound);
+        let needed = earlier.covering(&new.spec.timing);
+        if old.tenure.is_some() && is_change && bound.covering(&needed) != bound {
+            broken("a timing change covers every earlier timing", format!("{bound:?}"));
         }
         let counted = |m: &MemberName| old.syncs.iter().any(|c| c.members.contains(m));
         for removed in old.members.keys().filter(|m| !new.members.contains_key(*m)) {

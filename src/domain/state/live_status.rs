@@ -167,7 +167,7 @@ impl<'a> LiveStatus<'a> {
             return PrimaryStatus::Ended(member);
         }
         let silence = self.lease_age.unwrap_or_else(|| self.observed_for());
-        let timing = &self.state.spec.timing;
+        let timing = self.state.timing_bound();
         // Under failsafe, its peers may extend its lease indefinitely.
         let may_run = tenure.failsafe || silence < timing.failover_wait();
         if silence < timing.suspect_timeout() {

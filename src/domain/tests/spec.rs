@@ -49,12 +49,8 @@ fn update_requires_the_current_revision() {
 #[test]
 fn fixed_options_and_invalid_quorums_are_rejected() {
     let mut bench = bench();
-    let ttl = update(&bench, |s| s.timing.ttl_ms += 1000);
     let members = update(&bench, |s| s.bootstrap_members.push(m("d")));
-    for change in [ttl, members] {
-        let refusal = bench.rejected(change);
-        assert_eq!(refusal.rule().name, "spec.fixed", "{refusal}");
-    }
+    assert_eq!(bench.rejected(members).rule().name, "spec.fixed");
     let floor = update(&bench, |s| s.write_quorum_min = 2);
     assert_eq!(bench.rejected(floor).rule().name, "spec.valid");
     let too_many = update(&bench, |s| s.write_quorum = 3);

@@ -125,7 +125,11 @@ fn session(all: &mut Vec<Seed>) {
     let claim =
         LeaseClaim { cluster: cluster.clone(), member: member.clone(), guard, epoch: Epoch(2) };
     let generation = Default::default();
-    put(3, "renew", json(&RenewRequest { node, claims: vec![claim], generation }));
+    put(
+        3,
+        "renew",
+        json(&RenewRequest { node, claims: vec![claim], generation, timing_changes: [].into() }),
+    );
     let reply = PollReply {
         crowd: 1,
         index: 7,

@@ -139,7 +139,7 @@ async fn configuration_is_changed_while_clients_write() {
         ("parameters.block_size=8192", "is read-only"),
         ("write_quorum=3", "number of standbys"),
         ("hba=[\"hosts all\"]", "does not begin"),
-        ("timing=1", "cannot be changed after the cluster is created"),
+        ("timing=1", "must be a table"),
         ("writequorum=1", "unknown option"),
     ] {
         let refused = cluster.hactl(&["config", "set", assignment, "--yes"]).await;

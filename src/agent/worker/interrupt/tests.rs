@@ -237,7 +237,7 @@ impl Harness {
 
     fn lease_for(&self, left: Duration) {
         let at = self.shared.clock.now().plus(left);
-        let lease = HolderLease { epoch: Epoch(2), stop_at: at, kill_at: at };
+        let lease = HolderLease { epoch: Epoch(2), stop_at: at, kill_at: at, renewed_at: None };
         self.shared.lock().postmaster.lease = Some(lease);
         self.shared.wake.notify_one();
     }

@@ -165,7 +165,7 @@ fn next_step(input: &DoctorInput<'_>, tenure: &Tenure, findings: &[Finding]) -> 
     };
     // The planner runs only periodically, so recompute the remaining time.
     let since = input.lease_age.unwrap_or_else(|| input.live_status().observed_for());
-    let wait = input.state.spec.timing.failover_wait().saturating_sub(since);
+    let wait = input.state.timing_bound().failover_wait().saturating_sub(since);
     match findings.iter().find_map(awaited_lease) {
         Some((member, planned)) if !tenure.stopped => {
             let wait = if wait.is_zero() { planned } else { wait.min(planned) };

@@ -58,6 +58,7 @@ pub fn local(
         epoch: epoch(i, state.epoch),
         stop_at: BootTime::from_nanos(i.number(now.as_nanos())),
         kill_at: BootTime::from_nanos(i.number(now.as_nanos())),
+        renewed_at: None,
     });
     let bits = input.byte();
     LocalState {

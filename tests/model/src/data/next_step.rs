@@ -91,8 +91,12 @@ impl InternTables {
             }
             ModelProcess::Primary { epoch: e, leased, promoted, open, confirmed } => {
                 let far = BootTime::from_nanos(u64::MAX);
-                lease =
-                    leased.then_some(HolderLease { epoch: epoch(e), stop_at: far, kill_at: far });
+                lease = leased.then_some(HolderLease {
+                    epoch: epoch(e),
+                    stop_at: far,
+                    kill_at: far,
+                    renewed_at: None,
+                });
                 let list = &self.lists[usize::from(confirmed)];
                 let confirmed = (confirmed != 0)
                     .then(|| ConfirmedSync { syncs: list.clone(), postmaster_start_us: 0 });
