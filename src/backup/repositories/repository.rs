@@ -18,6 +18,7 @@ use futures_util::StreamExt as _;
 use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, PutMode};
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
+use quorate_host::mounts;
 use quorate_types::backoff::exponential;
 use quorate_types::lock::MutexExt;
 use tokio::time::{Instant, timeout};
@@ -237,6 +238,17 @@ impl Repository {
             if first.is_none() {
                 let reason = "the directory was replaced by an empty one: check that its file system is \
                      mounted";
+                return Err(StoreError::new(FailureKind::Permanent, reason));
+            }
+        }
+        if before != now {
+            // At first use, nothing in the directory tells a mount point from a new repository.
+            let dir = path.to_owned();
+            let check = tokio::task::spawn_blocking(move || mounts::missing_mount(&dir));
+            if let Ok(Some(point)) = check.await {
+                let point = point.display();
+                let reason =
+                    format!("the file system of {point} is not mounted: run `mount {point}`");
                 return Err(StoreError::new(FailureKind::Permanent, reason));
             }
         }
