@@ -288,6 +288,7 @@ fn check(file: PathBuf) -> ExitCode {
         }
         let mut problems = quorate_config::check_machine(&config);
         problems.extend(quorate_config::check_data_dirs(&config));
+        problems.extend(quorate_config::check_repositories(&config));
         if problems.is_empty() {
             println!("{}: the configuration is valid and matches this host", config.file.display());
             return Ok(());

@@ -46,6 +46,7 @@ pub use control_plane::timing_update::{
 pub use error::Error;
 pub use http::{HTTP_PORT, HttpConfig};
 pub use member::hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
+pub use member::local_access::LocalAccess;
 pub use member::stream::StreamConfig;
 pub use network::address::Address;
 pub use network::cidr::Network;
@@ -55,7 +56,7 @@ pub use proxy::settings::{
 pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
 pub use secret::rotation::{NodeSecrets, known_secrets};
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
-pub use validate::host_check::{check_data_dirs, check_machine};
+pub use validate::host_check::{check_data_dirs, check_machine, check_repositories};
 pub use validate::{absent_addresses, machine_warnings};
 
 use quorate_domain::protocol::lease::LeaseTiming;
@@ -185,6 +186,8 @@ pub struct MemberConfig {
     pub bin_dir: Option<PathBuf>,
     /// Unix socket directory. Defaults to `<node.run_dir>/<cluster>.<name>/socket`.
     pub socket_dir: PathBuf,
+    /// How local users reach PostgreSQL and its server log.
+    pub local_access: LocalAccess,
     /// User that PostgreSQL runs as; `None` means [`RUN_AS_DEFAULT`] under root, else the user
     /// that started `hanode`.
     pub run_as: Option<String>,

@@ -343,6 +343,7 @@ fn read_member(
     let log_dir = s.path("log_dir", "\"/var/log/quorate/main\"", base);
     let bin_dir = s.path("bin_dir", "\"/usr/lib/postgresql/15/bin\"", base);
     let socket_dir = s.path("socket_dir", "\"/run/quorate/socket\"", base);
+    let local_access = crate::member::local_access::read(&mut s, base);
     let run_as = s.text("run_as", "\"postgres\"");
     if run_as.as_deref() == Some("root") {
         let hint = "set an unprivileged user, usually postgres";
@@ -411,6 +412,7 @@ fn read_member(
         bin_dir,
         socket_dir: socket_dir
             .unwrap_or_else(|| node.run_dir.join(format!("{cluster}.{name}")).join("socket")),
+        local_access,
         run_as,
         superuser_password_file,
         replication_password_file,

@@ -76,7 +76,10 @@ pub(super) fn check_uniqueness(config: &Config, problems: &mut Vec<ConfigProblem
         }
         check_data_dir_overlap(&m.data_dir, key("data_dir"), &dirs, problems);
         dirs.push((key("data_dir"), &m.data_dir));
-        for (name, dir) in [("log_dir", &m.log_dir), ("socket_dir", &m.socket_dir)] {
+        let sockets = m.local_access.extra_socket_dirs.iter().map(|d| ("extra_socket_dirs", d));
+        let links = m.local_access.log_link_dirs.iter().map(|d| ("log_link_dirs", d));
+        let own = [("log_dir", &m.log_dir), ("socket_dir", &m.socket_dir)];
+        for (name, dir) in own.into_iter().chain(sockets).chain(links) {
             if dir.starts_with(&m.data_dir) {
                 let problem = "is inside data_dir, so pg_rewind or a re-clone would remove it";
                 let hint = "use a directory outside the data directory";

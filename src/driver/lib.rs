@@ -27,6 +27,7 @@ mod data_dir;
 mod error;
 mod hooks;
 mod lifecycle;
+mod local_access;
 mod maintenance;
 mod managed_objects;
 mod monitoring;
@@ -124,6 +125,7 @@ pub struct PgDatabase {
     disk_scanner: Arc<data_dir::disk_usage::DiskScanner>,
     rewind_task: data_dir::rewind::DataDirChange,
     hooks: Arc<hooks::HookRunner>,
+    local_access: local_access::SharedLocalAccess,
 }
 
 /// In-memory state that the PostgreSQL driver caches between calls. None of it is needed for
@@ -339,16 +341,18 @@ impl PgDatabase {
             disk_scanner: Arc::default(),
             rewind_task: data_dir::rewind::DataDirChange::default(),
             hooks,
+            local_access: Arc::default(),
         };
         // A problem with the data directories concerns only this member, not the node. It is
         // reported when they are used.
         database.prepare_state_dirs().await?;
+        database.spawn_log_links();
         Ok(database)
     }
 
     fn target(&self) -> LocalTarget {
         LocalTarget {
-            socket_dir: self.settings.layout.socket_dir.clone(),
+            socket_dir: self.socket_dir(),
             port: self.settings.port,
             login: self.settings.keyring.logins.active().superuser.clone(),
             dbname: DEFAULT_DATABASE.to_owned(),
@@ -540,6 +544,7 @@ impl StandbyRole for PgDatabase {
 
     fn prefetch_addresses(&self, others: &[String]) {
         self.prefetch_addresses(others);
+        self.save_member_addresses(others);
     }
 
     async fn primary_lsn(&self, duty: &StandbyDuty) -> Result<(Epoch, Lsn)> {

@@ -45,6 +45,8 @@ pub struct Settings {
     pub port: u16,
     /// PGDATA, sockets, logs and password files of PostgreSQL.
     pub layout: Layout,
+    /// How local users reach PostgreSQL and its server log.
+    pub local_access: quorate_config::LocalAccess,
     /// Directory of the member's durable record and of the password file for PostgreSQL's
     /// programs.
     pub state_dir: PathBuf,
@@ -123,6 +125,7 @@ impl Settings {
             listen_addresses: member.listen_addresses.clone(),
             port: member.address.port(),
             layout,
+            local_access: member.local_access.clone(),
             state_dir: config.member_state_dir(member),
             guard_dir: config.guard_dir(member),
             bin_dir: member.bin_dir.clone(),

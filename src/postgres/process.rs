@@ -3,9 +3,11 @@
 pub mod autostart;
 pub mod binaries;
 pub mod exit_reason;
+pub mod log_links;
 pub mod os_user;
 pub mod proc_stats;
 pub mod replaced_binaries;
 pub mod server_log;
 pub mod shared_memory;
+pub mod sockets;
 pub mod start;

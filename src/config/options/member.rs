@@ -76,7 +76,31 @@ pub(super) const MEMBER: SectionInfo = SectionInfo {
             Type::Path,
             Derived("`<node.run_dir>/<cluster>.<name>/socket`"),
             "Directory of PostgreSQL's Unix socket. It is created if missing, and otherwise \
-             left unchanged.",
+             left unchanged. A change is pending until PostgreSQL restarts.",
+        ),
+        option(
+            "extra_socket_dirs",
+            Type::List,
+            Unset,
+            "Directories with a further Unix socket, such as `[\"/run/postgresql\"]`, where \
+             `psql` looks by default. One in which another server has the same port is skipped. \
+             A change is pending until PostgreSQL restarts.",
+        ),
+        option(
+            "superuser_peer_auth",
+            Type::Boolean,
+            Value("false"),
+            "On the Unix sockets, admit the operating system users of PostgreSQL, `hanode` and \
+             the hooks as `postgres` without a password, and nobody else. PostgreSQL's user can \
+             then also run `hactl psql`.",
+        ),
+        option(
+            "log_link_dirs",
+            Type::List,
+            Unset,
+            "Directories with symbolic links to the server log, such as \
+             `[\"/var/log/postgresql\"]`; see \
+             [Local tools and logs](../install.md#local-tools-and-logs).",
         ),
         option(
             "run_as",

@@ -37,6 +37,10 @@ pub fn check_machine(config: &Config) -> Vec<ConfigProblem> {
         let socket = member.postgres_socket();
         let socket_key = format!("{key}.socket_dir");
         problems.extend(check_socket_path(&socket_key, &member.socket_dir, &socket));
+        for dir in &member.local_access.extra_socket_dirs {
+            let socket = dir.join(socket.file_name().unwrap_or_default());
+            problems.extend(check_socket_path(&format!("{key}.extra_socket_dirs"), dir, &socket));
+        }
         problems.extend(check_run_as(member, geteuid().is_root()));
         problems.extend(check_virtual_ip(member, geteuid().is_root()));
         for (name, dir) in [("log_dir", &member.log_dir), ("socket_dir", &member.socket_dir)] {
@@ -61,6 +65,20 @@ pub fn check_data_dirs(config: &Config) -> Vec<ConfigProblem> {
         check_data_dir(member).or_else(|| check_writable(&key, &member.data_dir))
     };
     config.members.iter().filter_map(check_member).collect()
+}
+
+/// Returns problems with directory repositories. They do not prevent startup: WAL is retained until
+/// the repository is usable.
+pub fn check_repositories(config: &Config) -> Vec<ConfigProblem> {
+    let all = config.backup.iter().flat_map(|backup| &backup.repositories);
+    let dirs = all.map(|repository| Path::new(&repository.address)).filter(|dir| dir.is_absolute());
+    let check = |dir: &Path| {
+        let point = quorate_host::mounts::missing_mount(dir)?;
+        let problem = format!("the file system of {} is not mounted", point.display());
+        let hint = format!("run `mount {}`", point.display());
+        Some(ConfigProblem::new("backup.repository.address", dir.display(), problem, hint))
+    };
+    dirs.filter_map(check).collect()
 }
 
 /// Checks that this user can create entries in `dir` or in its nearest existing ancestor.

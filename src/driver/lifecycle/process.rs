@@ -143,6 +143,7 @@ impl PgDatabase {
         if let (TreeState::Running, Some(fencing)) = (status.tree, status.fencing) {
             self.reset_process_cache();
             self.record_log_offsets().await?;
+            self.find_running_socket().await?;
             self.watch_guard(client.clone(), fencing);
             let handle = GuardHandle::new(client, fencing);
             let attached = self.attached(&handle, status.deadline).await;
@@ -198,6 +199,7 @@ impl PgDatabase {
         }
         self.record_final_archive_progress(control.segment_bytes).await;
         self.prepare_dirs().await?;
+        self.prepare_sockets().await?;
         let last_start_failed = std::mem::take(&mut self.state.lock_unpoisoned().never_answered);
         if last_start_failed {
             self.record_start_failure().await?;
@@ -306,6 +308,7 @@ impl PgDatabase {
             // minimum values.
             argv.extend(["-c".to_owned(), format!("{name}={value}")]);
         }
+        argv.extend(self.socket_arguments());
         let mut env = Vec::new();
         for (name, value) in &spec.env {
             env.push((text(name)?, text(value)?));

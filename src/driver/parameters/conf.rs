@@ -250,6 +250,7 @@ impl PgDatabase {
                 listen_addresses: own.listen_addresses.clone(),
                 port: own.port,
                 socket_dir: own.layout.socket_dir.clone(),
+                extra_socket_dirs: own.local_access.extra_socket_dirs.clone(),
                 log_dir: own.layout.log_dir.clone(),
                 passfile: own.passfile(),
                 replication_user: credentials.replication.user().to_owned(),
@@ -266,6 +267,7 @@ impl PgDatabase {
                 startup_diagnostics: false,
             },
             rules: hba::HbaConfig {
+                superuser_peers: self.superuser_peers(),
                 agent_os_user: self.owner.name().to_owned(),
                 superuser: credentials.superuser.user().to_owned(),
                 replication: credentials.replication.user().to_owned(),

@@ -60,6 +60,7 @@ impl PgDatabase {
         report.pending = view.pending.into_iter().map(pending).collect();
         report.pending.extend(self.raised_settings(&running).await?);
         report.pending.extend(overridden_settings(&wanted.settings));
+        self.explain_missing_sockets(&mut report.pending);
         report.pending.truncate(PENDING_SETTINGS_MAX);
         self.check_loaded_settings(session, &running).await?;
         let good = {

@@ -219,6 +219,7 @@ fn check_syntax(settings: &ServerSettings) -> Option<SettingsRejection> {
     }
     let rules = hba::HbaConfig {
         agent_os_user: String::new(),
+        superuser_peers: Vec::new(),
         superuser: String::new(),
         replication: String::new(),
         rewind: String::new(),

@@ -157,6 +157,12 @@ impl PgDatabase {
         let write = move || {
             let credentials = settings.keyring.logins.active();
             credentials.write_passfile(&settings.passfile(), &user)?;
+            // With it, `hactl psql` under PostgreSQL's OS user reaches a primary on another node.
+            let for_postgres = settings.layout.run_dir.join(quorate_config::LocalAccess::PASSFILE);
+            match settings.local_access.superuser_peer_auth {
+                true => _ = credentials.write_superuser_passfile(&for_postgres, &user)?,
+                false => _ = std::fs::remove_file(for_postgres),
+            }
             credentials.write_superuser_passfile(&settings.operator_passfile(), &owner)
         };
         blocking(write).await?.map(drop).map_err(error::credentials)
@@ -172,7 +178,13 @@ impl PgDatabase {
         let renew = |login: &Login| internal_roles::reset_password_sql(login);
         let mut changes = vec![renew(&wanted.replication), renew(&wanted.rewind)];
         // Leave the superuser's password alone if the operator has changed it.
-        if remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await.is_ok() {
+        let is_unchanged = match self.settings.local_access.superuser_peer_auth {
+            true => remote::has_password(&target, &previous.superuser, LOGIN_TIMEOUT).await,
+            false => {
+                remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await.is_ok()
+            }
+        };
+        if is_unchanged {
             changes.push(renew(&wanted.superuser));
         }
         session.query(&changes.concat()).await.map_err(error::sql)?;

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use crate::config::tls;
+use crate::process::sockets;
 pub use quorate_config::former_value;
 use quorate_config::{FORMERLY_CONFIGURABLE, is_setting_name, managed_setting};
 use quorate_types::{ClusterName, Epoch, MemberName};
@@ -251,6 +252,8 @@ pub struct ManagedSettings {
     pub port: u16,
     pub pgdata: PathBuf,
     pub socket_dir: PathBuf,
+    /// Further socket directories, for local clients.
+    pub extra_socket_dirs: Vec<PathBuf>,
     pub log_dir: PathBuf,
     /// Password file for the walreceiver.
     pub passfile: PathBuf,
@@ -424,7 +427,10 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
         ("hot_standby_feedback", on(true)),
         ("listen_addresses", settings.listen_addresses.clone()),
         ("port", settings.port.to_string()),
-        ("unix_socket_directories", path(&settings.socket_dir)),
+        (
+            "unix_socket_directories",
+            sockets::directory_list(&settings.socket_dir, &settings.extra_socket_dirs),
+        ),
         ("unix_socket_group", String::new()),
         ("unix_socket_permissions", "0777".into()),
         ("log_directory", path(&settings.log_dir)),

@@ -9,6 +9,12 @@ use quorate_domain::spec::hba;
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
 
+/// The `pg_ident.conf` map of the OS users that log in as the superuser without a password.
+const SUPERUSER_IDENT_MAP: &str = "quorate_superuser";
+/// A database name for which the superuser needs its password even with peer authentication, so
+/// that the password can be tested. No such database has to exist.
+pub const PASSWORD_TEST_DATABASE: &str = "quorate_password_test";
+
 /// Error for an invalid `pg_hba.conf` rule, `pg_ident.conf` line or member address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {why}")]
@@ -27,6 +33,9 @@ pub struct HbaConfig {
     pub agent_os_user: String,
     /// The superuser with a password. It connects through the Unix socket.
     pub superuser: String,
+    /// The OS users that log in as the superuser by peer authentication. If there are any, nobody
+    /// else can log in as the superuser through a Unix socket.
+    pub superuser_peers: Vec<String>,
     /// The PostgreSQL user that walreceivers and base backups connect as.
     pub replication: String,
     /// The user of `pg_rewind`.
@@ -60,7 +69,10 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     let mut text = HEADER.to_owned();
     // Use peer authentication, so that no password change through SQL can lock us out.
     text.push_str(&format!("{}\n", agent_rule()));
-    text.push_str(&format!("local all \"{}\" scram-sha-256\n", rules.superuser));
+    match rules.superuser_peers.is_empty() {
+        true => text.push_str(&format!("local all \"{}\" scram-sha-256\n", rules.superuser)),
+        false => text.push_str(&(superuser_peer_rules(&rules.superuser).join("\n") + "\n")),
+    }
     // `all` does not match replication. See `super::feedback`.
     text.push_str(&format!("local replication \"{}\" scram-sha-256\n", rules.replication));
     // Used to test locally whether other members could log in.
@@ -93,6 +105,13 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     Ok(text)
 }
 
+fn superuser_peer_rules(superuser: &str) -> [String; 2] {
+    [
+        format!("local {PASSWORD_TEST_DATABASE} \"{superuser}\" scram-sha-256"),
+        format!("local all \"{superuser}\" peer map={SUPERUSER_IDENT_MAP}"),
+    ]
+}
+
 fn agent_rule() -> String {
     format!("local all \"{AGENT_ROLE}\" peer map={AGENT_IDENT_MAP}")
 }
@@ -103,16 +122,19 @@ fn agent_map(user: &str) -> String {
     format!("\"{AGENT_IDENT_MAP}\" \"{}\" \"{AGENT_ROLE}\"", user.replace('"', "\"\""))
 }
 
-/// Checks whether a `pg_ident.conf` line is the agent's mapping that [`render_ident`] generates.
+/// Checks whether a `pg_ident.conf` line is a mapping that [`render_ident`] generates.
 pub fn is_generated_map(line: &str) -> bool {
     hba::split_fields(line).is_some_and(|f| f.len() == 3)
-        && line.trim().ends_with(&format!(" \"{AGENT_ROLE}\""))
+        && (line.trim().ends_with(&format!(" \"{AGENT_ROLE}\""))
+            || line.trim().starts_with(&format!("\"{SUPERUSER_IDENT_MAP}\" ")))
 }
 
 /// Checks whether a rule is one that [`render`] generates for these users, rather than the
 /// operator's.
 pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
-    if line.trim() == agent_rule() {
+    if line.trim() == agent_rule()
+        || superuser_peer_rules(superuser).iter().any(|rule| rule == line.trim())
+    {
         return true;
     }
     let Some(rest) = line.trim().strip_suffix(" scram-sha-256") else { return false };
@@ -134,6 +156,10 @@ pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind:
 /// Renders `pg_ident.conf`.
 pub fn render_ident(rules: &HbaConfig) -> Result<String, Error> {
     let mut text = format!("{HEADER}{}\n", agent_map(&rules.agent_os_user));
+    for user in &rules.superuser_peers {
+        let (user, superuser) = (user.replace('"', "\"\""), &rules.superuser);
+        text.push_str(&format!("\"{SUPERUSER_IDENT_MAP}\" \"{user}\" \"{superuser}\"\n"));
+    }
     for (i, line) in rules.ident.iter().enumerate() {
         let complete = hba::split_fields(line).is_some_and(|f| f.len() == 3);
         if line.contains(|c: char| c.is_control() && c != '\t') || line.ends_with('\\') || !complete
@@ -155,6 +181,7 @@ mod tests {
     fn rules(operator: &[&str]) -> HbaConfig {
         HbaConfig {
             agent_os_user: "root".into(),
+            superuser_peers: Vec::new(),
             superuser: "admin".into(),
             replication: "replicator".into(),
             rewind: "rewinder".into(),
@@ -189,6 +216,23 @@ mod tests {
         let lines: Vec<_> = ident.lines().skip(1).collect();
         assert_eq!(lines, ["\"quorate\" \"root\" \"quorate_agent\"", "m root postgres"]);
         assert_eq!(lines.iter().filter(|l| is_generated_map(l)).count(), 1);
+    }
+
+    #[test]
+    fn peer_authentication_replaces_the_superusers_password_rule() {
+        let rules =
+            HbaConfig { superuser_peers: vec!["pg".into()], ..rules(&["local all all md5"]) };
+        let text = render(&rules).unwrap();
+        let lines: Vec<_> = text.lines().skip(1).collect();
+        assert_eq!(lines[1], "local quorate_password_test \"admin\" scram-sha-256");
+        assert_eq!(lines[2], "local all \"admin\" peer map=quorate_superuser");
+        let theirs =
+            lines.iter().filter(|l| !is_generated_rule(l, "admin", "replicator", "rewinder"));
+        assert_eq!(theirs.collect::<Vec<_>>(), [&"local all all md5"]);
+        let ident = render_ident(&rules).unwrap();
+        assert!(ident.contains("\"quorate_superuser\" \"pg\" \"admin\"\n"), "{ident}");
+        let theirs = ident.lines().skip(1).filter(|line| !is_generated_map(line));
+        assert_eq!(theirs.collect::<Vec<_>>(), ["m root postgres"]);
     }
 
     #[test]

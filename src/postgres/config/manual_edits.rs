@@ -150,6 +150,7 @@ mod tests {
             port: 5432,
             pgdata: layout.pgdata.clone(),
             socket_dir: path("run"),
+            extra_socket_dirs: Vec::new(),
             log_dir: path("log"),
             tls_files: None,
             passfile: path("pass"),
@@ -166,6 +167,7 @@ mod tests {
         };
         let rules = hba::HbaConfig {
             agent_os_user: "root".into(),
+            superuser_peers: Vec::new(),
             superuser: "admin".into(),
             replication: "replicator".into(),
             rewind: "rewinder".into(),

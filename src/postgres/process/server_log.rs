@@ -163,6 +163,17 @@ impl ServerLogReader {
     }
 }
 
+/// Returns the name of the log file that was written last, or `None` if there is none yet.
+pub(super) fn current_file_name(dir: &Path) -> io::Result<Option<std::ffi::OsString>> {
+    let logs = match list_log_files(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        logs => logs?,
+    };
+    // A server's first lines go to both files within the same clock tick.
+    let rank = |log: &&LogFile| (log.written_ms, !log.path.ends_with(super::start::START_LOG));
+    Ok(logs.iter().max_by_key(rank).and_then(|log| log.path.file_name()).map(ToOwned::to_owned))
+}
+
 /// Lists the log files in a directory, newest first, with only one format per log.
 fn list_log_files(dir: &Path) -> io::Result<Vec<LogFile>> {
     let mut found: BTreeMap<PathBuf, LogFile> = BTreeMap::new();

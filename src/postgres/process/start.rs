@@ -23,6 +23,8 @@ use crate::tools::controldata::{self, ControlData, DataDirectory};
 use crate::wal::timeline_history;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// File in the log directory with the server's output before its logging collector starts.
+pub(super) const START_LOG: &str = "postgres-start.log";
 
 /// Error from preparing a server start or writing its configuration files.
 #[derive(Debug, thiserror::Error)]
@@ -159,7 +161,7 @@ pub fn spec(binaries: &Binaries, user: &OsUser, layout: &Layout) -> StartSpec {
         env,
         user: user.needs_switch().then(ids),
         dir: layout.pgdata.clone(),
-        log_file: layout.log_dir.join("postgres-start.log"),
+        log_file: layout.log_dir.join(START_LOG),
         umask: 0o077,
     }
 }
@@ -419,16 +421,8 @@ pub fn remove_stale_locks(layout: &Layout, port: u16) -> Result<bool, Error> {
         // An unmanaged server is running, and would shut down immediately without its lock file.
         return Ok(false);
     }
-    let socket = format!(".s.PGSQL.{port}");
-    let mut any = false;
-    for path in [
-        layout.pgdata.join("postmaster.pid"),
-        layout.socket_dir.join(format!("{socket}.lock")),
-        layout.socket_dir.join(socket),
-    ] {
-        any |= files::remove_if_exists(&path)?;
-    }
-    Ok(any)
+    let removed = files::remove_if_exists(&layout.pgdata.join("postmaster.pid"))?;
+    Ok(super::sockets::remove_stale(&layout.socket_dir, port)? | removed)
 }
 
 #[cfg(test)]

@@ -130,6 +130,7 @@ impl PgMember {
             port,
             pgdata: layout.pgdata.clone(),
             socket_dir: run.clone(),
+            extra_socket_dirs: Vec::new(),
             log_dir: layout.log_dir.clone(),
             tls_files: None,
             passfile,
@@ -150,6 +151,7 @@ impl PgMember {
         };
         let rules = HbaConfig {
             agent_os_user: "root".into(),
+            superuser_peers: Vec::new(),
             superuser: env.credentials.superuser.user().into(),
             replication: env.credentials.replication.user().into(),
             rewind: env.credentials.rewind.user().into(),

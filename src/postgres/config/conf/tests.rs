@@ -15,6 +15,7 @@ fn settings(role: ReplicationRole) -> ManagedSettings {
         port: 5432,
         pgdata: "/data".into(),
         socket_dir: "/run/x".into(),
+        extra_socket_dirs: Vec::new(),
         log_dir: "/var/log/x".into(),
         passfile: "/run/x/pass file".into(),
         replication_user: "replicator".into(),

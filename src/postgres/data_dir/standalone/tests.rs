@@ -29,6 +29,7 @@ fn backup_config_dir(operator_rules: &[&str]) -> tempfile::TempDir {
         port: 5501,
         pgdata: "/oldnode/data".into(),
         socket_dir: "/oldnode/run".into(),
+        extra_socket_dirs: Vec::new(),
         log_dir: "/oldnode/log".into(),
         tls_files: Some(tls::CertificateFiles::in_dir(Path::new("/oldnode/member/main.oldmember"))),
         passfile: "/oldnode/pgpass".into(),
@@ -58,6 +59,7 @@ fn backup_config_dir(operator_rules: &[&str]) -> tempfile::TempDir {
     };
     let rules = hba::HbaConfig {
         agent_os_user: "root".into(),
+        superuser_peers: Vec::new(),
         superuser: SUPERUSER.into(),
         replication: "quorate_replication".into(),
         rewind: "quorate_rewind".into(),

@@ -104,6 +104,7 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
         port: input.word() as u16,
         pgdata: PathBuf::from(short_string(input)),
         socket_dir: PathBuf::from(short_string(input)),
+        extra_socket_dirs: Vec::new(),
         log_dir: PathBuf::from(short_string(input)),
         tls_files: None,
         passfile: PathBuf::from(short_string(input)),
@@ -175,6 +176,7 @@ fn check_alter_system(text: &str) {
 fn check_hba(input: &mut FuzzInput<'_>) {
     let rules = HbaConfig {
         agent_os_user: "root".to_owned(),
+        superuser_peers: Vec::new(),
         superuser: "admin".to_owned(),
         replication: "replicator".to_owned(),
         rewind: "rewinder".to_owned(),
