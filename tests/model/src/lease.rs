@@ -19,6 +19,7 @@ mod planner;
 mod raft;
 mod raft_logs;
 mod state;
+pub mod timing_change;
 mod trace;
 
 use std::sync::Arc;

@@ -38,8 +38,8 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     report::select(Selection { only, trace });
-    let parts: [fn(Scale) -> Vec<ExplorationResult>; 4] =
-        [lease::run, data::run, lease::mutations, data::mutations];
+    let parts: [fn(Scale) -> Vec<ExplorationResult>; 5] =
+        [lease::run, data::run, lease::mutations, lease::timing_change::run, data::mutations];
     let outcomes: Vec<ExplorationResult> = parts.iter().flat_map(|part| part(scale)).collect();
     let unexpected: Vec<&ExplorationResult> =
         outcomes.iter().filter(|o| !o.as_expected()).collect();

@@ -1,5 +1,6 @@
 //! Exploration cases of the lease model and their expected results.
 
+use std::hash::Hash;
 use std::time::Instant;
 
 use quorate_domain::mutant::{self, Mutant};
@@ -35,48 +36,67 @@ struct LeaseCase {
 }
 
 impl LeaseCase {
-    #[allow(clippy::disallowed_methods)] // The duration of the search is only displayed.
     fn explore(&self) -> Option<ExplorationResult> {
         let LeaseCase { name, expected, bounds, disabled, liveness_every } = *self;
-        if !report::is_selected(name) {
-            return None;
-        }
-        let started = Instant::now();
         let (rule, mutant) = match disabled {
             DisabledRule::Nothing => (None, None),
             DisabledRule::Rule(rule) => (Some(rule), None),
             DisabledRule::Mutant(mutant) => (None, Some(mutant)),
         };
         mutant::disable_rule(mutant);
-        // With one thread the counterexample is the shortest.
-        let threads = if expected == Expected::Holds { 2 } else { 1 };
-        let checker = LeaseModel::new(bounds, rule, liveness_every)
-            .checker()
-            .threads(threads)
-            .finish_when(HasDiscoveries::AnyFailures)
-            .target_state_count(STEPS_MAX)
-            .spawn_bfs()
-            .join();
-        let discoveries = checker.discoveries().into_iter();
-        let found = discoveries.min_by_key(|(name, _)| *name).map(|(property, path)| {
-            let steps = path.into_vec();
-            let describe = |(state, action)| Some(TraceStep(&state, action?).to_string());
-            let trace: Vec<String> = steps.into_iter().filter_map(describe).collect();
-            Counterexample { property: property.to_owned(), steps: trace.len(), trace }
-        });
+        let model = || LeaseModel::new(bounds, rule, liveness_every);
+        let outcome =
+            check(name, expected, model, |state, action| TraceStep(state, action).to_string());
         mutant::disable_rule(None);
-        let outcome = ExplorationResult {
-            name: name.to_owned(),
-            expected,
-            states: checker.unique_state_count(),
-            depth: checker.max_depth(),
-            complete: found.is_none() && checker.state_count() < STEPS_MAX,
-            counterexample: found,
-            seconds: started.elapsed().as_secs_f64(),
-        };
-        outcome.print();
-        Some(outcome)
+        outcome
     }
+}
+
+/// Explores a model and prints the result, if `name` is selected. `describe` formats one step of a
+/// counterexample.
+#[allow(clippy::disallowed_methods)] // The duration of the search is only displayed.
+pub(super) fn check<M>(
+    name: &str,
+    expected: Expected,
+    model: impl FnOnce() -> M,
+    describe: impl Fn(&M::State, M::Action) -> String,
+) -> Option<ExplorationResult>
+where
+    M: Model + Send + Sync + 'static,
+    M::State: Clone + PartialEq + Hash + Send + Sync + 'static,
+    M::Action: Clone + PartialEq,
+{
+    if !report::is_selected(name) {
+        return None;
+    }
+    let started = Instant::now();
+    // With one thread the counterexample is the shortest.
+    let threads = if expected == Expected::Holds { 2 } else { 1 };
+    let checker = model()
+        .checker()
+        .threads(threads)
+        .finish_when(HasDiscoveries::AnyFailures)
+        .target_state_count(STEPS_MAX)
+        .spawn_bfs()
+        .join();
+    let discoveries = checker.discoveries().into_iter();
+    let found = discoveries.min_by_key(|(name, _)| *name).map(|(property, path)| {
+        let steps = path.into_vec().into_iter();
+        let trace: Vec<String> =
+            steps.filter_map(|(state, action)| Some(describe(&state, action?))).collect();
+        Counterexample { property: property.to_owned(), steps: trace.len(), trace }
+    });
+    let outcome = ExplorationResult {
+        name: name.to_owned(),
+        expected,
+        states: checker.unique_state_count(),
+        depth: checker.max_depth(),
+        complete: found.is_none() && checker.state_count() < STEPS_MAX,
+        counterexample: found,
+        seconds: started.elapsed().as_secs_f64(),
+    };
+    outcome.print();
+    Some(outcome)
 }
 
 const SMALL: Bounds = Bounds {
