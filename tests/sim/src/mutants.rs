@@ -73,6 +73,8 @@ pub enum Precondition {
     Witnesses,
     /// Faults that leave most of the cluster working.
     Degraded,
+    /// Changes of the lease timing.
+    TimingChanges,
     /// Timing too precise for generated plans. The plan named after the mutant in `directed/` runs
     /// with successive seeds.
     Directed,
@@ -686,6 +688,30 @@ pub const CASES: &[MutantCase] = &[
          completes the read quorum without them.",
     )
     .with(Precondition::Witnesses),
+    // ---- changes of the lease timing ----
+    case(
+        Mutant::TimingShortenedAtOnce,
+        ExpectedChecker::OneWriter,
+        RunKind::Fast,
+        "The lease is shortened, and the primary is cut off while its last long lease runs. The \
+         leader waits only for a short one.",
+    )
+    .with(Precondition::TimingChanges),
+    case(
+        Mutant::OldLeasesIgnored,
+        ExpectedChecker::OneWriter,
+        RunKind::Fast,
+        "As with timing-shortened-at-once, after the primary has confirmed the change. Its \
+         guard is still armed with the last long lease.",
+    )
+    .with(Precondition::TimingChanges),
+    case(
+        Mutant::EarlierTimingForgotten,
+        ExpectedChecker::OneWriter,
+        RunKind::Fast,
+        "As with timing-shortened-at-once, after a second change between two short leases.",
+    )
+    .with(Precondition::TimingChanges),
 ];
 
 /// Mutants of redundant rules, each with the mechanism that still protects the invariant. No
@@ -717,6 +743,8 @@ pub const REDUNDANT_RULES: &[(Mutant, &str)] = &[
 /// Mutants that generated plans rarely or never expose, each with the test that detects it in every
 /// `make test`. The simulation searches for them only when they are requested by name.
 pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
+    (Mutant::AbstainsByNewTiming, MODEL),
+    (Mutant::AnyTimingChangeFinishes, MODEL),
     (Mutant::AsyncIsSilenced, MODEL),
     (Mutant::CatchUpDiverged, MODEL),
     (Mutant::NewestIsSilenced, MODEL),

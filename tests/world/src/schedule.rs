@@ -17,6 +17,7 @@ mod random_faults;
 mod rng;
 mod scenarios;
 mod targeted_scenarios;
+mod timing;
 mod witnesses;
 
 pub use fault::{Fault, FaultKind};

@@ -76,6 +76,7 @@ pub fn profiles(case: &MutantCase) -> &'static [Profile] {
         Precondition::Losses => &[Profile::Data, Profile::Data, Profile::All],
         Precondition::Leavers => &[Profile::Members],
         Precondition::Hands => &[Profile::Rude, Profile::Control],
+        Precondition::TimingChanges => &[Profile::Timing],
         Precondition::Failsafe => &[Profile::Failsafe],
         Precondition::Openings => &[Profile::Openings],
         Precondition::Early => &[Profile::Early],

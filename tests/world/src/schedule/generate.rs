@@ -71,6 +71,8 @@ pub enum Profile {
     Witnesses,
     /// Slow replies, a broken link, blocked replication, short outages or a reverted controller.
     Degraded,
+    /// The lease timing changes while primaries are lost.
+    Timing,
 }
 
 impl Profile {
@@ -99,6 +101,7 @@ impl Profile {
         ("early", Profile::Early),
         ("witnesses", Profile::Witnesses),
         ("degraded", Profile::Degraded),
+        ("timing", Profile::Timing),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -132,7 +135,7 @@ impl Profile {
             ],
             Profile::Calm => &[Operator],
             Profile::Degraded => &[],
-            Profile::Witnesses => &[],
+            Profile::Witnesses | Profile::Timing => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
             Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenarios],
@@ -180,6 +183,9 @@ const HEAL_MS: u64 = 120_000;
 /// Generates the plan of a seed deterministically. Changing this function changes what each seed
 /// means, so failing plans are saved as text.
 pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
+    if profile == Profile::Timing {
+        return super::timing::plan(seed);
+    }
     let mut rng = Rng::new(seed, 1);
     if profile == Profile::Witnesses {
         let topology = witnesses::topology();

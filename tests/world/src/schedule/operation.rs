@@ -1,5 +1,6 @@
 //! Operator actions in a plan, and the protocol events that can trigger faults and actions.
 
+use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::Tags;
 use serde::{Deserialize, Serialize};
@@ -63,6 +64,8 @@ pub enum SpecChange {
     Synchronous(SynchronousMode),
     /// Time after which commits stop waiting for an unreachable standby, in milliseconds.
     ShrinkAfterMs(u64),
+    /// The lease timing.
+    Timing(LeaseTiming),
 }
 
 impl SpecChange {
@@ -75,6 +78,7 @@ impl SpecChange {
             }
             Self::Synchronous(mode) => spec.synchronous = mode,
             Self::ShrinkAfterMs(after) => spec.shrink_after_ms = after,
+            Self::Timing(timing) => spec.timing = timing,
         }
         spec
     }
