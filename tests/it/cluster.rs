@@ -53,6 +53,7 @@ mod startup_errors;
 mod storm;
 mod switchovers;
 mod sync_modes;
+mod timing;
 mod upgrade;
 mod verification;
 mod virtual_ip;
