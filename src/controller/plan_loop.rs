@@ -23,6 +23,9 @@ use crate::{Consensus, LeaderMemory, decision_log};
 const LAG_ENTRIES_MAX: u64 = 10;
 /// Timeout of a Raft leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Longest round trip to a majority with which a routine Raft leadership transfer starts. A leader
+/// keeps working on links that are too slow for the election that a transfer needs.
+const TRANSFER_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Disk write latency above which purely informational Raft log entries are postponed; a small
 /// fraction of the lease duration.
@@ -292,6 +295,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         if let Some((count, id, node)) = best
             && count < local_primaries
             && self.members_are_quiet()
+            && self.raft.read_barrier(TRANSFER_PROBE_TIMEOUT).await.is_ok()
         {
             info!(to = %node, "moving Raft leadership away from the node of a primary");
             if let Err(error) = self.raft.transfer_leadership(id, TRANSFER_TIMEOUT).await {
