@@ -50,7 +50,7 @@ pub use quorate_domain::status::view::AgentSnapshot;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_host::watch;
-use quorate_types::{ClusterName, MemberName, NodeName};
+use quorate_types::{ClusterName, MemberName, NodeName, ZoneName};
 
 use driver::Database;
 use shared::MemberContext;
@@ -85,6 +85,8 @@ pub struct Options {
     pub checks_readiness: bool,
     /// Name of this node.
     pub node: NodeName,
+    /// Zone of this node.
+    pub zone: Option<ZoneName>,
     /// Interval at which each member is observed and reported, apart from explicit requests.
     pub report_interval: Duration,
     /// Time without any progress after which PostgreSQL is considered hung.

@@ -369,6 +369,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                 postgresql: self.database.version(),
                 wall: self.clock.wall(),
                 level: FeatureLevel::KNOWN,
+                zone: self.options.zone.clone(),
             },
             settings: inner.postmaster.settings.clone(),
             slots: inner.postmaster.slots.clone(),

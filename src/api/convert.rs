@@ -60,3 +60,8 @@ fn alarm(alarm: &Alarm) -> v1::Alarm {
         text: alarm.text.clone(),
     }
 }
+
+/// Converts a zone to its name; empty for none.
+pub(crate) fn zone(zone: Option<&quorate_types::ZoneName>) -> String {
+    zone.map(ToString::to_string).unwrap_or_default()
+}

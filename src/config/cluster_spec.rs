@@ -188,6 +188,14 @@ pub(super) fn read(
                 let default = get(&spec);
                 set(&mut spec, s.flag(name, default));
             }
+            OptionKind::Text { set, example, .. } => {
+                let example = format!("{example:?}");
+                let Some(text) = s.text(name, &example) else { continue };
+                if let Err(problem) = set(&mut spec, &text) {
+                    let hint = format!("use a value such as {example}, or remove the option");
+                    s.refuse(name, format!("{text:?}"), problem, hint);
+                }
+            }
             OptionKind::Lines { set, example, .. } => set(&mut spec, s.texts(name, example)),
             OptionKind::Parameters => {
                 spec.parameters = read_parameters(s.table(name), &mut nested_problems)
@@ -312,6 +320,7 @@ pub fn spec_to_document(spec: &ClusterSpec) -> Table {
             get(spec).map(|n| i64::try_from(n).unwrap_or(i64::MAX).into())
         }
         OptionKind::Flag { get, .. } => Some(get(spec).into()),
+        OptionKind::Text { get, .. } => get(spec).map(Value::from),
         OptionKind::Lines { get, .. } => non_empty_toml(get(spec)),
         OptionKind::Parameters => non_empty_toml(&spec.parameters),
         OptionKind::Roles => non_empty_toml(&spec.roles),

@@ -344,6 +344,7 @@ fn change_name(change: &Change) -> &'static str {
     match change {
         Change::CreateCluster { .. } => "create cluster",
         Change::RegisterMember { .. } => "register member",
+        Change::SetZone { .. } => "record zone",
         Change::BeginBootstrap { .. } => "begin bootstrap",
         Change::AbandonBootstrap { .. } => "abandon bootstrap",
         Change::FinishBootstrap { .. } => "finish bootstrap",

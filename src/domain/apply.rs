@@ -13,6 +13,7 @@ mod recovery;
 mod spec;
 mod timing;
 mod verify;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +23,7 @@ use crate::mutant::{self, Mutant};
 use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::{SyncConfig, UncoveredConfig};
+use crate::protocol::zones::check_member_change;
 use crate::state::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
 use crate::state::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
 use crate::state::event::{DataLossRisk, Event, EventKind};
@@ -87,6 +89,7 @@ fn apply_to_cluster(
     match change {
         Change::CreateCluster { .. } | Change::Clusters(_) => Ok(CommandReply::Nothing),
         Change::RegisterMember { .. } => register_member(state, at, change),
+        Change::SetZone { member, zone } => zones::set_zone(state, at, member, zone.as_ref()),
         Change::BeginBootstrap { member } => begin_bootstrap(state, at, member),
         Change::AbandonBootstrap { member, why } => abandon_bootstrap(state, at, member, why),
         Change::FinishBootstrap { .. } => finish_bootstrap(state, at, change),
@@ -258,6 +261,9 @@ fn check_sync(
     }
     for member in &sync.members {
         expect_member(state, member)?;
+        if !state.zone_may_acknowledge(member, primary) {
+            return bad(format!("{member} is not outside the zone of primary {primary}"));
+        }
         if !state.may_acknowledge(member, primary) {
             return bad(format!(
                 "{member} cannot be a synchronous standby because of its tags or because it is \
@@ -402,6 +408,9 @@ fn register_member(
         if state.tenure.is_some() && !stable {
             return Err(Rejection::TaggedInChange { member: member.clone() });
         }
+    }
+    if previous.is_some_and(|old| old.tags != new.tags) {
+        check_member_change(state, |after| _ = after.members.insert(member.clone(), new.clone()))?;
     }
     match state.members.insert(member.clone(), new.clone()) {
         Some(old) if old == new => return Ok(CommandReply::Nothing),

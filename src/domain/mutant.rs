@@ -123,6 +123,15 @@ pub enum Mutant {
     /// WAL has diverged from that member's.
     CatchUpDiverged,
 
+    // ---- zones ----
+    /// Injected fault: a standby in the primary's zone may be a synchronous standby.
+    SameZoneAcknowledges,
+    /// Injected fault: a new primary's first synchronous standbys are chosen by the zone of the
+    /// previous primary.
+    ZoneOfOldPrimary,
+    /// Injected fault: a member without a zone counts as outside the primary's zone.
+    UnknownZoneIsOutside,
+
     // ---- Raft ----
     /// Injected fault: a restarted Raft leader resumes leading without an election.
     LeaderRestored,

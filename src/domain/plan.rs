@@ -28,6 +28,7 @@ mod successors;
 mod sync;
 mod timing;
 mod version;
+mod zones;
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -126,7 +127,9 @@ pub fn plan(
         },
     };
     let proposal = pass.unless_paused(proposal, &mut findings);
+    findings.extend(pass.awaited_zone());
     let proposal = proposal
+        .or_else(|| pass.record_zones(&mut findings))
         .or_else(|| pass.plan_jobs(&mut findings))
         .or_else(|| pass.start_scheduled(&mut findings))
         .or_else(|| pass.roll_back_spec(&mut findings))

@@ -11,3 +11,4 @@ pub mod lineage;
 pub mod primary_probe;
 pub mod sync_config;
 pub mod timing_change;
+pub mod zones;

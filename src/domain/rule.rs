@@ -211,6 +211,17 @@ rules! {
     "takeover.proven-stop" | "takeover.room" | "takeover.silenced" | "sync.floor" | "sync.joint-change" => Refused "";
     "sync.write-quorum" => Refused "fix the standbys that are not streaming (`hactl doctor` shows why), or let commits \
          continue without them: `hactl config set write_quorum_min=N`";
+    // Zones
+    "zone.exists" => Invalid "set preferred_zone to a zone that `hactl status` shows, or remove it with `hactl config \
+         set --unset preferred_zone`";
+    "zone.every-member" => Refused "set zone at the top of hanode.toml on that member's node and restart hanode there, or use \
+         cross_zone_commit = \"auto\"";
+    "zone.write-quorum" => Refused "add members in other zones or use a lower write_quorum and write_quorum_min; to let \
+         standbys in the primary's zone acknowledge commits, run `hactl config set \
+         cross_zone_commit=off`";
+    "zone.standby-outside" => Refused "start a standby in another zone; to continue without one, run `hactl config set \
+         cross_zone_commit=off`, after which the loss of this zone can lose commits";
+    "zone.version" => Refused "start all controllers and members, and install this version on every node";
     // Cluster configuration
     "spec.valid" => Invalid "";
     "spec.catalogue" => Unavailable "start a member and try again in a moment, or skip the check with --no-validate";

@@ -285,6 +285,11 @@ fn keys(spec: &ClusterSpec) -> BTreeMap<String, String> {
                 }
             }
             OptionKind::Flag { get, .. } => put(key.name, get(spec).to_string()),
+            OptionKind::Text { get, .. } => {
+                if let Some(text) = get(spec) {
+                    put(key.name, text);
+                }
+            }
             OptionKind::Lines { .. } => {}
             OptionKind::Parameters => {
                 for (name, value) in &spec.parameters {

@@ -18,6 +18,7 @@ pub mod feature_level;
 pub mod generation;
 pub mod invariants;
 pub mod live_status;
+mod live_zones;
 pub mod membership;
 pub mod nodes;
 pub mod observation;
@@ -34,6 +35,7 @@ use crate::protocol::lease::LeaseTiming;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
 use crate::protocol::timing_change::TimingChange;
+use crate::protocol::zones::CrossZoneCommit;
 use crate::spec::{DatabaseSpec, RoleSpec, SpecRevision};
 use crate::state::access::AccessState;
 use crate::state::adoption::AdoptedData;
@@ -49,7 +51,9 @@ use crate::state::operation::ScheduledAction;
 use crate::state::recovery::Verification;
 use crate::state::request_token::CompletedRequest;
 pub use quorate_types::Tags;
-use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use quorate_types::{
+    ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis, ZoneName,
+};
 
 /// Maximum number of events in a cluster's history; the oldest are evicted first.
 pub const HISTORY_MAX: usize = 400;
@@ -131,6 +135,9 @@ pub struct ClusterState {
     /// Registered members by name.
     #[serde(default)]
     pub members: BTreeMap<MemberName, Member>,
+    /// The zone of each member that has one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub zones: BTreeMap<MemberName, ZoneName>,
     /// Members being removed. They still count in quorums until they are no longer needed.
     #[serde(default)]
     pub leaving: BTreeMap<MemberName, PendingRemoval>,
@@ -219,6 +226,7 @@ impl ClusterState {
             adopted: None,
             system_id: None,
             members: BTreeMap::new(),
+            zones: BTreeMap::new(),
             leaving: BTreeMap::new(),
             removed: BTreeMap::new(),
             epoch: Epoch(0),
@@ -258,11 +266,12 @@ impl ClusterState {
             .map(|t| &t.member)
     }
 
-    /// Checks whether commits of `primary` may wait for `member`: it is eligible and not being
-    /// removed.
+    /// Checks whether commits of `primary` may wait for `member`: it is eligible, not being
+    /// removed, and allowed by the zone rule.
     pub fn may_acknowledge(&self, member: &MemberName, primary: &MemberName) -> bool {
         !self.leaving.contains_key(member)
             && self.members.get(member).is_some_and(|m| m.may_acknowledge(primary))
+            && self.zone_may_acknowledge(member, primary)
     }
 
     /// Returns the newest synchronous configuration, which the primary must run with.
@@ -330,6 +339,12 @@ pub struct ClusterSpec {
     /// sides support it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encryption_required: bool,
+    /// Whether synchronous standbys must be outside the primary's zone.
+    #[serde(default, skip_serializing_if = "CrossZoneCommit::is_auto")]
+    pub cross_zone_commit: CrossZoneCommit,
+    /// The zone whose members are promoted first, where that loses no commit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred_zone: Option<ZoneName>,
     /// The operator's PostgreSQL parameters.
     #[serde(default)]
     pub parameters: BTreeMap<String, String>,
@@ -367,6 +382,9 @@ impl ClusterSpec {
     /// Returns the feature level that every node must support before this spec is committed. An
     /// older version would ignore the new options and apply later commands differently.
     pub fn required_level(&self) -> FeatureLevel {
+        if !self.cross_zone_commit.is_auto() || self.preferred_zone.is_some() {
+            return FeatureLevel::THIRD;
+        }
         match self.early_takeover || self.encryption_required {
             true => FeatureLevel::SECOND,
             false => FeatureLevel::FIRST,
@@ -396,6 +414,8 @@ impl ClusterSpec {
             failsafe: false,
             early_takeover: false,
             encryption_required: false,
+            cross_zone_commit: CrossZoneCommit::Auto,
+            preferred_zone: None,
             parameters: BTreeMap::new(),
             hba: Vec::new(),
             ident: Vec::new(),

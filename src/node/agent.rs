@@ -58,6 +58,7 @@ pub(super) async fn start(
     let options = quorate_agent::Options {
         checks_readiness: true,
         node: config.node.name.clone(),
+        zone: config.zone.clone(),
         report_interval: Duration::from_millis(config.report_ms),
         hang_timeout: HANG_TIMEOUT,
         drain_timeout: PROXY_DRAIN_TIMEOUT,

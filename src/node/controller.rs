@@ -5,6 +5,7 @@
 //! and the agent keep running, and the store is reopened until that succeeds.
 
 pub(crate) mod cache;
+pub(crate) mod zones;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -245,6 +246,7 @@ impl ControllerRunner {
         let grown = learned.keys().any(|id| !members.contains_key(id));
         let mut options = quorate_raft::Options::new(self.node_id, members, &config.control_plane);
         options.learned = learned;
+        options.zone.clone_from(&config.zone);
         options.may_found = !config.raft.join && !grown;
         options.heartbeat = Duration::from_millis(config.raft.heartbeat_ms);
         options.election_min = Duration::from_millis(config.raft.election_min_ms);

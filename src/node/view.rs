@@ -18,6 +18,7 @@ use quorate_raft::Peer;
 use quorate_types::BootTime;
 
 use crate::Raft;
+use crate::controller::zones::{self, ControllerZones};
 
 /// Maximum age of the node's published state snapshot. Changes to the replicated state, the Raft
 /// role and the agent's state appear immediately. The Raft leader's observations of the clusters
@@ -56,6 +57,7 @@ pub(super) struct ViewWriter<C> {
     controller: watch::Receiver<ControllerAvailability>,
     agent: Option<AgentAccessors>,
     view: watch::Sender<Arc<NodeView>>,
+    zones: watch::Receiver<ControllerZones>,
     /// When the local members were last polled.
     members_polled_at: BootTime,
     /// When the Raft leader's observations of the clusters are next copied into the node's view.
@@ -86,7 +88,8 @@ impl<C: Clock> ViewWriter<C> {
             ..NodeView::default()
         }));
         let (members_polled_at, copy_at) = Default::default();
-        let mut writer = Self { clock, controller, agent, view, members_polled_at, copy_at };
+        let zones = zones::track(config, controller.clone());
+        let mut writer = Self { clock, controller, agent, view, zones, members_polled_at, copy_at };
         writer.write();
         writer
     }
@@ -194,6 +197,7 @@ impl<C: Clock> ViewWriter<C> {
                 None => before.controllers.iter().map(known).collect(),
             },
             learners: metrics.map(|n| controller_infos(n, &n.learners, leader)).unwrap_or_default(),
+            controller_zones: self.zones.get(),
             reachable: raft.map(|raft| raft.reachable()).unwrap_or_default(),
             append_latency: metrics.map(|n| n.append_latency).unwrap_or_default(),
             commit_latency: metrics.map(|n| n.commit_latency).unwrap_or_default(),

@@ -16,6 +16,7 @@ use quorate_domain::state::generation::Generation;
 use quorate_domain::state::nodes::NodesCommand;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::watch;
+use quorate_types::ZoneName;
 use quorate_types::lock::MutexExt;
 
 use crate::barrier::ReadBarriers;
@@ -376,6 +377,12 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     ) -> BTreeMap<u64, FeatureLevel> {
         let replies = (self.0.hello_all)(extra_peer).await;
         replies.into_iter().map(|(id, reply)| (id, reply.level)).collect()
+    }
+
+    /// Returns the zones of the other members that respond within a second.
+    pub async fn peer_zones(&self) -> BTreeMap<u64, Option<ZoneName>> {
+        let replies = (self.0.hello_all)(None).await;
+        replies.into_iter().map(|(id, reply)| (id, reply.zone)).collect()
     }
 
     /// Triggers a snapshot now, in addition to openraft's own policy.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_types::ZoneName;
 
 use crate::commit_floor;
 use crate::types::Peer;
@@ -46,6 +47,8 @@ pub struct Options {
     /// Highest feature level (the compatibility number for rolling upgrades) that this version
     /// supports.
     pub level: FeatureLevel,
+    /// Zone of this node, which it tells its peers.
+    pub zone: Option<ZoneName>,
 }
 
 impl Options {
@@ -68,6 +71,7 @@ impl Options {
             keep_entries: 5000,
             command_bytes_max: 1 << 20,
             level: FeatureLevel::KNOWN,
+            zone: None,
         }
     }
 

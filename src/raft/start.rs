@@ -62,7 +62,7 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
     if !options.members.contains_key(&options.node_id) {
         return Err(StartError::NotAMember(options.node_id));
     }
-    let Options { node_id, control_plane, members, level, .. } = options.clone();
+    let Options { node_id, control_plane, members, level, zone, .. } = options.clone();
     let store = identity::load_or_create::<RT>(&*engine, node_id, &control_plane).await?;
     if removal::is_removed(&*engine)? {
         return Err(StartError::Removed(node_id));
@@ -79,8 +79,14 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
     let peers = Arc::new(PeerStores::open(engine.clone())?);
     let standing = GenerationTracker::new(identity_store.generation());
     let (own_store, own_standing) = (store.clone(), standing.clone());
-    let identity =
-        NodeIdentity { control_plane, node_id, store: own_store, standing: own_standing, level };
+    let identity = NodeIdentity {
+        control_plane,
+        node_id,
+        store: own_store,
+        standing: own_standing,
+        level,
+        zone,
+    };
     let digest = options.members_digest();
     let caller = Arc::new(PeerCaller::new(transport, identity.clone(), peers.clone(), members));
     let service = RaftService::new(identity, digest, peers, log.clone(), caller.floor.clone());

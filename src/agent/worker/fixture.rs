@@ -70,6 +70,7 @@ pub(super) fn worker_fixture<D: Database>(
     let (_, node_alarms) = watch::channel(Vec::new());
     let options = Options {
         checks_readiness: true,
+        zone: None,
         node: NodeName::new("node-a").unwrap(),
         report_interval: Duration::from_secs(1),
         hang_timeout: Duration::from_secs(5),

@@ -121,7 +121,7 @@ fn kind(kind: &EventKind) -> Option<Kind> {
             let (member, by) = (member.to_string(), by.clone());
             Kind::MemberPermitted(v1::MemberPermitted { member, by })
         }
-        EventKind::MemberChanged { member } => {
+        EventKind::MemberChanged { member } | EventKind::ZoneChanged { member, .. } => {
             Kind::MemberChanged(v1::MemberChanged { member: member.to_string() })
         }
         EventKind::BootstrapStarted { member } => {
@@ -289,6 +289,12 @@ fn text(kind: &EventKind) -> String {
         }
         EventKind::MemberPermitted { member, by } => {
             format!("member {member} allowed to rejoin by {by}")
+        }
+        EventKind::ZoneChanged { member, zone: Some(zone) } => {
+            format!("member {member} is now in zone {zone}")
+        }
+        EventKind::ZoneChanged { member, zone: None } => {
+            format!("member {member} no longer has a zone")
         }
         EventKind::MemberChanged { member } => {
             format!("member {member} registered again with changed settings")

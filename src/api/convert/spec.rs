@@ -9,6 +9,9 @@ use quorate_domain::spec::{
 use quorate_domain::state::observation::Observations;
 use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode, stored_text};
 use quorate_pb::v1;
+use quorate_types::ZoneName;
+
+use super::zone;
 
 pub(super) fn mode(mode: SynchronousMode) -> v1::SyncMode {
     match mode {
@@ -49,6 +52,8 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
         timing: Some(super::timing::timing_spec(&spec.timing)),
         early_takeover: Some(spec.early_takeover),
         encryption_required: Some(spec.encryption_required),
+        cross_zone_commit: Some(spec.cross_zone_commit.name().to_owned()),
+        preferred_zone: Some(zone(spec.preferred_zone.as_ref())),
         parameters: spec.parameters.iter().map(parameter).collect(),
         hba: spec.hba.clone(),
         ident: spec.ident.clone(),
@@ -80,6 +85,18 @@ pub fn spec_from(
             return Err(("spec.parameters", name, "is specified more than once"));
         }
     }
+    let cross_zone_commit = match requested.cross_zone_commit {
+        None => now.cross_zone_commit,
+        Some(text) => text.parse().map_err(|problem| ("spec.cross_zone_commit", text, problem))?,
+    };
+    let preferred_zone = match requested.preferred_zone {
+        None => now.preferred_zone.clone(),
+        Some(text) if text.is_empty() => None,
+        Some(text) => Some(
+            ZoneName::new(text)
+                .map_err(|e| ("spec.preferred_zone", e.value, "is not a valid zone name"))?,
+        ),
+    };
     let some = |text: String| (!text.is_empty()).then_some(text);
     let role = |r: v1::RoleSpec| RoleSpec {
         name: r.name,
@@ -107,6 +124,8 @@ pub fn spec_from(
         failsafe: requested.failsafe,
         early_takeover: requested.early_takeover.unwrap_or(now.early_takeover),
         encryption_required: requested.encryption_required.unwrap_or(now.encryption_required),
+        cross_zone_commit,
+        preferred_zone,
         parameters,
         hba: requested.hba,
         ident: requested.ident,

@@ -10,15 +10,13 @@ use quorate_domain::state::live_status::{LiveStatus, Reachability};
 use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
 };
-use quorate_domain::state::{
-    ClusterPhase, ClusterSpec, ClusterState, Member, Tags, Tenure, TenureStage,
-};
+use quorate_domain::state::{ClusterPhase, ClusterState, Member, Tags, Tenure, TenureStage};
 use quorate_pb::v1::{self, MemberRole};
 use quorate_types::disk_space::{DiskSpace, SetAsideDir, SpaceLevel};
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
 
 use super::history::{close_reason, close_text};
-use super::{lsn, millis, operation, sync_config};
+use super::{lsn, millis, operation, sync_config, zone};
 
 /// The leader's live view of one cluster. Other nodes have none.
 #[derive(Debug, Clone, Copy)]
@@ -92,7 +90,7 @@ pub fn cluster(
         lineage: state.lineage.0.iter().map(lineage_entry).collect(),
         members,
         last_operation: state.next_operation.saturating_sub(1),
-        sync_policy: Some(policy(&state.spec)),
+        sync_policy: Some(policy(state)),
         removed_members: state
             .removed
             .iter()
@@ -176,7 +174,12 @@ fn failsafe(state: &ClusterState, primary: Option<&PrimaryView>) -> v1::Failsafe
     }
 }
 
-fn policy(spec: &ClusterSpec) -> v1::SyncPolicy {
+fn policy(state: &ClusterState) -> v1::SyncPolicy {
+    let spec = &state.spec;
+    let leaves_zone = |tenure: &Tenure| {
+        let mut configs = state.syncs.iter().filter(|config| config.epoch == tenure.epoch);
+        configs.all(|config| state.commits_leave_zone(config, &tenure.member))
+    };
     let mode = super::spec::mode(spec.synchronous);
     v1::SyncPolicy {
         mode: mode.into(),
@@ -184,6 +187,9 @@ fn policy(spec: &ClusterSpec) -> v1::SyncPolicy {
         write_quorum_min: spec.write_quorum_min,
         max_lag_bytes: spec.max_lag_bytes,
         early_takeover: spec.early_takeover,
+        cross_zone_commit: spec.cross_zone_commit.name().to_owned(),
+        preferred_zone: zone(spec.preferred_zone.as_ref()),
+        commits_leave_zone: state.open_tenure().is_some_and(leaves_zone),
     }
 }
 
@@ -285,10 +291,12 @@ fn member(
 ) -> v1::Member {
     // Only a primary that is reporting can tell whether commits are waiting.
     let held = state.alarms.get(name).into_iter().flatten();
-    let alarms = held.filter(|a| a.code != AlarmCode::CommitsWait);
+    let alarms =
+        held.filter(|a| !matches!(a.code, AlarmCode::CommitsWait | AlarmCode::SingleZoneCommits));
     let committed = v1::Member {
         name: name.to_string(),
         node: member.node.to_string(),
+        zone: zone(state.zones.get(name)),
         address: member.address.clone(),
         role: MemberRole::Unknown.into(),
         last_role: MemberRole::Unknown.into(),
@@ -324,7 +332,7 @@ fn member(
         true => report.alarms.iter().map(super::alarm).collect(),
         false => committed.alarms.clone(),
     };
-    let commits_wait = live.commit_wait_alarm(name, Duration::ZERO);
+    let commit_alarms = [live.commit_wait_alarm(name, Duration::ZERO), live.zone_alarm(name)];
     // Omit problems that an alarm already reports.
     let is_not_alarm = |text: &&String| !report.alarms.iter().any(|a| a.text == **text);
     let primary = live.primary_view();
@@ -350,7 +358,7 @@ fn member(
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
-        alarms: [alarms, commits_wait.iter().map(super::alarm).collect()].concat(),
+        alarms: [alarms, commit_alarms.iter().flatten().map(super::alarm).collect()].concat(),
         data_space: report.disks.data.as_ref().map(space),
         wal_space: report.disks.wal.as_ref().map(space),
         aside: report.aside.iter().map(aside).collect(),
@@ -358,6 +366,7 @@ fn member(
         spec_revision: report.settings.revision,
         postgres_version: report.about.postgresql.clone(),
         node_version: report.about.hanode.clone(),
+        zone: zone(state.zones.get(name).or(report.about.zone.as_ref())),
         pending_restart: report.settings.pending.iter().map(super::spec::pending).collect(),
         refused_spec: report.settings.refused.as_ref().map(super::spec::refused),
         ..committed

@@ -131,6 +131,7 @@ fn voter(view: &NodeView, controller: &ControllerInfo) -> Voter {
         since_last_response: controller.last_contact,
         lag_entries: controller.lag_entries,
         stalled: controller.stalled,
+        zone: view.controller_zone(controller).cloned(),
         address: controller.address.clone(),
         advertised: advertised_address(view, &controller.name),
     }

@@ -99,6 +99,7 @@ mod tests {
                     set(&mut current, !default);
                 }
                 OptionKind::Number { range, set, .. } => set(&mut current, *range.end()),
+                OptionKind::Text { set, example, .. } => set(&mut current, example).unwrap(),
                 OptionKind::Lines { set, .. } => set(&mut current, vec!["line".to_owned()]),
                 // These are fields of the first release.
                 OptionKind::Mode

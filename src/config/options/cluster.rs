@@ -106,6 +106,21 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
         )
         .formerly("early_takeover"),
         option(
+            "cross_zone_commit",
+            Type::String,
+            Value("\"auto\""),
+            "Acknowledge a commit only once it is outside the primary's zone. `\"auto\"`: if \
+             enough members are in other zones. `\"required\"`: always, and changes that would \
+             prevent it are refused. `\"off\"`: any standby may acknowledge. See \
+             [Zones](../zones.md).",
+        ),
+        option(
+            "preferred_zone",
+            Type::String,
+            Unset,
+            "Failovers and switchovers promote a member in this zone, if that loses no commit.",
+        ),
+        option(
             "encryption_required",
             Type::Boolean,
             Value("false"),

@@ -123,6 +123,7 @@ fn finish_removal(
     state.leaving.remove(member);
     state.alarms.remove(member);
     state.noticed.remove(member);
+    state.zones.remove(member);
     let Some(old) = state.members.remove(member) else { return Ok(CommandReply::Nothing) };
     let by = leaving.by;
     let removed = MemberTombstone { node: old.node, address: old.address, by: by.clone(), at };
@@ -177,6 +178,7 @@ fn expect_removable(
     if tenure.member == *member {
         return Err(MembershipRefusal::Primary { member: member.clone() }.into());
     }
+    crate::protocol::zones::check_removal(state, member, &tenure.member)?;
     let min_quorum = match state.spec.synchronous {
         SynchronousMode::Async => 0,
         SynchronousMode::Quorum | SynchronousMode::Priority => state.spec.write_quorum_min,
@@ -188,7 +190,8 @@ fn expect_removable(
     let remaining = u32::try_from(remaining).unwrap_or(u32::MAX);
     // Removing a member that could not acknowledge commits does not reduce the quorum.
     let could_acknowledge =
-        state.members.get(member).is_some_and(|m| m.may_acknowledge(&tenure.member));
+        state.members.get(member).is_some_and(|m| m.may_acknowledge(&tenure.member))
+            && state.zone_may_acknowledge(member, &tenure.member);
     if could_acknowledge && remaining < min_quorum {
         return Err(MembershipRefusal::WriteQuorum {
             member: member.clone(),

@@ -70,7 +70,7 @@ pub fn check_spec(
     };
     match change_problem(spec, members.len()) {
         Some(problem) => Err(Rejection::BadSpec { why: problem.to_string() }),
-        None => Ok(()),
+        None => Ok(crate::protocol::zones::check_spec(state, spec)?),
     }
 }
 

@@ -45,11 +45,14 @@ impl PlanPass<'_> {
                 ready = false;
             }
         }
-        let priority = |m: &&MemberName| self.state.members.get(*m).map_or(0, |x| x.priority);
+        let priority = |m: &&MemberName| {
+            let priority = self.state.members.get(*m).map_or(0, |x| x.priority);
+            (std::cmp::Reverse(self.state.zone_fit(m)), priority)
+        };
         let eligible =
             |m: &&MemberName| self.state.members.get(*m).is_some_and(|x| x.is_promotable());
         let candidates = self.state.spec.bootstrap_members.iter().filter(eligible);
-        // Choose the first candidate with the highest priority.
+        // Choose the first candidate with the highest priority, in the preferred zone.
         let Some(chosen) =
             candidates.reduce(|a, b| if priority(&b) > priority(&a) { b } else { a })
         else {
@@ -57,7 +60,8 @@ impl PlanPass<'_> {
             findings.push(Finding::AwaitingCandidates { refusal, sealed: Vec::new() });
             return None;
         };
-        ready.then(|| Change::BeginBootstrap { member: chosen.clone() })
+        (ready && self.zones_are_ready(findings))
+            .then(|| Change::BeginBootstrap { member: chosen.clone() })
     }
 
     pub(super) fn await_bootstrap(

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate_types::{Epoch, Lsn, MemberName, SystemId};
+use quorate_types::{Epoch, Lsn, MemberName, SystemId, ZoneName};
 
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::sync_config::SyncConfig;
+use crate::protocol::zones::ZoneRefusal;
 use crate::rule::Rule;
 use crate::state::adoption::{AdoptableData, LastRole};
 use crate::state::feature_level::FeatureLevel;
@@ -131,6 +132,19 @@ pub enum Finding {
         config: SyncConfig,
         floor: u32,
     },
+    /// Commits wait because too few standbys outside the primary's zone are reachable.
+    AwaitingOtherZone {
+        member: MemberName,
+        zone: ZoneName,
+    },
+    /// The zone that `member` reports is not recorded or, without a member, a new cluster is not
+    /// initialized.
+    ZoneRefused {
+        member: Option<MemberName>,
+        refusal: ZoneRefusal,
+    },
+    /// Members report zones, but not all nodes are known to support them.
+    ZonesUnsupported,
     /// A switchover waits for the primary to stop.
     SwitchingOver {
         target: MemberName,
@@ -236,6 +250,9 @@ impl Finding {
             Finding::CommitsWait { .. } => rule!("sync.write-quorum"),
             Finding::AwaitingSpace { .. } => rule!("takeover.room"),
             Finding::BelowFloor { .. } => rule!("sync.floor"),
+            Finding::AwaitingOtherZone { .. } => rule!("zone.standby-outside"),
+            Finding::ZoneRefused { refusal, .. } => refusal.rule(),
+            Finding::ZonesUnsupported => rule!("zone.version"),
             Finding::SwitchingOver { .. } => rule!("switchover"),
             Finding::Paused { .. } => rule!("cluster.paused"),
             Finding::JobRunning { .. } | Finding::RollingRestart { .. } => {
@@ -299,6 +316,8 @@ impl Finding {
             | Finding::CrashLimit { member, .. }
             | Finding::CatchingUp { member, .. }
             | Finding::Granting { member, .. }
+            | Finding::AwaitingOtherZone { member, .. }
+            | Finding::ZoneRefused { member: Some(member), .. }
             | Finding::SwitchingOver { target: member }
             | Finding::JobRunning { member, .. }
             | Finding::MemberLeaving { member }
@@ -434,8 +453,8 @@ impl fmt::Display for Finding {
             ),
             Finding::CatchingUp { member, source, lsn } => write!(
                 f,
-                "{member} is fetching WAL up to {lsn} from {source}, which is not eligible for \
-                 promotion"
+                "{member} is fetching WAL up to {lsn} from {source}, which is less suitable \
+                 for promotion"
             ),
             Finding::Granting { member, epoch } => {
                 write!(f, "{member} is selected as primary for timeline {epoch}")
@@ -460,6 +479,20 @@ impl fmt::Display for Finding {
                  write_quorum_min is {floor}; remove the nosync, nofailover, delay_ms or \
                  replicatefrom tag from enough members"
             ),
+            Finding::AwaitingOtherZone { member, zone } => write!(
+                f,
+                "{member} cannot acknowledge commits: too few standbys outside its zone {zone} are \
+                 reachable"
+            ),
+            Finding::ZoneRefused { member: Some(member), refusal } => {
+                write!(f, "the zone change of {member} is refused: {refusal}")
+            }
+            Finding::ZoneRefused { member: None, refusal } => {
+                write!(f, "the cluster is not initialized: {refusal}")
+            }
+            Finding::ZonesUnsupported => {
+                write!(f, "zones take effect once all nodes are known to support them")
+            }
             Finding::SwitchingOver { target } => {
                 write!(f, "switching over to {target}: waiting for the primary to stop")
             }

@@ -41,6 +41,7 @@ impl PlanPass<'_> {
             let report = &observed.report;
             let mut alarms: Vec<Alarm> = report.alarms.iter().map(Alarm::bounded).collect();
             alarms.extend(self.live_status().commit_wait_alarm(member, min_wait));
+            alarms.extend(self.live_status().zone_alarm(member));
             // A restarted daemon has not examined PostgreSQL until it knows the revision. Unknown
             // is not cleared.
             if report.settings.revision == 0 {

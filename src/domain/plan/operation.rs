@@ -300,6 +300,7 @@ pub(super) fn best_target(
     eligible.sort_by(|a, b| {
         (priority(b), flushed(b)).cmp(&(priority(a), flushed(a))).then_with(|| a.cmp(b))
     });
+    eligible.sort_by_key(|m| state.zone_fit(m));
     match eligible.iter().find(|m| missing(m).is_none()).or(eligible.first()) {
         Some(best) => {
             missing(best).map_or_else(|| Ok((*best).clone()), |problem| Err(vec![problem]))
@@ -376,6 +377,10 @@ pub(super) fn target_problems(
     }
     if is_unreachable(state, observed, target, now) {
         let error = "no other standby can open a replication connection to it".to_owned();
+        problems.push(OperationProblem::NotReady { member: target.clone(), error });
+    }
+    if !state.zones.contains_key(target) && state.has_zone_rule(target) {
+        let error = "it has no zone, and cross_zone_commit is \"required\"".to_owned();
         problems.push(OperationProblem::NotReady { member: target.clone(), error });
     }
     if latest.report.service.barred {
@@ -457,7 +462,7 @@ pub fn check_reinitialize(
         let primary = state.active_primary();
         // Standbys that can acknowledge commits in its place.
         let others = state.members.iter().filter(|(name, m)| {
-            let able = primary.is_some_and(|p| *name != p && m.may_acknowledge(p));
+            let able = primary.is_some_and(|p| *name != p && m.may_acknowledge(p) && state.zone_may_acknowledge(name, p));
             let streaming = fresh_report(observed, name, now).is_some_and(|o| {
                 matches!(&o.report.condition, MemberCondition::Standby(v) if v.counts && v.streaming.is_some())
             });

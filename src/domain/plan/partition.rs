@@ -63,7 +63,10 @@ impl PlanPass<'_> {
         let quorum: Vec<SealedState> =
             seals.iter().filter(|s| standbys.contains(&s.member)).cloned().collect();
         // One of them becomes the primary, and needs W others to acknowledge its commits.
+        let meets_zone_rule =
+            |next: &MemberName| self.state.zone_rule_is_met(next, |name| standbys.contains(name));
         if quorum.len() <= sync.w as usize
+            || !standbys.iter().any(meets_zone_rule)
             || candidate::choose(self.state, &quorum, None, GrantProof::Quorum).is_err()
         {
             return None;

@@ -14,6 +14,7 @@ use crate::member::readiness;
 use crate::mutant::{self, Mutant};
 use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
 use crate::protocol::catch_up::{self, CatchUp};
+use crate::protocol::zones::ZoneFit;
 use crate::state::ClusterState;
 use crate::state::alarm::Alarm;
 use crate::state::feature_level::FeatureLevel;
@@ -30,6 +31,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Handicap {
     None,
+    /// The candidate is outside `preferred_zone`, or has no zone.
+    Zone(ZoneFit),
     /// One of the candidate's failover readiness checks fails.
     Unready,
     /// No other standby can connect to the candidate, so none would acknowledge its commits.
@@ -111,7 +114,10 @@ impl PlanPass<'_> {
         if is_unreachable(self.state, self.observed, member, self.now) {
             Handicap::Unreachable
         } else if readiness_failures(self.state, self.observed, member, self.now).is_empty() {
-            Handicap::None
+            match self.state.zone_fit(member) {
+                ZoneFit::Preferred => Handicap::None,
+                fit => Handicap::Zone(fit),
+            }
         } else {
             Handicap::Unready
         }

@@ -207,11 +207,13 @@ impl PlanPass<'_> {
             return Some(self.async_config(tenure.epoch));
         }
         if members.len() < floor.max(1) {
-            if current.w as usize >= floor {
+            let in_zone = |m: &MemberName| !self.state.zone_may_acknowledge(m, &tenure.member);
+            if current.w as usize >= floor && !current.members.iter().any(in_zone) {
                 // Never go below `write_quorum_min`; commits wait instead.
                 return None;
             }
-            // The minimum was raised, so wait for every member that may return.
+            // The minimum was raised or the zone rule has begun to apply, so wait for every member
+            // that may return.
             members = self.state.members.keys().filter(|m| allowed(m)).cloned().collect();
             members.remove(&tenure.member);
             if members.len() < floor.max(1) {

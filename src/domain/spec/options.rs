@@ -3,6 +3,8 @@
 
 use std::ops::RangeInclusive;
 
+use quorate_types::ZoneName;
+
 use super::{ClusterSpec, hba};
 
 /// An option of a `[[cluster]]` section.
@@ -33,6 +35,15 @@ pub enum OptionKind {
     },
     /// A cluster option whose value is a Boolean.
     Flag { get: fn(&ClusterSpec) -> bool, set: fn(&mut ClusterSpec, bool) },
+    /// A cluster option whose value is a keyword or a name.
+    Text {
+        /// Reads the option; `None` if unset.
+        get: fn(&ClusterSpec) -> Option<String>,
+        /// Sets the option, or returns what is wrong with the value.
+        set: fn(&mut ClusterSpec, &str) -> Result<(), String>,
+        /// Example of a valid value other than the default.
+        example: &'static str,
+    },
     /// Lines of a PostgreSQL configuration file.
     Lines {
         get: fn(&ClusterSpec) -> &Vec<String>,
@@ -117,6 +128,28 @@ pub const SPEC_OPTIONS: &[SpecOption] = &[
         kind: OptionKind::Flag {
             get: |spec| spec.encryption_required,
             set: |spec, on| spec.encryption_required = on,
+        },
+    },
+    SpecOption {
+        name: "cross_zone_commit",
+        kind: OptionKind::Text {
+            get: |spec| Some(spec.cross_zone_commit.name().to_owned()),
+            set: |spec, text| {
+                spec.cross_zone_commit = text.parse().map_err(str::to_owned)?;
+                Ok(())
+            },
+            example: "off",
+        },
+    },
+    SpecOption {
+        name: "preferred_zone",
+        kind: OptionKind::Text {
+            get: |spec| spec.preferred_zone.as_ref().map(ZoneName::to_string),
+            set: |spec, text| {
+                spec.preferred_zone = Some(ZoneName::new(text).map_err(|e| e.to_string())?);
+                Ok(())
+            },
+            example: "eu-west-1a",
         },
     },
     lines!(hba, hba::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),

@@ -8,6 +8,7 @@ use std::fmt;
 
 use super::options::{NUMBER_MAX, OptionKind, SPEC_OPTIONS};
 use super::{ClusterSpec, OBJECTS_MAX, SPEC_BYTES_MAX, SynchronousMode, objects, settings};
+use crate::protocol::zones::CrossZoneCommit;
 
 /// A configuration error or warning, with a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -258,6 +259,11 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
             n => format!("lower it to {n} or less, or add members"),
         };
         refuse(enforcement, "write_quorum", &quorum, &problem, &hint);
+    }
+    if spec.cross_zone_commit == CrossZoneCommit::Required && (!synchronous || floor == 0) {
+        let problem = "needs synchronous replication with a write_quorum_min of 1 or more";
+        let hint = "raise write_quorum_min, or use cross_zone_commit = \"auto\"";
+        refuse(Enforcement::OnChange, "cross_zone_commit", &"\"required\"", problem, hint);
     }
     if !synchronous && quorum > 0 {
         let problem = "has no effect with synchronous = \"async\"";

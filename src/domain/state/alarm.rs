@@ -100,6 +100,9 @@ pub enum AlarmCode {
     Wraparound,
     /// `pg_basebackup` keeps failing for this member, or would fail with this member as its source.
     CopyFailing,
+    /// The cluster spans zones, but commits are acknowledged without leaving the primary's zone.
+    /// Only the leader raises it, once zones are recorded, which needs [`FeatureLevel::THIRD`].
+    SingleZoneCommits,
 }
 
 impl AlarmCode {
@@ -141,6 +144,7 @@ impl AlarmCode {
             AlarmCode::Backup => "backup",
             AlarmCode::Wraparound => "wraparound",
             AlarmCode::CopyFailing => "copy-failing",
+            AlarmCode::SingleZoneCommits => "single-zone-commits",
         }
     }
 }

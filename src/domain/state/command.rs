@@ -4,13 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use quorate_types::{
+    ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis, ZoneName,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::catch_up::CatchUp;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
+use crate::protocol::zones::ZoneRefusal;
 use crate::rule::Rule;
 use crate::state::access::AccessRejection;
 use crate::state::adoption::{Adoption, AdoptionRefusal};
@@ -55,6 +58,8 @@ pub enum Change {
         /// System identifier of the member's data, if it has any.
         system_id: Option<SystemId>,
     },
+    /// Records the zone that a member reports. Needs `FeatureLevel::THIRD`.
+    SetZone { member: MemberName, zone: Option<ZoneName> },
     /// Chooses the member that runs `initdb` to create the cluster's first data directory.
     BeginBootstrap { member: MemberName },
     /// Withdraws the task of running `initdb` for a new cluster from a member that failed or is
@@ -559,6 +564,9 @@ pub enum Rejection {
     /// The creation or removal of a member or cluster was rejected.
     #[error(transparent)]
     Membership(#[from] MembershipRefusal),
+    /// The change does not fit the members' zones.
+    #[error(transparent)]
+    Zone(#[from] ZoneRefusal),
     /// The cluster configuration is invalid.
     #[error("invalid cluster configuration: {why}")]
     BadSpec { why: String },
@@ -608,6 +616,7 @@ impl Rejection {
             Rejection::Access(rejection) => rejection.rule(),
             Rejection::Adoption(refusal) => refusal.rule(),
             Rejection::Membership(refusal) => refusal.rule(),
+            Rejection::Zone(refusal) => refusal.rule(),
             Rejection::BadSpec { .. } => rule!("spec.valid"),
             Rejection::StaleRevision { .. } => rule!("spec.current"),
             Rejection::SpecFixed { .. } => rule!("spec.fixed"),

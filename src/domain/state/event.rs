@@ -1,6 +1,6 @@
 //! Cluster events: the typed, ordered history that is kept in the replicated state for operators.
 
-use quorate_types::{Epoch, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use quorate_types::{Epoch, Lsn, MemberName, NodeName, SystemId, WallMillis, ZoneName};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::sync_config::{SyncConfig, UncoveredConfig};
@@ -88,6 +88,7 @@ impl EventKind {
             Self::ClusterCreated
                 | Self::MemberRegistered { .. }
                 | Self::MemberChanged { .. }
+                | Self::ZoneChanged { .. }
                 | Self::Paused { .. }
                 | Self::Resumed { .. }
                 | Self::TimingApplied { .. }
@@ -167,6 +168,8 @@ pub enum EventKind {
     },
     /// A member's address, priority or tag changed.
     MemberChanged { member: MemberName },
+    /// A member's zone was set, changed or removed. Needs `FeatureLevel::THIRD`.
+    ZoneChanged { member: MemberName, zone: Option<ZoneName> },
     /// A member was chosen to run `initdb` for the new cluster.
     BootstrapStarted { member: MemberName },
     /// The first data directory was created.

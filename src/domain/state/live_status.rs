@@ -310,8 +310,12 @@ impl<'a> LiveStatus<'a> {
     /// Standbys that streamed less than `grace` ago still count.
     pub fn commit_wait_alarm(&self, member: &MemberName, grace: Duration) -> Option<Alarm> {
         let commits = self.commit_status_with_grace(grace).filter(CommitStatus::is_blocked)?;
+        let text = match self.state.zones.get(member).filter(|_| self.state.has_zone_rule(member)) {
+            Some(zone) => format!("{commits}; standbys in zone {zone} do not count"),
+            None => commits.to_string(),
+        };
         (self.primary().writable_member() == Some(member))
-            .then(|| Alarm::new(AlarmCode::CommitsWait, commits.to_string()))
+            .then(|| Alarm::new(AlarmCode::CommitsWait, text))
     }
 
     /// Describes a member's activity as a clause, such as `b is replaying WAL, at 0/5000148 of

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::pg_status::ClientLoad;
 use quorate_types::{
-    BootTime, Epoch, GuardId, Lsn, MemberName, OpenTransaction, SystemId, WallMillis,
+    BootTime, Epoch, GuardId, Lsn, MemberName, OpenTransaction, SystemId, WallMillis, ZoneName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -124,7 +124,7 @@ pub struct MemberReport {
     /// this member as the new primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredData>,
-    /// Software versions and clock of the node. Informational only.
+    /// Software versions, clock and zone of the node.
     #[serde(default)]
     pub about: NodeInfo,
     /// WAL archive progress known to this member, possibly learned from others; `None` without
@@ -234,7 +234,7 @@ pub struct RestoredData {
     pub problem: String,
 }
 
-/// Software versions and clock of a member's node, for display.
+/// Software versions, clock and zone of a member's node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// Version of `hanode`; empty if unknown.
@@ -250,6 +250,9 @@ pub struct NodeInfo {
     /// node supports.
     #[serde(default)]
     pub level: FeatureLevel,
+    /// The node's zone. It takes effect once the leader has recorded it in the replicated state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<ZoneName>,
 }
 
 /// Sequence number of a member's status report, used to detect out-of-order reports.

@@ -18,6 +18,7 @@ mod proxy;
 mod remedy;
 mod stalled;
 mod standby_hint;
+mod zones;
 
 use std::fmt;
 use std::time::Duration;
@@ -144,6 +145,7 @@ const CHECKS: &[Check] = &[
     stalled::sync_change,
     cluster::candidates,
     cluster::tags,
+    zones::cluster,
     cluster::crashes,
     cluster::versions,
     failsafe::failsafe,
@@ -166,6 +168,7 @@ const CHECKS: &[Check] = &[
 pub const CHECK_NAMES: &[&str] = &[
     "control-plane.voters",
     "control-plane.hosts",
+    "control-plane.zones",
     "control-plane.follows",
     "cluster.invariants",
     "cluster.primary",
@@ -175,6 +178,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "cluster.sync-change",
     "cluster.candidates",
     "cluster.tags",
+    "cluster.zones",
     "cluster.crashes",
     "cluster.versions",
     "cluster.failsafe",

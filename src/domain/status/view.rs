@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_types::{BootTime, ClusterName, Lsn, MemberName, NodeId, SystemId, WallMillis};
+use quorate_types::{
+    BootTime, ClusterName, Lsn, MemberName, NodeId, SystemId, WallMillis, ZoneName,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::ControlState;
@@ -50,6 +52,8 @@ pub struct NodeView {
     pub controllers: Vec<ControllerInfo>,
     /// The non-voting members of the Raft group.
     pub learners: Vec<ControllerInfo>,
+    /// The zones of the controllers, as far as this node has learned them.
+    pub controller_zones: BTreeMap<NodeId, ZoneName>,
     /// Members of the Raft group that respond to this node, including itself. Set on the leader.
     pub reachable: BTreeSet<NodeId>,
     /// Duration of the last append to the local Raft log, including the flush to disk.
@@ -62,6 +66,21 @@ pub struct NodeView {
     pub clusters: Arc<BTreeMap<ClusterName, ClusterView>>,
     /// State of this node's agent, if it runs one.
     pub agent: Option<AgentView>,
+}
+
+impl NodeView {
+    /// Returns the zone that a controller reported, or else that of a member on its node.
+    pub fn controller_zone(&self, controller: &ControllerInfo) -> Option<&ZoneName> {
+        self.controller_zones.get(&controller.id).or_else(|| {
+            self.state.clusters.values().find_map(|cluster| {
+                let mut zones = cluster.zones.iter();
+                let node_of = |name: &MemberName| Some(cluster.members.get(name)?.node.as_str());
+                zones
+                    .find(|(name, _)| node_of(name) == Some(controller.name.as_str()))
+                    .map(|(_, zone)| zone)
+            })
+        })
+    }
 }
 
 /// Leadership of the control plane, as known to this node.

@@ -21,6 +21,7 @@ use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
+use quorate_types::ZoneName;
 use quorate_types::lock::MutexExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -47,6 +48,7 @@ pub struct NodeIdentity {
     pub(crate) standing: GenerationTracker,
     /// Highest feature level that this node supports.
     pub level: FeatureLevel,
+    pub zone: Option<ZoneName>,
 }
 
 impl NodeIdentity {

@@ -181,6 +181,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
                     .collect(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 level: own.level,
+                zone: own.zone.clone(),
                 writes,
             };
             return self.encode(header.from, &Ok(reply));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
-use quorate_types::hex;
+use quorate_types::{ZoneName, hex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -196,6 +196,9 @@ pub struct HelloReply {
     /// The newest entry that the responder knows to be committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed: Option<crate::types::LogId>,
+    /// Zone of the responder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<ZoneName>,
 }
 
 /// Header of a snapshot chunk.

@@ -19,7 +19,7 @@ pub(super) fn alarms(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
                 matches!(alarm.code, AlarmCode::SpaceLow | AlarmCode::SpaceCritical);
             match alarm.code {
                 // Checked separately, against the live status.
-                AlarmCode::CommitsWait => {}
+                AlarmCode::CommitsWait | AlarmCode::SingleZoneCommits => {}
                 // Disk space has its own check, which includes the numbers.
                 _ if is_space_alarm
                     && input.report_of(name).is_some_and(|o| o.report.disks.data.is_some()) => {}
@@ -37,7 +37,7 @@ pub(super) fn waiting_commits(input: &DoctorInput<'_>, findings: &mut Vec<Diagno
     findings.extend(alarm.map(|alarm| diagnosis(input, primary, &alarm)));
 }
 
-fn diagnosis(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Diagnosis {
+pub(super) fn diagnosis(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Diagnosis {
     let message = format!("{name}: {}: {}", alarm.code.name(), bounded(&alarm.text));
     let finding = Diagnosis::warning("member.alarm", message, alarm_hint(input, name, alarm));
     Diagnosis { severity: severity(alarm.code), ..finding }.for_member(name, input.state)
@@ -141,6 +141,11 @@ fn default_hint(code: AlarmCode) -> &'static str {
         AlarmCode::CommitsWait => {
             "fix the standbys that are not streaming, or let commits continue without them: \
              `hactl config set write_quorum_min=N`"
+        }
+        AlarmCode::SingleZoneCommits => {
+            "give every member a zone, and start or add a standby in another zone without the \
+             nosync, nofailover, delay_ms and replicatefrom tags; or accept the risk with `hactl \
+             config set cross_zone_commit=off`"
         }
         AlarmCode::UpstreamLost => "fix the upstream member, or change the replicatefrom tag",
         AlarmCode::PortTaken => {

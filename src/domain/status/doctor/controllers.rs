@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_types::ZoneName;
 use quorate_types::plural::counted;
 
 use super::Diagnosis;
@@ -34,6 +35,14 @@ pub struct Voter {
     pub address: String,
     /// Address that the agent on this controller's node advertises, while that agent reports.
     pub advertised: Option<String>,
+    /// The controller's zone; `None` if it has none or the leader has not learned it.
+    pub zone: Option<ZoneName>,
+}
+
+impl Voter {
+    pub(crate) fn responds(&self) -> bool {
+        self.is_leader || self.since_last_response.is_some_and(|since| since < UNREACHABLE_TIMEOUT)
+    }
 }
 
 /// Runs the doctor checks of the controllers: their number, hosts and Raft replication.
@@ -41,6 +50,7 @@ pub fn check_controllers(voters: &[Voter]) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
     voter_count(voters, &mut findings);
     hosts(voters, &mut findings);
+    super::zones::controllers(voters, &mut findings);
     for voter in voters.iter().filter(|v| !v.is_leader) {
         replication(voter, &mut findings);
     }

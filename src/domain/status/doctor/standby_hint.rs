@@ -25,6 +25,7 @@ pub(super) fn for_failover(input: &DoctorInput<'_>, primary: &MemberName) -> Str
 /// Returns the hint for a cluster with too few synchronous standbys.
 pub(super) fn for_write_quorum(input: &DoctorInput<'_>, primary: &MemberName) -> String {
     each_standby(input, primary, |name, member| match member.may_acknowledge(primary) {
+        _ if !input.state.zone_may_acknowledge(name, primary) => None,
         true => replication_hint(input, name, member),
         false => Some(format!(
             "remove the nosync, nofailover, delay_ms or replicatefrom tag from {name}"

@@ -1,14 +1,11 @@
 //! Fault tolerance: how many nodes a cluster can lose and still accept writes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use crate::status::doctor::DoctorInput;
+use crate::status::doctor::{DoctorInput, Voter};
 
-/// Time without a response after which a controller counts as lost.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of simultaneous node losses examined when computing fault tolerance. The number
 /// of combinations grows binomially.
 const LOSSES_MAX: usize = 3;
@@ -50,10 +47,7 @@ fn all_combinations<'a>(
 }
 
 fn survives(input: &DoctorInput<'_>, lost: &[&str]) -> bool {
-    let responds = |v: &&crate::status::doctor::Voter| {
-        !lost.contains(&v.name.as_str())
-            && (v.is_leader || v.since_last_response.is_some_and(|s| s < UNREACHABLE_TIMEOUT))
-    };
+    let responds = |v: &&Voter| !lost.contains(&v.name.as_str()) && v.responds();
     if input.voters.iter().filter(responds).count() * 2 <= input.voters.len() {
         return false;
     }
@@ -77,6 +71,12 @@ fn survives(input: &DoctorInput<'_>, lost: &[&str]) -> bool {
                 && promotable.into_iter().any(|(name, _)| streams(name))
         }
         // Any N - W + 1 synchronous standbys include one with every acknowledged commit.
-        w => remaining > 0 && remaining + w > sync.members.len(),
+        w => {
+            let can_commit =
+                |m: &MemberName| streams(m) && input.state.zone_rule_is_met(m, streams);
+            remaining > 0
+                && remaining + w > sync.members.len()
+                && input.state.members.keys().any(can_commit)
+        }
     }
 }

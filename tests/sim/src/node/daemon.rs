@@ -191,6 +191,7 @@ impl Daemon {
         let client = RpcClient::new(Arc::new(self.transport.clone()), self.controllers.clone());
         let options = quorate_agent::Options {
             checks_readiness: false,
+            zone: None,
             node: self.node.clone(),
             report_interval: self.report_interval,
             hang_timeout: HANG_TIMEOUT,

@@ -103,6 +103,7 @@ pub fn describe_event(event: &Event) -> String {
     match &event.kind {
         EventKind::ClusterCreated => "the cluster is created".to_owned(),
         EventKind::MemberRegistered { member, .. } => format!("{member} registers"),
+        EventKind::ZoneChanged { member, zone } => format!("{member} is in zone {zone:?}"),
         EventKind::MemberChanged { member } => format!("{member} has changed"),
         EventKind::AdoptionStarted { member, .. } => {
             format!("adopting the data directory of {member}")
