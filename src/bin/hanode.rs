@@ -31,7 +31,7 @@ enum NodeCommand {
     },
     /// Join a control plane with a join file from `hactl node add`.
     ///
-    /// Writes the configuration file and the shared secret, then runs the node.
+    /// Writes the configuration files, the shared secret and copied credentials, then runs the node.
     Join {
         /// The join file. It contains credentials: delete it once the node is running.
         #[arg(long, short)]
@@ -43,13 +43,16 @@ enum NodeCommand {
         /// configuration file.
         #[arg(long)]
         secret_file: Option<PathBuf>,
-        /// The node's data directory.
-        #[arg(long, default_value = "/var/lib/quorate")]
-        data_dir: PathBuf,
-        /// Listen address, as IP:PORT. Default: the address given to `hactl node add`.
+        /// The node's data directory. Default: /var/lib/quorate, or for a node with members that of
+        /// the node whose settings were copied.
+        #[arg(long)]
+        data_dir: Option<PathBuf>,
+        /// Listen address, as IP:PORT. Default: like the other nodes, or else the address given to
+        /// `hactl node add`.
         #[arg(long)]
         listen: Option<std::net::SocketAddr>,
-        /// A TOML file with additional configuration sections, such as `cluster` and `member`.
+        /// A TOML file with configuration sections, which replace the copied ones. With a `member`
+        /// section, only the zone, the access setting and the proxy are copied.
         #[arg(long)]
         with: Option<PathBuf>,
         /// Only write the files; do not start the node.
@@ -249,7 +252,7 @@ fn copy(
 /// Writes the configuration and secret from a join file. Returns the path of the configuration.
 fn join(
     file: &std::path::Path,
-    (config, secret, data_dir): (PathBuf, Option<PathBuf>, PathBuf),
+    (config, secret, data_dir): (PathBuf, Option<PathBuf>, Option<PathBuf>),
     listen: Option<std::net::SocketAddr>,
     with: Option<PathBuf>,
 ) -> anyhow::Result<PathBuf> {
@@ -263,7 +266,7 @@ fn join(
             .map_err(|e| anyhow::anyhow!("could not read {}: {e}", with.display()))?,
         None => String::new(),
     };
-    let data_dir = std::path::absolute(data_dir)?;
+    let data_dir = data_dir.map(std::path::absolute).transpose()?;
     let paths = JoinOptions { config: config.clone(), secret, data_dir, listen, sections };
     runtime()?.block_on(quorate_node::join::join(file, &paths))?;
     Ok(config)

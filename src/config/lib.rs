@@ -35,7 +35,7 @@ pub use cluster_spec::{
     definition_with_former_keys, parse_cluster_definition, parse_spec_document, spec_keys,
     spec_to_document, standard_spec_key, with_former_spec_keys,
 };
-pub use control_plane::join::{JoinError, JoinFile, JoinOptions, JoiningNode};
+pub use control_plane::join::{JoinError, JoinFile, JoinOptions, JoinedFile, JoiningNode};
 pub use control_plane::peer_cache::{
     KnownController, PEER_CACHE_FILE, peer_cache_path, read_peer_cache, write_peer_cache,
 };
@@ -43,6 +43,7 @@ pub use control_plane::timing::RaftConfig;
 pub use control_plane::timing_update::{
     parse_timing_update, resolve_timing_update, timing_to_document,
 };
+pub use control_plane::{edit, template};
 pub use error::Error;
 pub use http::{HTTP_PORT, HttpConfig};
 pub use member::hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};

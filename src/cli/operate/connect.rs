@@ -1,11 +1,12 @@
 //! `hactl dsn` and `hactl psql`: multi-host connection strings that find the primary automatically.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_config::Config;
+use quorate_config::{Address, Config, LocalAccess};
 use quorate_host::atomic_file;
 use quorate_pb::v1;
 
@@ -64,7 +65,8 @@ pub(crate) struct PsqlArgs {
     pub(crate) target: ClusterArg,
     #[command(flatten)]
     dsn: DsnArgs,
-    /// This node's hanode.toml. On a node with a member, root connects without a password
+    /// This node's hanode.toml. On a node with a member, root and postgres connect without a
+    /// password
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     config: PathBuf,
     /// Arguments for psql
@@ -87,13 +89,19 @@ pub(crate) async fn dsn(mut context: CommandContext, args: &DsnArgs) -> Result<(
 }
 
 pub(crate) async fn psql(mut context: CommandContext, args: &PsqlArgs) -> Result<(), Failure> {
-    let mut connection = get_connection(&mut context, &args.dsn).await?;
+    let mut connection = match get_connection(&mut context, &args.dsn).await {
+        // PostgreSQL's OS user has no API token. Only the API has the CA certificate.
+        Err(failure) if args.dsn.root_cert.is_none() => {
+            saved_connection(&args.config, context.cluster.as_deref()).ok_or(failure)?
+        }
+        connection => connection?,
+    };
     let mut command = std::process::Command::new("psql");
     let mut dsn_args = args.dsn.clone();
     let is_superuser = dsn_args.user.as_deref().is_none_or(|user| user == SUPERUSER);
     if is_superuser
-        && !has_password()
         && let Some(login) = local_login(&args.config, &connection.cluster)
+        && !has_password(login.is_for_postgres)
     {
         command.env("PGPASSFILE", login.passfile);
         dsn_args.user = Some(SUPERUSER.to_owned());
@@ -110,16 +118,19 @@ pub(crate) async fn psql(mut context: CommandContext, args: &PsqlArgs) -> Result
     ))
 }
 
-/// Checks whether the user has configured a password in one of the ways that psql supports.
-fn has_password() -> bool {
+/// Checks whether the user has configured a password in one of the ways that psql supports. The
+/// `~/.pgpass` of PostgreSQL's OS user does not count, because it is usually for other servers.
+fn has_password(is_postgres: bool) -> bool {
     let file = std::env::var_os("HOME").map(|home| Path::new(&home).join(".pgpass"));
     ["PGPASSWORD", "PGPASSFILE", "PGSERVICE"].iter().any(|name| std::env::var_os(name).is_some())
-        || file.is_some_and(|file| file.exists())
+        || file.is_some_and(|file| !is_postgres && file.exists())
 }
 
 /// Password file and socket with which the superuser logs in on a node.
 struct LocalLogin {
     passfile: PathBuf,
+    /// Whether the password file is that of PostgreSQL's OS user.
+    is_for_postgres: bool,
     /// PostgreSQL's Unix socket directory, where the operator's hba rules cannot lock the superuser
     /// out.
     socket: v1::Host,
@@ -130,15 +141,45 @@ struct LocalLogin {
 fn local_login(config: &Path, cluster: &str) -> Option<LocalLogin> {
     let config = Config::load(config).ok()?;
     let local = config.members.iter().filter(|member| member.cluster.as_str() == cluster);
-    let mut found = local.map(|member| LocalLogin {
-        passfile: config.superuser_passfile(member),
-        socket: v1::Host {
-            host: member.socket_dir.to_string_lossy().into_owned(),
-            port: member.address.port().into(),
-            ..Default::default()
-        },
+    let mut found = local.flat_map(|member| {
+        let for_postgres = config.member_run_dir(member).join(LocalAccess::PASSFILE);
+        let passfiles = [(config.superuser_passfile(member), false), (for_postgres, true)];
+        passfiles.map(|(passfile, is_for_postgres)| LocalLogin {
+            passfile,
+            is_for_postgres,
+            socket: v1::Host {
+                host: member.socket_dir.to_string_lossy().into_owned(),
+                port: member.address.port().into(),
+                ..Default::default()
+            },
+        })
     });
     found.find(|local| File::open(&local.passfile).is_ok())
+}
+
+/// Returns the members' addresses as the agent has saved them for PostgreSQL's OS user, if the
+/// caller is that user and the cluster is unambiguous.
+fn saved_connection(config: &Path, cluster: Option<&str>) -> Option<v1::GetConnectionResponse> {
+    let config = Config::load(config).ok()?;
+    let mut local = config.members.iter().filter(|member| {
+        member.local_access.superuser_peer_auth
+            && cluster.is_none_or(|c| member.cluster.as_str() == c)
+    });
+    let (Some(member), None) = (local.next(), local.next()) else { return None };
+    let dir = config.member_run_dir(member);
+    // Root must not take addresses from a less privileged user.
+    if std::fs::metadata(&dir).ok()?.uid() != nix::unistd::geteuid().as_raw() {
+        return None;
+    }
+    let saved = std::fs::read_to_string(dir.join(LocalAccess::MEMBERS_FILE)).ok()?;
+    let hosts =
+        saved.lines().filter_map(|line| line.parse::<Address>().ok()).map(|address| v1::Host {
+            host: address.host().to_owned(),
+            port: address.port().into(),
+            ..Default::default()
+        });
+    let cluster = member.cluster.to_string();
+    Some(v1::GetConnectionResponse { cluster, hosts: hosts.collect(), ..Default::default() })
 }
 
 /// Fetches the members' addresses. Also writes the CA certificate if `--root-cert` was given.

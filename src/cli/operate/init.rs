@@ -2,6 +2,11 @@
 //!
 //! Each generated file is validated with the parser in `config`, so that a node never rejects it.
 
+mod backup;
+pub(super) mod proxy;
+mod setup;
+mod zones;
+
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
@@ -27,7 +32,7 @@ const OPEN_API_WARNING: &str = "Warning: the API of this control plane will be o
     warning.";
 
 /// Arguments of `hactl init`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {
     /// A node that runs PostgreSQL, such as n1=10.0.0.1. Repeat it for each node; without any you
     /// are prompted
@@ -64,16 +69,24 @@ pub(crate) struct InitArgs {
     /// Output directory, which must not exist. It gets one subdirectory per node
     #[arg(long, default_value = "quorate-nodes", value_name = "DIR")]
     out: PathBuf,
+    #[command(flatten)]
+    setup: setup::SetupOptions,
 }
 
 impl InitArgs {
     /// Checks whether the control plane starts closed. A command line that lists the nodes must ask
     /// for it, because existing scripts rely on an open API.
     fn is_closed(&self) -> bool {
-        let is_prompted = self.nodes.is_empty() && self.witnesses.is_empty();
-        self.closed || (is_prompted && !self.open)
+        self.closed || (self.is_prompted() && !self.open)
+    }
+
+    fn is_prompted(&self) -> bool {
+        self.nodes.is_empty() && self.witnesses.is_empty()
     }
 }
+
+/// Asks a question and returns the answer.
+type Ask<'a> = &'a mut dyn FnMut(&str) -> io::Result<String>;
 
 /// A node of the new control plane, given to `hactl init` on the command line or at the prompt.
 struct InitNode {
@@ -84,6 +97,11 @@ struct InitNode {
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     let nodes = nodes(args)?;
+    let args = &match args.is_prompted() {
+        true => with_answers(args, &nodes, &mut confirm::read_line)?,
+        false => args.clone(),
+    };
+    let copied = args.setup.check(&nodes)?;
     let files = nodes
         .iter()
         .enumerate()
@@ -104,12 +122,25 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         write(&dir.join("hanode.toml"), config, 0o644)?;
         write(&dir.join("hactl.toml"), &client, 0o644)?;
         write(&dir.join("secret"), &secret, 0o600)?;
+        for file in copied.iter().filter(|_| node.has_postgres) {
+            write(&dir.join(file.name), &file.content, file.mode)?;
+        }
     }
     output::line(next_steps(args, &nodes).trim_end())?;
     match args.is_closed() || args.open {
         true => Ok(()),
         false => output::note(OPEN_API_WARNING),
     }
+}
+
+/// Completes the command line with the answers about the proxy, backups and zones.
+fn with_answers(args: &InitArgs, nodes: &[InitNode], ask: Ask<'_>) -> Result<InitArgs, Failure> {
+    let with = |setup: &setup::SetupOptions| InitArgs { setup: setup.clone(), ..args.clone() };
+    let check = |setup: &setup::SetupOptions| {
+        setup.check(nodes)?;
+        (0..nodes.len()).try_for_each(|at| validated_config(&with(setup), nodes, at).map(drop))
+    };
+    Ok(with(&args.setup.prompt(nodes, ask, check)?))
 }
 
 /// Returns the nodes of the new control plane from the command line, or else prompts for them.
@@ -198,7 +229,12 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let quoted = |s: &str| toml::Value::String(s.to_owned()).to_string();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     let Some(local) = nodes.get(this) else { return String::new() };
-    let roles = if local.has_postgres { r#"["controller", "agent"]"# } else { r#"["controller"]"# };
+    let roles = match (local.has_postgres, args.setup.proxy) {
+        (true, true) => r#"["controller", "agent", "proxy"]"#,
+        (true, false) => r#"["controller", "agent"]"#,
+        (false, _) => r#"["controller"]"#,
+    };
+    let zone = args.setup.zone_line(nodes, local);
     let access = match args.is_closed() {
         true => {
             "# The API requires a token from the first start. Root on a node needs none.\n\
@@ -211,7 +247,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
          # All options are described in docs/reference/options.md.\n\n\
          # The name and the shared secret must be the same on all nodes.\n\
          control_plane = {}\n\
-         secret_file = \"/etc/quorate/secret\"\n{access}\n\
+         secret_file = \"/etc/quorate/secret\"\n{access}{zone}\n\
          [node]\n\
          name = {}\n\
          # A controller votes in Raft. An agent runs PostgreSQL.\n\
@@ -245,7 +281,8 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     }
     let databases = nodes.iter().filter(|n| n.has_postgres);
     let members = list(databases.map(|n| quoted(&n.name)).collect());
-    let rules = args.clients.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
+    let networks = args.setup.networks(&args.clients, nodes);
+    let rules = networks.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
     let data_dir = args.data_dir.clone();
     let data_dir =
         data_dir.unwrap_or_else(|| Path::new("/var/lib/quorate").join(&args.cluster_name));
@@ -268,13 +305,17 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
          name = {}\n\
          address = {}\n\
          listen_addresses = \"*\"\n\
-         data_dir = {}\n",
+         data_dir = {}\n\
+         # Let `sudo -u postgres psql` and pg_isready work, and link the server log into /var/log.\n\
+         extra_socket_dirs = [\"/run/postgresql\"]\n\
+         superuser_peer_auth = true\n\
+         log_link_dirs = [\"/var/log/postgresql\", \"/var/log/quorate\"]\n",
         list(rules.collect()),
         quoted(&local.name),
         quoted(&host_port(&local.host, args.postgres_port)),
         quoted(&data_dir.to_string_lossy()),
     );
-    out
+    out + &args.setup.sections(&args.cluster_name, nodes)
 }
 
 fn client_file(args: &InitArgs, nodes: &[InitNode]) -> String {
@@ -332,6 +373,7 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
         }
         false => "  hactl access close\n",
     });
+    text.push_str(&args.setup.next_steps(nodes));
     if nodes.len() == 2 {
         text.push_str(
             "\nWarning: with two nodes, losing either one loses the quorum, so no failover is \
@@ -348,9 +390,9 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct TestCommand {
+    pub(super) struct TestCommand {
         #[command(flatten)]
-        args: InitArgs,
+        pub(super) args: InitArgs,
     }
 
     fn args(rest: &[&str]) -> InitArgs {

@@ -1,5 +1,9 @@
 //! `hactl node`: lists, adds and removes the nodes of the control plane.
 
+mod hba;
+mod settings;
+mod sync_config;
+
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -36,9 +40,11 @@ enum NodeCommand {
     /// List the nodes of the control plane
     List,
     /// Add a node, and write the join file for `hanode join` on the new host
-    Add(AddArgs),
+    Add(Box<AddArgs>),
     /// Remove a controller permanently. Its node ID is never reused
     Remove(RemoveArgs),
+    /// Write the current controllers into hanode.toml and hactl.toml on this host
+    SyncConfig(sync_config::SyncConfigArgs),
     /// Show the history of node changes
     History,
 }
@@ -50,7 +56,8 @@ struct AddArgs {
     /// The address at which the other nodes reach it
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// Roles of the node: `controller` votes in Raft, `agent` runs PostgreSQL
+    /// Roles of the node: `controller` votes in Raft, `agent` runs PostgreSQL, `proxy` routes and
+    /// pools connections
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = [RoleArg::Controller])]
     roles: Vec<RoleArg>,
     /// The join file to write. Default: NAME.join.toml
@@ -64,6 +71,12 @@ struct AddArgs {
     /// number means hours
     #[arg(long = "expires", value_name = "TIME", default_value = "24h", value_parser = parse_expiry_ms)]
     expires_ms: u64,
+    /// Add a pg_hba.conf rule for this network to the node's clusters, for example for its proxy.
+    /// May be given more than once
+    #[arg(long = "clients", value_name = "NETWORK")]
+    clients: Vec<String>,
+    #[command(flatten)]
+    settings: settings::SettingsArgs,
 }
 
 /// Parses `--expires` into milliseconds. A plain number means hours.
@@ -79,6 +92,7 @@ fn parse_expiry_ms(text: &str) -> Result<u64, String> {
 enum RoleArg {
     Controller,
     Agent,
+    Proxy,
 }
 
 impl RoleArg {
@@ -86,6 +100,7 @@ impl RoleArg {
         match self {
             Self::Controller => "controller",
             Self::Agent => "agent",
+            Self::Proxy => "proxy",
         }
     }
 }
@@ -130,6 +145,7 @@ pub(crate) async fn run(context: CommandContext, args: &NodeArgs) -> Result<(), 
         NodeCommand::List => list(context).await,
         NodeCommand::Add(args) => add(context, args).await,
         NodeCommand::Remove(args) => remove(context, args).await,
+        NodeCommand::SyncConfig(args) => sync_config::run(context, args).await,
         NodeCommand::History => history(context).await,
     }
 }
@@ -207,6 +223,15 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
             out.display()
         )));
     }
+    let node = JoiningNode {
+        id: 0,
+        name: args.name.clone(),
+        address: args.address.clone(),
+        roles: args.roles.iter().map(|r| r.name().to_owned()).collect(),
+    };
+    let copied = args.settings.derive(&mut context, &node).await?;
+    let proxy = args.roles.contains(&RoleArg::Proxy).then_some(args.address.as_str());
+    let rules = hba::HbaChanges::plan(&mut context, &copied.clusters, &args.clients, proxy).await?;
     let request = v1::AddNodeRequest {
         name: args.name.clone(),
         address: args.address.clone(),
@@ -243,14 +268,20 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
             id: response.id,
             name: response.name.clone(),
             address: response.address.clone(),
-            roles: args.roles.iter().map(|r| r.name().to_owned()).collect(),
+            roles: node.roles,
         },
         raft: settings(&response.raft),
         timing: settings(&response.timing),
         controller: response.controllers.iter().map(to_peer).collect(),
+        settings: copied.settings,
+        files: copied.files,
     };
     let text = join.text().map_err(std::io::Error::other)?;
     write_secret(&out, &text)?;
+    rules.apply(&mut context).await?;
+    for note in copied.notes.iter().chain(&rules.notes) {
+        output::note(note)?;
+    }
     // The token goes only into the file, not into the output.
     let redacted = v1::AddNodeResponse { token: String::new(), ..response.clone() };
     output::value(context.format, &redacted, || {
@@ -268,10 +299,15 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
         };
         format!(
             "{what} {}\nWrote {}. {holds}. Copy it to the new node over a secure channel, and \
-             run there:\n  hanode join --file {}\nThen delete both copies.",
+             run there:\n  hanode join --file {} --no-start\n  \
+             systemctl enable --now quorate quorate-members\nThen delete both copies.{}",
             time(response.expires_unix_ms),
             out.display(),
             out.file_name().unwrap_or_default().to_string_lossy(),
+            match response.id {
+                0 => "",
+                _ => " Once it is a voter, run `hactl node sync-config` on the other nodes.",
+            },
         )
     })
 }

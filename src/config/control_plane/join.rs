@@ -13,10 +13,15 @@ use std::path::{Path, PathBuf};
 use quorate_types::NodeName;
 use serde::{Deserialize, Serialize};
 
+use super::{edit, template};
 use crate::{Address, KnownController, secret};
 
+/// The node's data directory and configuration file on a host with the package.
+const DATA_DIR: &str = "/var/lib/quorate";
+const CONFIG_FILE: &str = "/etc/quorate/hanode.toml";
+
 /// Contents of a join file. `Debug` omits the secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinFile {
     /// Name of the control plane.
@@ -42,6 +47,26 @@ pub struct JoinFile {
     pub timing: BTreeMap<String, u64>,
     /// The controllers of the control plane that the new node joins.
     pub controller: Vec<KnownController>,
+    /// The rest of the node's configuration, derived from an existing node's.
+    #[serde(default, skip_serializing_if = "toml::Table::is_empty")]
+    pub settings: toml::Table,
+    /// The password and credential files that `settings` names, by their paths as written there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub files: BTreeMap<String, JoinedFile>,
+}
+
+/// A file that `hanode join` installs. `Debug` omits the content.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JoinedFile {
+    pub mode: u32,
+    pub content: String,
+}
+
+impl std::fmt::Debug for JoinedFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JoinedFile").field("mode", &self.mode).finish_non_exhaustive()
+    }
 }
 
 impl std::fmt::Debug for JoinFile {
@@ -54,7 +79,7 @@ impl std::fmt::Debug for JoinFile {
 }
 
 /// Identity and address of the node that a join file admits to the control plane.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoiningNode {
     /// Raft node ID; 0 for a node that does not vote.
@@ -72,19 +97,19 @@ fn is_zero(id: &u64) -> bool {
 }
 
 /// Local settings of the joining machine, which the join file does not contain.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct JoinOptions {
     /// Path to which the joining node's configuration file is written.
     pub config: PathBuf,
     /// Path to which the joining node writes the control plane's shared secret.
     pub secret: PathBuf,
-    /// The node's data directory.
-    pub data_dir: PathBuf,
-    /// Listen address. Defaults to the node's address if that is an IP address, else to all
-    /// interfaces with the same port.
+    /// The node's data directory. Defaults to that of the copied settings if they have members.
+    pub data_dir: Option<PathBuf>,
+    /// Listen address. Defaults to that of the copied settings, or to the node's address if that is
+    /// an IP address, else to all interfaces with the same port.
     pub listen: Option<SocketAddr>,
-    /// Additional TOML sections for the joining node's configuration, such as `[[cluster]]` and
-    /// `[[member]]`.
+    /// TOML sections for the joining node's configuration, which replace the copied ones of the
+    /// same name.
     pub sections: String,
 }
 
@@ -164,16 +189,41 @@ impl JoinFile {
         let path = |p: &Path| text(&p.to_string_lossy());
         let Self { node, .. } = self;
         let roles: Vec<String> = node.roles.iter().map(|r| text(r)).collect();
+        let mut settings = self.settings_in_use(options);
+        let mut node_options = match settings.remove("node") {
+            Some(toml::Value::Table(node_options)) => node_options,
+            _ => toml::Table::new(),
+        };
+        let mut take = |key: &str| Some(node_options.remove(key)?.as_str()?.to_owned());
+        let (listen, data_dir) = (take("listen"), take("data_dir"));
+        let default_data_dir = Path::new(data_dir.as_deref().unwrap_or(DATA_DIR));
+        let (mut sections, top_level): (Vec<_>, Vec<_>) =
+            settings.into_iter().partition(|(_, value)| template::is_section(value));
+        let render = |table: toml::Table| toml::to_string(&table).unwrap_or_default();
         let mut out = format!(
-            "# Written by `hanode join`.\ncontrol_plane = {}\nsecret_file = {}\n\n[node]\n\
-             name = {}\nroles = [{}]\nlisten = {}\nadvertise = {}\ndata_dir = {}\n\n[raft]\n",
+            "# Written by `hanode join`.
+control_plane = {}
+secret_file = {}
+{}
+[node]
+\
+             name = {}
+roles = [{}]
+listen = {}
+advertise = {}
+data_dir = {}
+{}
+[raft]
+",
             text(&self.control_plane),
             path(&options.secret),
+            render(top_level.into_iter().collect()),
             text(&node.name),
             roles.join(", "),
-            text(&self.listen(options)),
+            text(&self.listen(options, listen)),
             text(&node.address),
-            path(&options.data_dir),
+            path(options.data_dir.as_deref().unwrap_or(default_data_dir)),
+            render(node_options),
         );
         if node.id != 0 {
             let _ = write!(out, "node_id = {}\njoin = true\n", node.id);
@@ -189,12 +239,14 @@ impl JoinFile {
         let own =
             KnownController { id: node.id, name: node.name.clone(), address: node.address.clone() };
         let own = Some(&own).filter(|own| own.id != 0);
-        for c in self.controller.iter().chain(own) {
-            let (name, address) = (text(&c.name), text(&c.address));
+        out.push_str(&edit::controller_sections(self.controller.iter().chain(own)));
+        sections.sort_by_key(|(name, _)| (name != "cluster", name != "member"));
+        for section in sections {
             let _ = write!(
                 out,
-                "\n[[controller]]\nid = {}\nname = {name}\naddress = {address}\n",
-                c.id
+                "
+{}",
+                render([section].into_iter().collect())
             );
         }
         if !options.sections.trim().is_empty() {
@@ -203,9 +255,46 @@ impl JoinFile {
         out
     }
 
-    fn listen(&self, options: &JoinOptions) -> String {
-        if let Some(listen) = options.listen {
-            return listen.to_string();
+    /// Returns the copied settings that apply with these options.
+    pub fn settings_in_use(&self, options: &JoinOptions) -> toml::Table {
+        // A syntax error is reported when the whole file is parsed.
+        let own: toml::Table = options.sections.parse().unwrap_or_default();
+        let mut settings = self.settings.clone();
+        settings.retain(|key, _| !own.contains_key(key));
+        if own.contains_key("member") {
+            // Scripts that supply their own member complete the file themselves.
+            settings.retain(|key, value| key == "proxy" || !template::is_section(value));
+        }
+        let dir = |key: &str| Some(PathBuf::from(self.settings.get("node")?.get(key)?.as_str()?));
+        let Some(old) = dir("data_dir") else { return settings };
+        let default =
+            if settings.contains_key("member") { old.as_path() } else { Path::new(DATA_DIR) };
+        template::move_data_dir(
+            &mut settings,
+            &old,
+            options.data_dir.as_deref().unwrap_or(default),
+        );
+        // A node with files of its own may share its host with one that uses the package's.
+        if options.data_dir.is_some()
+            && options.config != Path::new(CONFIG_FILE)
+            && dir("run_dir").is_some_and(|run_dir| !run_dir.starts_with(&old))
+            && let Some(toml::Value::Table(node)) = settings.get_mut("node")
+        {
+            node.remove("run_dir");
+        }
+        settings
+    }
+
+    /// Returns the files to install with these options, by their absolute paths.
+    pub fn files_in_use(&self, options: &JoinOptions) -> Vec<(PathBuf, &JoinedFile)> {
+        let base = options.config.parent().unwrap_or(Path::new("/"));
+        let names = template::shared_files(&self.settings_in_use(options));
+        names.iter().filter_map(|name| Some((base.join(name), self.files.get(name)?))).collect()
+    }
+
+    fn listen(&self, options: &JoinOptions, copied: Option<String>) -> String {
+        if let Some(listen) = options.listen.map(|listen| listen.to_string()).or(copied) {
+            return listen;
         }
         match self.node.address.parse::<SocketAddr>() {
             Ok(address) => address.to_string(),
@@ -245,6 +334,7 @@ mod tests {
             raft: [("heartbeat_ms".to_owned(), 100)].into(),
             timing: [("ttl_ms".to_owned(), 3000)].into(),
             controller: vec![learned(1), learned(2)],
+            ..JoinFile::default()
         }
     }
 
@@ -252,7 +342,7 @@ mod tests {
         JoinOptions {
             config: dir.join("hanode.toml"),
             secret: dir.join("secret"),
-            data_dir: dir.join("data \"x\""),
+            data_dir: Some(dir.join("data \"x\"")),
             listen: None,
             sections: String::new(),
         }
@@ -268,6 +358,7 @@ mod tests {
         assert!(refused.contains("mode 0644"), "{refused}");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert_eq!(JoinFile::load(&path).unwrap(), join());
+        assert!(!join().text().unwrap().contains("settings"), "earlier releases reject the field");
         assert!(!format!("{:?}", join()).contains("0123456789"));
 
         let options = join_options(dir.path());
@@ -275,7 +366,7 @@ mod tests {
         assert_eq!(config.raft.node_id, Some(4));
         assert!(config.raft.join);
         assert_eq!(config.node.listen.to_string(), "10.0.0.4:7400");
-        assert_eq!(config.node.data_dir, options.data_dir);
+        assert_eq!(Some(&config.node.data_dir), options.data_dir.as_ref());
         assert_eq!(config.controllers.len(), 3);
         let mut agent = join();
         (agent.node.id, agent.node.roles) = (0, vec!["agent".to_owned()]);

@@ -1,6 +1,6 @@
 //! `hanode join`: creates a node's configuration and secret from a join file.
 
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use quorate_agent_rpc::RpcFailure;
 use quorate_agent_rpc::wire::{PollRequest, TransportError};
-use quorate_config::{Config, JoinFile, JoinOptions, Secret};
+use quorate_config::{Config, JoinFile, JoinOptions, Secret, edit};
 use quorate_host::atomic_file;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_net::NodeIdentity;
@@ -20,6 +20,8 @@ use crate::dial_options;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The endpoint in the `hactl.toml` that the package installs.
+const PACKAGED_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// An error that prevents a node from joining. Nothing was written unless the message says so.
 #[derive(Debug, thiserror::Error)]
@@ -103,9 +105,20 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
     if BootClock.wall().0 > join.expires_unix_ms {
         return Err(Error::Expired { name: join.node.name });
     }
-    let store = paths.data_dir.join("raft");
+    let store = config.node.data_dir.join("raft");
     if fs::read_dir(&store).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Error::Store { path: store });
+    }
+    let mut files = Vec::new();
+    for (path, file) in join.files_in_use(paths) {
+        match read(&path)? {
+            None => files.push((path, file)),
+            Some(found) if found.trim() == file.content.trim() => {}
+            Some(_) => {
+                let hint = "the other nodes have another file at this path; move this one away";
+                return Err(Error::AlreadyExists { path, hint });
+            }
+        }
     }
     // Reuse a secret written by an earlier attempt, because the token may already be spent.
     let save_secret = |secret: &str| write(&paths.secret, &format!("{}\n", secret.trim()), 0o600);
@@ -124,8 +137,28 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
             save_secret(&fetch_secret(&join).await?)?;
         }
     }
+    for (path, file) in files {
+        write(&path, &file.content, file.mode & 0o644)?;
+    }
+    if join.settings_in_use(paths).contains_key("node") {
+        write_endpoints(&config)?;
+    }
     write(&paths.config, &text, 0o644)?;
     Ok(config)
+}
+
+/// Lists the controllers in the `hactl.toml` next to the node's file, unless the operator has
+/// chosen endpoints there.
+fn write_endpoints(config: &Config) -> Result<(), Error> {
+    let path = config.file.with_file_name("hactl.toml");
+    let old = read(&path)?.unwrap_or_default();
+    let mode = fs::metadata(&path).map_or(0o644, |meta| meta.mode() & 0o777);
+    let is_default = edit::endpoints_in(&old).iter().all(|endpoint| endpoint == PACKAGED_ENDPOINT);
+    let endpoints: Vec<_> = config.controllers.iter().map(|c| c.address.to_string()).collect();
+    match edit::with_endpoints(&old, &endpoints) {
+        Some(text) if is_default => write(&path, &text, mode),
+        _ => Ok(()),
+    }
 }
 
 /// Fetches the shared secret from the controllers, authenticating with the join file's token.
