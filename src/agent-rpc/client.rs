@@ -152,6 +152,16 @@ impl<T: Transport> RpcClient<T> {
         self.reported_controllers.send_replace(reported);
     }
 
+    /// Adds addresses to try until the leader next reports a different list of controllers.
+    pub fn add_controllers(&self, announced: Vec<String>) {
+        let all = &mut self.addresses().all;
+        for address in announced {
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
+    }
+
     /// Subscribes to the controller list reported by the leader. Empty until the first report.
     pub fn reported_controllers(&self) -> watch::Receiver<Vec<ControllerInfo>> {
         self.reported_controllers.subscribe()

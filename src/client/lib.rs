@@ -15,6 +15,7 @@ use quorate_net::{CallerCredentials, Channel, DialOptions};
 pub use quorate_net::{Holder, SOCKET};
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::{details, v1};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
 
@@ -149,6 +150,9 @@ pub fn node_of(endpoint: &str) -> &str {
 #[derive(Debug, Clone)]
 pub struct Client {
     endpoints: Vec<String>,
+    /// Controllers that a status has listed and `endpoints` lacks. They are tried last. Clones
+    /// share them.
+    discovered: watch::Sender<Vec<String>>,
     holder: Option<Holder>,
     limit: Duration,
     patience: Duration,
@@ -168,6 +172,7 @@ impl Client {
         let (channels, operation_timeout) = (BTreeMap::new(), limit);
         Ok(Self {
             endpoints,
+            discovered: watch::Sender::default(),
             holder: None,
             limit,
             patience: operation_timeout,
@@ -197,6 +202,7 @@ impl Client {
         let (channels, operation_timeout) = (BTreeMap::new(), limit);
         Self {
             endpoints,
+            discovered: watch::Sender::default(),
             holder: credentials,
             limit,
             patience: operation_timeout,
@@ -213,6 +219,15 @@ impl Client {
     /// Returns the configured endpoints.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
+    }
+
+    /// Remembers the controllers in `status`, so that a long-lived client still finds the leader
+    /// after all its endpoints have moved or been replaced.
+    pub fn discover_controllers(&self, status: &v1::Status) {
+        let controllers = status.raft.iter().flat_map(|raft| &raft.controllers);
+        let addresses = controllers.map(|controller| controller.address.clone());
+        let unlisted = addresses.filter(|address| !self.endpoints.contains(address));
+        self.discovered.send_replace(unlisted.collect());
     }
 
     /// Makes a read-only call, retrying until the deadline.
@@ -587,7 +602,8 @@ impl Client {
             let mut refusal = None;
             let mut unimplemented = None;
             let mut tried: Vec<String> = Vec::new();
-            let mut to_try: Vec<String> = self.endpoints.iter().rev().cloned().collect();
+            let mut to_try = self.discovered.borrow().clone();
+            to_try.extend(self.endpoints.iter().rev().cloned());
             to_try.extend(self.leader.clone());
             while let Some(endpoint) = to_try.pop() {
                 if tried.contains(&endpoint) {

@@ -227,8 +227,8 @@ fn check_controllers(config: &Config, problems: &mut Vec<ConfigProblem>) {
                         "does not match the address of controller {id}, which is {}",
                         c.address
                     );
-                    let hint = "use the same address in node.advertise and in the [[controller]] \
-                         section on every node";
+                    let hint = "use the same address in node.advertise and in this node's \
+                         [[controller]] section";
                     refuse("node.advertise", &node.advertise, problem, hint);
                 }
             }

@@ -36,6 +36,7 @@ pub(super) struct AgentHandles {
     pub(super) promises: Option<quorate_agent_rpc::PromiseHandler>,
     pub(super) accessors: Option<AgentAccessors>,
     pub(super) keyrings: Keyrings,
+    pub(super) client: Option<quorate_agent_rpc::RpcClient<GrpcTransport>>,
 }
 
 /// Starts the agent, if the node is configured with the agent role and has at least one member.
@@ -71,13 +72,15 @@ pub(super) async fn start(
         has_primary: agent.leads(),
         local_members: agent.local_members(),
         observe: agent.observer(),
+        controllers: client.reported_controllers(),
     };
-    let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client, stopping);
+    let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client.clone(), stopping);
     Ok(AgentHandles {
         task: Some(tokio::spawn(running)),
         promises: Some(promises),
         accessors: Some(accessors),
         keyrings,
+        client: Some(client),
     })
 }
 

@@ -4,6 +4,7 @@
 //! stops participating immediately and everything that uses the store is shut down. The gRPC server
 //! and the agent keep running, and the store is reopened until that succeeds.
 
+pub(crate) mod announce;
 pub(crate) mod cache;
 pub(crate) mod zones;
 
@@ -278,6 +279,7 @@ impl ControllerRunner {
         let changing =
             quorate_controller::change_nodes(raft.clone(), memory.clone(), clock.clone());
         tasks.push(tokio::spawn(changing));
+        tasks.push(tokio::spawn(raft.clone().follow_moves(clock.clone())));
         let planning = quorate_controller::run(options, raft.clone(), memory, clock);
         tasks.push(tokio::spawn(planning));
         tasks.push(tokio::spawn(self.controller_cache.clone().sync_from_raft(raft.clone())));

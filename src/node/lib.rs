@@ -88,12 +88,13 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (alarms, node_alarms) = NodeAlarms::new();
     let controller_cache = ControllerCache::new(&config);
     let (channels, cache) = ((stopping, node_alarms), controller_cache.clone());
-    let AgentHandles { task: agent, promises, accessors, keyrings } =
+    let AgentHandles { task: agent, promises, accessors, keyrings, client } =
         agent::start(&config, &secrets, &identity, clock.clone(), channels, cache).await?;
     let service_slots = ControllerSlots::new(match node_id {
         Some(_) => controller::WAITING_MESSAGE,
         None => "this node has no controller",
     });
+    service_slots.agent_client.set(client);
     let primaries = isolation::start(&config, accessors.clone());
     let view = startup::start_view(&config, clock.clone(), &service_slots, accessors);
 
@@ -117,6 +118,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     node.start_secret_manager(keyrings, secrets);
     node.start_grpc(source, promises, listener)?;
     let mut controller = node_id.map(|node_id| {
+        tokio::spawn(controller::announce::announce_to_agents(view.clone(), identity.clone()));
         let runner = ControllerRunner {
             node_id,
             config: config.clone(),

@@ -48,6 +48,8 @@ pub(super) struct AgentAccessors {
     pub(super) has_primary: quorate_agent::LeadsFn,
     pub(super) local_members: quorate_agent::LocalMembersFn,
     pub(super) observe: quorate_agent::ObserveFn,
+    /// The controllers as the Raft leader last reported them to the agent.
+    pub(super) controllers: watch::Receiver<Vec<quorate_agent_rpc::wire::ControllerInfo>>,
 }
 
 /// Builds and publishes the node's view: its snapshot of the replicated state, Raft status and
@@ -138,6 +140,22 @@ impl<C: Clock> ViewWriter<C> {
         });
     }
 
+    /// Returns the controllers while no local one runs. The agent's list is newer than the
+    /// configuration file, in which a controller may be missing or have its former address.
+    fn controllers_without_raft(&self, before: &NodeView) -> Vec<ControllerInfo> {
+        let reported = self.agent.as_ref().map(|agent| agent.controllers.get());
+        let Some(reported) = reported.filter(|reported| !reported.is_empty()) else {
+            return before.controllers.clone();
+        };
+        let info = |c: quorate_agent_rpc::wire::ControllerInfo| ControllerInfo {
+            id: c.id,
+            name: c.name,
+            address: c.address,
+            ..ControllerInfo::default()
+        };
+        reported.into_iter().map(info).collect()
+    }
+
     fn build_view(&mut self) -> NodeView {
         let (now, before) = (self.clock.now(), self.view.get());
         let controller = self.controller.get().ok();
@@ -194,7 +212,7 @@ impl<C: Clock> ViewWriter<C> {
             index,
             controllers: match metrics {
                 Some(metrics) => controller_infos(metrics, &metrics.voters, leader),
-                None => before.controllers.iter().map(known).collect(),
+                None => self.controllers_without_raft(&before).iter().map(known).collect(),
             },
             learners: metrics.map(|n| controller_infos(n, &n.learners, leader)).unwrap_or_default(),
             controller_zones: self.zones.get(),
@@ -304,6 +322,7 @@ mod tests {
             controller: controller.subscribe(),
             agent: Some(AgentAccessors {
                 observe: Arc::new(|_| {}),
+                controllers: watch::Sender::default().subscribe(),
                 snapshot: snapshot.subscribe(),
                 has_primary: Arc::new(|| true),
                 local_members: Arc::new(Vec::new),

@@ -6,7 +6,7 @@
 //! log ends before that entry, itself included, and no leader of an earlier term. With an intact
 //! store these rules only refuse what a majority would refuse anyway.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ impl CommitFloor {
     pub(super) fn initialize<RT: AsyncRuntime, T: Transport>(
         &self,
         caller: Arc<PeerCaller<T>>,
-        peers: BTreeMap<u64, Peer>,
+        peers: BTreeSet<(u64, Peer)>,
         store: StoreId,
         hello: Hello,
     ) {

@@ -143,6 +143,11 @@ pub(super) fn update_members(
     for (id, peer) in established().flat_map(|a| &a.group) {
         members.entry(*id).or_insert_with(|| peer.clone());
     }
+    for (id, address) in established().flat_map(|a| &a.moved) {
+        if let Some(peer) = members.get_mut(id).filter(|_| !replies.contains_key(id)) {
+            peer.address.clone_from(address);
+        }
+    }
     members.retain(|id, _| !removed.contains(id));
     !members.keys().eq(&before)
 }
@@ -245,8 +250,10 @@ mod tests {
         reply.established = true;
         assert!(update_members(&mut members, &[(1, reply.clone())].into()));
         assert_eq!(members.keys().copied().collect::<Vec<_>>(), [1, 4]);
+        reply.moved = [(4, "moved:1".to_owned())].into();
         let replies = [(1, reply.clone())].into();
         assert!(!update_members(&mut members, &replies));
+        assert_eq!(members[&4].address, "moved:1");
         let store = StoreId::from_bytes([1; 16]);
         // The fourth may be the only one that once counted this node's vote.
         assert_eq!(decide(5, &store, 5, &members, &replies), Ok(FormationDecision::Wait(vec![4])));

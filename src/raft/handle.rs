@@ -19,6 +19,7 @@ use quorate_host::watch;
 use quorate_types::ZoneName;
 use quorate_types::lock::MutexExt;
 
+use crate::addresses::{AddressBook, Announcer};
 use crate::barrier::ReadBarriers;
 use crate::error::{BarrierError, FatalReason, LeaderInfo, ProposeError};
 use crate::generation::GenerationTracker;
@@ -41,7 +42,8 @@ pub(super) struct HandleState<RT: AsyncRuntime> {
     pub(super) command_bytes_max: usize,
     pub(super) core: RaftCore<RT>,
     pub(super) service: RaftService<RT>,
-    pub(super) members: BTreeMap<u64, Peer>,
+    pub(super) addresses: AddressBook,
+    pub(super) announce: Announcer,
     pub(super) applied: watch::Receiver<Arc<AppliedState>>,
     pub(super) role: watch::Receiver<Role>,
     pub(super) barriers: Arc<ReadBarriers<RT>>,
@@ -283,8 +285,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         let m = metrics.borrow_watched();
         let membership = m.membership_config.membership();
         let address = |id: u64| {
-            let configured = self.0.members.get(&id).or_else(|| membership.get_node(&id));
-            (id, configured.cloned().unwrap_or_default())
+            let stored = membership.get_node(&id).cloned().unwrap_or_default();
+            (id, self.0.addresses.resolve(id, &stored))
         };
         let end = m.last_log_index.map_or(0, |i| i + 1);
         let lag = |matched: &Option<crate::types::LogId>| {
@@ -398,7 +400,7 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         if !self.0.role.get().is_leader && !in_contact() {
             return None;
         }
-        let peer = self.0.members.get(&id).cloned().or(node)?;
-        Some(LeaderInfo { id, peer })
+        let stored = node.as_ref().or(self.0.addresses.configured().get(&id))?;
+        Some(LeaderInfo { id, peer: self.0.addresses.resolve(id, stored) })
     }
 }

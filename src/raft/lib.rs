@@ -11,6 +11,7 @@
 //!               state_machine -> domain::apply -> watch<Applied>
 //! ```
 
+mod addresses;
 mod barrier;
 mod commit_floor;
 pub mod error;

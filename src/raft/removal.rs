@@ -51,12 +51,11 @@ pub(super) async fn broadcast_hello<RT: AsyncRuntime, T: Transport>(
     join_all(calls).await.into_iter().flatten().collect()
 }
 
-/// Returns a function that sends a hello RPC to the members of `core`'s Raft group and to those in
-/// `configured`.
+/// Returns a function that sends a hello RPC to the members of `core`'s Raft group and to the
+/// configured ones.
 pub(super) fn hello_broadcaster<RT: AsyncRuntime, T: Transport>(
     core: &RaftCore<RT>,
     caller: Arc<PeerCaller<T>>,
-    configured: BTreeMap<u64, Peer>,
     own_id: u64,
     hello: Hello,
 ) -> HelloBroadcaster {
@@ -68,7 +67,10 @@ pub(super) fn hello_broadcaster<RT: AsyncRuntime, T: Transport>(
             let nodes: BTreeMap<u64, Peer> = nodes.map(|(id, p)| (*id, p.clone())).collect();
             nodes
         };
-        members.extend(configured.clone());
+        members.extend(caller.addresses.configured().clone());
+        for (id, peer) in &mut members {
+            *peer = caller.addresses.resolve(*id, peer);
+        }
         members.extend(extra);
         members.remove(&own_id);
         let caller = caller.clone();
@@ -103,14 +105,17 @@ pub(super) async fn monitor_removal<RT: AsyncRuntime>(
             continue;
         }
         let replies = broadcast(None).await;
-        let stored = replies.values().find_map(|answer| answer.group.get(&own_id));
+        // Newer versions follow a move, and report their address.
+        let mut older = replies.values().filter(|answer| answer.address.is_none());
+        let stored = older.find_map(|answer| answer.group.get(&own_id));
         if !warned && let Some(stored) = stored.filter(|peer| peer.address != address) {
             warned = true;
             tracing::warn!(
                 configured = %address,
                 stored = %stored.address,
-                "no Raft leader contacts this controller, and the others have stored a different \
-                 address for it. Hint: set the new address in [[controller]] on the other controllers"
+                "no Raft leader contacts this controller, and a controller of an older version has \
+                 stored a different address for it. Hint: set the new address in [[controller]] \
+                 there, or upgrade it"
             );
         }
         if !replies.values().any(|a| a.established && a.gone.contains(&own_id)) {

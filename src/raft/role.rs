@@ -1,6 +1,5 @@
 //! This node's Raft [`Role`], and the task that derives it from openraft's metrics.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -12,10 +11,11 @@ use quorate_host::clock::Clock;
 use quorate_host::watch;
 use quorate_types::BootTime;
 
+use crate::addresses::AddressBook;
 use crate::error::{FatalReason, LeaderInfo};
 use crate::generation::GenerationTracker;
 use crate::transport::service::RaftCore;
-use crate::types::{Peer, TypeConfig};
+use crate::types::TypeConfig;
 
 /// This node's view of its role in the Raft group. A partitioned leader does not know that it was
 /// deposed: only a read barrier proves leadership.
@@ -65,13 +65,14 @@ pub(super) async fn wait_until_leader(
 
 fn role_from_metrics<RT: AsyncRuntime>(
     m: &RaftMetrics<TypeConfig<RT>>,
-    members: &BTreeMap<u64, Peer>,
+    addresses: &AddressBook,
     since: BootTime,
 ) -> Role {
     let own = leader_term(m);
     let leader_id = m.current_leader.filter(|id| own.is_some() || *id != m.id);
     let peer = |id: &u64| {
-        members.get(id).cloned().or_else(|| m.membership_config.membership().get_node(id).cloned())
+        let stored = m.membership_config.membership().get_node(id);
+        Some(addresses.resolve(*id, stored.or(addresses.configured().get(id))?))
     };
     Role {
         leader: leader_id.and_then(|id| Some(LeaderInfo { id, peer: peer(&id)? })),
@@ -87,7 +88,7 @@ fn role_from_metrics<RT: AsyncRuntime>(
 /// `hangs` is set.
 pub(super) async fn publish_role<RT: AsyncRuntime>(
     core: RaftCore<RT>,
-    members: BTreeMap<u64, Peer>,
+    addresses: AddressBook,
     clock: Arc<dyn Clock>,
     publish: watch::Sender<Role>,
     standing: GenerationTracker,
@@ -104,7 +105,7 @@ pub(super) async fn publish_role<RT: AsyncRuntime>(
                 leadership = leader_term(&m);
                 since = clock.now();
             }
-            role_from_metrics(&m, &members, since)
+            role_from_metrics(&m, &addresses, since)
         };
         if role.ended.is_some() && standing.superseded().is_some() {
             // Published below, with the reason.
@@ -165,7 +166,8 @@ mod tests {
             [(None, false), (Some(log_id(2, 7)), false), (Some(log_id(3, 9)), true)]
         {
             metrics.last_applied = applied;
-            let role = role_from_metrics(&metrics, &BTreeMap::new(), BootTime::default());
+            let addresses = AddressBook::new(1, std::collections::BTreeMap::new());
+            let role = role_from_metrics(&metrics, &addresses, BootTime::default());
             assert!(role.is_leader);
             assert_eq!(role.established, established, "applied: {applied:?}");
         }

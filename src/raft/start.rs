@@ -12,6 +12,7 @@ use quorate_domain::state::generation::Generation;
 use quorate_host::clock::Clock;
 use quorate_host::watch;
 
+use crate::addresses;
 use crate::barrier::ReadBarriers;
 use crate::error::StartError;
 use crate::formation::{self, FormationDecision};
@@ -89,7 +90,8 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
     };
     let digest = options.members_digest();
     let caller = Arc::new(PeerCaller::new(transport, identity.clone(), peers.clone(), members));
-    let service = RaftService::new(identity, digest, peers, log.clone(), caller.floor.clone());
+    let (floor, addresses) = (caller.floor.clone(), caller.addresses.clone());
+    let service = RaftService::new(identity, digest, peers, log.clone(), floor, addresses);
     let identity = identity_store;
     Ok(StartingNode {
         options,
@@ -128,14 +130,15 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             standing.set_own(generation);
             tracing::info!(node_id, found, "starting the controller with an empty Raft store");
         } else {
-            let mut peers = options.learned.clone();
-            peers.extend(members.clone());
-            peers.remove(node_id);
+            // Either list may have the current address of a controller that has moved.
+            let peers = options.learned.iter().chain(members).filter(|(id, _)| *id != node_id);
+            let peers = peers.map(|(id, peer)| (*id, peer.clone())).collect();
             let hello = Hello { members: options.members_digest(), asks_disk: false };
             caller.floor.initialize::<RT, T>(caller.clone(), peers, store.clone(), hello);
         }
         let (machine, applied) = StateMachine::open(engine.clone())?;
         machine.check_snapshot_covers_purged(&log)?;
+        caller.addresses.follow(applied.clone());
         let machine = machine.with_identity(identity.clone());
         let fitness = caller.fitness();
         let network =
@@ -159,7 +162,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         drop(RT::spawn(liveness::monitor_core(core.clone(), hangs)));
         let role_task = role::publish_role(
             core.clone(),
-            members.clone(),
+            caller.addresses.clone(),
             clock,
             publish,
             standing.clone(),
@@ -198,9 +201,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         );
         drop(RT::spawn(watchdog_task));
         let hello = Hello { members: options.members_digest(), asks_disk: false };
-        let greeter = |hello| {
-            removal::hello_broadcaster(&core, caller.clone(), members.clone(), *node_id, hello)
-        };
+        let greeter = |hello| removal::hello_broadcaster(&core, caller.clone(), *node_id, hello);
         let (greet, probe_disks) = (greeter(hello), greeter(Hello { asks_disk: true, ..hello }));
         drop(RT::spawn(disk_probe::monitor_idle_disk(
             core.clone(),
@@ -216,7 +217,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             service.clone(),
             engine,
             greet.clone(),
-            (*node_id, members.get(node_id).map(|own| own.address.clone()).unwrap_or_default()),
+            (*node_id, caller.addresses.own_address()),
             removal_task,
         );
         drop(RT::spawn(removal_task));
@@ -238,7 +239,8 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             acknowledgements: caller.acknowledgements.clone(),
             stalls: Mutex::new(StallTracker::new()),
             core,
-            members: options.members,
+            addresses: caller.addresses.clone(),
+            announce: addresses::announcer::<RT, T>(caller.clone(), options.members_digest()),
             level: options.level,
             applied,
             role,

@@ -55,7 +55,11 @@ async fn start_node(identity: &NodeIdentity) -> String {
     let agents = ServiceSlot::<
         quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
     >::default();
-    let services = Routes::new(quorate_node::rpc::agent_server::server(agents, None));
+    let services = Routes::new(quorate_node::rpc::agent_server::server(
+        agents,
+        None,
+        quorate_net::ServiceSlot::default(),
+    ));
     drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
     address
 }

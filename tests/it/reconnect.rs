@@ -31,7 +31,11 @@ fn serve(listener: Listener, identity: &NodeIdentity) {
     let services = Routes::new(quorate_node::rpc::raft::server(ServiceSlot::<
         quorate_raft::RaftService<Rt>,
     >::default()))
-    .add_service(quorate_node::rpc::agent_server::server(agents, None));
+    .add_service(quorate_node::rpc::agent_server::server(
+        agents,
+        None,
+        quorate_net::ServiceSlot::default(),
+    ));
     drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
 }
 

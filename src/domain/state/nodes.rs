@@ -5,6 +5,7 @@
 //! Operator requests arrive as a [`NodesCommand`]. Node IDs are never reused: `next_id` is above
 //! every ID that was ever in a membership or assigned.
 
+mod addresses;
 mod new_generation;
 mod planner;
 mod rules;
@@ -37,6 +38,10 @@ pub struct Nodes {
     /// Voters and learners of the last applied membership.
     #[serde(default)]
     pub members: BTreeMap<NodeId, RaftMember>,
+    /// Current addresses of the members that have moved since they joined. They override those in
+    /// the Raft membership.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved: BTreeMap<NodeId, String>,
     /// Whether the membership is in joint consensus (two voter sets).
     #[serde(default)]
     pub joint: bool,
@@ -152,6 +157,8 @@ pub enum NodesAction {
     Keep { id: NodeId },
     /// Aborts the addition of a node that did not join in time.
     Expire { id: NodeId },
+    /// Records new addresses that the leader has verified. Requires feature level `THIRD`.
+    Move { addresses: Vec<(NodeId, String)> },
 }
 
 /// An entry in the history of control plane node additions and removals.
@@ -193,6 +200,8 @@ pub enum NodeEventKind {
     },
     /// The addition was aborted because the node did not join in time.
     Expired,
+    /// The node's address changed.
+    Moved { from: String, to: String },
 }
 
 impl std::fmt::Display for NodeEventKind {
@@ -206,6 +215,7 @@ impl std::fmt::Display for NodeEventKind {
             Self::Removed => f.write_str("was removed; its ID will not be reused"),
             Self::Kept { by } => write!(f, "is kept; the removal was canceled by {by}"),
             Self::Expired => f.write_str("did not join in time and was not added"),
+            Self::Moved { from, to } => write!(f, "moved from {from} to {to}"),
         }
     }
 }
@@ -249,6 +259,7 @@ impl Nodes {
         };
         let before = std::mem::take(&mut self.members);
         self.members = nodes.iter().map(member).collect();
+        self.keep_moved_addresses();
         self.joint = configs.len() > 1;
         let highest = self.members.keys().max().map_or(0, |id| id.saturating_add(1));
         self.next_id = self.next_id.max(highest);

@@ -1,6 +1,7 @@
 //! The gRPC service for agents. It dispatches to this node's controller or to its own agent.
 
 use pb::agent_server::{Agent, AgentServer};
+use quorate_agent_rpc::RpcClient;
 use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, PromiseHandler, decode, encode};
 use quorate_controller::Consensus;
 use quorate_controller::ControllerService;
@@ -9,10 +10,14 @@ use quorate_net::ServiceSlot;
 use quorate_pb::internal::v1 as pb;
 use tonic::{Request, Response, Status};
 
+use crate::rpc::agent_client::GrpcTransport;
+
 /// The gRPC service that handles requests from agents.
 pub struct GrpcService<R: Consensus, C> {
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
+    /// The client with which this node's agent calls the controllers.
+    agent_client: ServiceSlot<RpcClient<GrpcTransport>>,
 }
 
 /// Creates the gRPC service for agents, with its message size limits. `promises` is set if the node
@@ -20,8 +25,9 @@ pub struct GrpcService<R: Consensus, C> {
 pub fn server<R: Consensus, C: Clock>(
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
+    agent_client: ServiceSlot<RpcClient<GrpcTransport>>,
 ) -> AgentServer<GrpcService<R, C>> {
-    AgentServer::new(GrpcService { controller, promises })
+    AgentServer::new(GrpcService { controller, promises, agent_client })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
@@ -55,6 +61,12 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
             pb::AgentMethod::Drain => Method::Drain,
             pb::AgentMethod::Promise => {
                 return Ok(Response::new(pb::AgentReply { body: self.promise(&request.body)? }));
+            }
+            pb::AgentMethod::Announce => {
+                let addresses = decode(&request.body)
+                    .map_err(|error| Status::invalid_argument(error.to_string()))?;
+                self.agent_client.get()?.add_controllers(addresses);
+                return Ok(Response::new(pb::AgentReply::default()));
             }
             pb::AgentMethod::Unspecified => {
                 return Err(Status::invalid_argument("method: not set"));

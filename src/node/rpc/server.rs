@@ -16,6 +16,7 @@ use tracing::{error, warn};
 use crate::Error;
 use crate::alarms::NodeAlarms;
 use crate::lifecycle::shutdown::wait_for_shutdown;
+use crate::rpc::agent_client::GrpcTransport;
 use crate::view::ControllerAvailability;
 
 /// Delay before retrying a port that could not be bound.
@@ -29,6 +30,8 @@ pub(crate) struct ControllerSlots {
     pub(crate) agents: ServiceSlot<
         quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
     >,
+    /// The agent's client of the controllers, to which the Raft leader announces new addresses.
+    pub(crate) agent_client: ServiceSlot<quorate_agent_rpc::RpcClient<GrpcTransport>>,
 }
 
 impl ControllerSlots {
@@ -36,7 +39,12 @@ impl ControllerSlots {
     /// controller is running.
     pub(crate) fn new(reason: &str) -> Self {
         let status = quorate_host::watch::Sender::new(Err(reason.to_owned()));
-        Self { controller: status, peers: ServiceSlot::default(), agents: ServiceSlot::default() }
+        Self {
+            controller: status,
+            peers: ServiceSlot::default(),
+            agents: ServiceSlot::default(),
+            agent_client: ServiceSlot::default(),
+        }
     }
 
     /// Publishes the running controller, or the reason why there is none.
@@ -53,8 +61,13 @@ impl ControllerSlots {
         promises: Option<quorate_agent_rpc::PromiseHandler>,
         shutdown_rx: watch::Receiver<bool>,
     ) -> Result<Routes, Error> {
-        let services = quorate_api::routes(source, shutdown_rx)?
-            .add_service(crate::rpc::agent_server::server(self.agents.clone(), promises));
+        let services = quorate_api::routes(source, shutdown_rx)?.add_service(
+            crate::rpc::agent_server::server(
+                self.agents.clone(),
+                promises,
+                self.agent_client.clone(),
+            ),
+        );
         Ok(match config.has_role(Role::Controller) {
             true => services.add_service(crate::rpc::raft::server(self.peers.clone())),
             false => services,

@@ -85,7 +85,11 @@ impl RouteWatcher {
         self.leader_found.send_replace(());
         loop {
             match timeout(LEADER_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(response))) => self.apply_status(&response.status.unwrap_or_default()),
+                Ok(Ok(Some(response))) => {
+                    let status = response.status.unwrap_or_default();
+                    client.discover_controllers(&status);
+                    self.apply_status(&status);
+                }
                 Ok(Ok(None)) => return "the Raft leader closed the status stream".to_owned(),
                 Ok(Err(status)) => return status.message().to_owned(),
                 Err(_) => return "timed out waiting for the Raft leader".to_owned(),

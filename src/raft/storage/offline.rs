@@ -147,6 +147,11 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<StoreContents, OfflineError> {
     }
     let StoreIdentity { node_id, control_plane, store, generation, ended, .. } = own;
     let generation = generation.or_first();
+    let current = |(id, peer): (&u64, &Peer)| {
+        let address = state.nodes.moved.get(id).unwrap_or(&peer.address).clone();
+        (*id, Peer { name: peer.name.clone(), address })
+    };
+    let nodes = membership.membership().nodes().map(current).collect();
     Ok(StoreContents {
         node_id,
         control_plane,
@@ -162,7 +167,7 @@ pub fn read(engine: &Arc<dyn KvEngine>) -> Result<StoreContents, OfflineError> {
             .filter_map(|(id, _)| Some((*id, peer_stores.get(*id)?)))
             .collect(),
         voters: membership.membership().get_joint_config().clone(),
-        nodes: membership.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
+        nodes,
         state,
     })
 }

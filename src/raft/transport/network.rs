@@ -26,6 +26,7 @@ use quorate_types::lock::MutexExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
 use crate::generation::GenerationTracker;
 use crate::health::fitness;
@@ -75,7 +76,7 @@ pub struct PeerCaller<T> {
     transport: T,
     identity: NodeIdentity,
     peers: Arc<PeerStores>,
-    members: BTreeMap<u64, Peer>,
+    pub(crate) addresses: AddressBook,
     /// Peers whose rejection was already logged, because it recurs with every heartbeat.
     warned: Mutex<BTreeSet<u64>>,
     fitness: fitness::SharedFitness,
@@ -94,9 +95,9 @@ impl<T: Transport> PeerCaller<T> {
     ) -> Self {
         Self {
             transport,
+            addresses: AddressBook::new(identity.node_id, members),
             identity,
             peers,
-            members,
             warned: Mutex::default(),
             fitness: fitness::SharedFitness::default(),
             floor: CommitFloor::default(),
@@ -184,9 +185,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkFactory<TypeConfig<RT>> for Netw
     type Network = PeerClient<T, AppendReply<RT>>;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Self::Network {
-        // The configured address overrides the one in the Raft log, so that a moved controller is
-        // reachable.
-        let peer = self.caller.members.get(&target).unwrap_or(node).clone();
+        let peer = node.clone();
         let (caller, append_timeout) = (self.caller.clone(), self.append_timeout);
         PeerClient { caller, target, peer, append_timeout, heartbeats: Heartbeats::default() }
     }
@@ -196,12 +195,18 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkFactory<TypeConfig<RT>> for Netw
 pub struct PeerClient<T, A> {
     caller: Arc<PeerCaller<T>>,
     target: u64,
+    /// The peer's entry in the Raft membership. Use [`Self::current_peer`] to call it.
     peer: Peer,
     append_timeout: Duration,
     heartbeats: Heartbeats<A>,
 }
 
 impl<T: Transport, A> PeerClient<T, A> {
+    /// Looks the address up for each call, because openraft keeps a client while its peer moves.
+    fn current_peer(&self) -> Peer {
+        self.caller.addresses.resolve(self.target, &self.peer)
+    }
+
     fn check_not_quiet<RT: AsyncRuntime>(&self) -> Result<(), RPCError<TypeConfig<RT>>> {
         if self.caller.fitness.get().quorum_lost {
             let reason = "this Raft leader has suspended heartbeats so that another can be elected";
@@ -228,7 +233,7 @@ impl<T: Transport, A> PeerClient<T, A> {
         option: &RPCOption,
         action: RPCTypes,
     ) -> Result<R, RPCError<TypeConfig<RT>>> {
-        let peer = (self.target, &self.peer);
+        let peer = (self.target, &self.current_peer());
         let answer = self.caller.call::<RT, _, _>(peer, method, (body, &[]), deadline);
         answer.await.map(|(_, reply)| reply).map_err(|e| self.rpc_error(e, option, action))
     }
@@ -293,7 +298,7 @@ impl<T: Transport, A> PeerClient<T, A> {
         for _ in 0..2 * (data.len() / CHUNK_BYTES + 2) {
             let from = usize::try_from(chunk.offset).unwrap_or(usize::MAX).min(data.len());
             let bytes = &data[from..data.len().min(from + CHUNK_BYTES)];
-            let peer = (self.target, &self.peer);
+            let peer = (self.target, &self.current_peer());
             let reply: ChunkReply<SnapshotResponse<TypeConfig<RT>>> = self
                 .caller
                 .call::<RT, _, _>(peer, Method::Snapshot, (&chunk, bytes), option.soft_ttl())
@@ -321,7 +326,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>>
     ) -> Result<AppendEntriesResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         self.check_not_quiet()?;
         let (subject, is_heartbeat) = ((rpc.vote, rpc.prev_log_id), rpc.entries.is_empty());
-        let (caller, target, peer) = (self.caller.clone(), self.target, self.peer.clone());
+        let (caller, target, peer) = (self.caller.clone(), self.target, self.current_peer());
         let timeout =
             if without(Mutant::LateReplyDropped) { option.soft_ttl() } else { self.append_timeout };
         let request = async move {

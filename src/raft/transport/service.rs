@@ -17,14 +17,15 @@ use quorate_host::watch;
 use quorate_types::lock::MutexExt;
 use serde::Serialize;
 
+use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
 use crate::storage::identity::PeerStores;
 use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::{AppliedState, StateMachine};
 use crate::transport::network::NodeIdentity;
 use crate::transport::wire::{
-    self, ChunkReply, Hello, HelloReply, Message, Method, PeerRefusal, SNAPSHOT_BYTES_MAX,
-    SnapshotChunk,
+    self, Announcement, ChunkReply, Hello, HelloReply, Message, Method, PeerRefusal,
+    SNAPSHOT_BYTES_MAX, SnapshotChunk,
 };
 use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
@@ -49,6 +50,7 @@ struct Inner<RT: AsyncRuntime> {
     peers: Arc<PeerStores>,
     log: LogStore<RT>,
     floor: CommitFloor,
+    addresses: AddressBook,
     core: OnceLock<RaftCore<RT>>,
     /// Receiver of the control plane state as applied on this node. Set once the Raft core runs.
     applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
@@ -74,6 +76,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         peers: Arc<PeerStores>,
         log: LogStore<RT>,
         floor: CommitFloor,
+        addresses: AddressBook,
     ) -> Self {
         let (core, applied) = (OnceLock::new(), OnceLock::new());
         let (last_contact, incoming) = (Mutex::default(), Mutex::default());
@@ -83,6 +86,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             peers,
             log,
             floor,
+            addresses,
             core,
             applied,
             last_leader_contact: last_contact,
@@ -110,6 +114,18 @@ impl<RT: AsyncRuntime> RaftService<RT> {
     /// Returns the members and removed nodes in the locally applied state.
     fn nodes(&self) -> Nodes {
         self.0.applied.get().map(|applied| applied.get().state.nodes.clone()).unwrap_or_default()
+    }
+
+    /// Notes the address in a peer's hello. Returns the reason if it is refused.
+    fn note_announcement(&self, message: &Message<'_>) -> Option<String> {
+        let address = message.body::<Announcement>().ok()?.address?;
+        let (node, store) = (message.header.from, &message.header.store);
+        match self.0.peers.get(node).filter(|known| known != store) {
+            Some(known) => {
+                Some(PeerRefusal::OtherStore { node, known, got: store.clone() }.to_string())
+            }
+            None => self.0.addresses.claim(node, store, address),
+        }
     }
 
     /// Starts passing peers' Raft requests to the Raft core. Until then, only hello RPCs are
@@ -183,6 +199,10 @@ impl<RT: AsyncRuntime> RaftService<RT> {
                 level: own.level,
                 zone: own.zone.clone(),
                 writes,
+                address: Some(self.0.addresses.own_address()),
+                accepted_address: self.0.addresses.accepted(header.from),
+                address_refusal: self.note_announcement(message),
+                moved: nodes.moved.clone(),
             };
             return self.encode(header.from, &Ok(reply));
         }

@@ -162,6 +162,17 @@ pub struct Hello {
     pub asks_disk: bool,
 }
 
+/// The body of a hello request with which a controller announces its address. Versions that do not
+/// follow moves read it as a [`Hello`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    /// See [`Hello::members`].
+    pub(crate) members: u32,
+    /// The address in the caller's configuration file; `None` in a plain hello.
+    #[serde(default)]
+    pub(crate) address: Option<String>,
+}
+
 /// The reply to a hello. Its header identifies the responding node and store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
@@ -196,6 +207,18 @@ pub struct HelloReply {
     /// The newest entry that the responder knows to be committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed: Option<crate::types::LogId>,
+    /// The address in the responder's configuration file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// The caller's new address, if the responder has verified it or found it recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted_address: Option<String>,
+    /// Why the responder refuses the address that the caller announces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address_refusal: Option<String>,
+    /// Addresses of the moved controllers in the responder's applied state.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved: BTreeMap<u64, String>,
     /// Zone of the responder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<ZoneName>,

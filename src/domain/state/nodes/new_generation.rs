@@ -45,6 +45,7 @@ impl Nodes {
         self.next_id = self.next_free_id(std::iter::once(id)).saturating_add(id_gap);
         self.change = None;
         self.joint = false;
+        self.moved.clear();
         let (name, address) = (name.to_owned(), address.to_owned());
         let members = BTreeMap::from([(id, RaftMember { name, address, voter: true })]);
         for (other, node) in std::mem::replace(&mut self.members, members) {

@@ -63,6 +63,9 @@ pub fn apply(nodes: &mut Nodes, command: &NodesCommand) -> CommandReply {
         NodesAction::Remove { id } => remove(nodes, command, *id),
         NodesAction::Keep { id } => cancel_removal(nodes, command, *id),
         NodesAction::Expire { id } => expire(nodes, command, *id),
+        NodesAction::Move { addresses } => {
+            super::addresses::record_moves(nodes, command, addresses)
+        }
     };
     match outcome {
         Ok(reply) => reply,

@@ -303,3 +303,41 @@ fn change_waits_until_new_voters_have_a_majority() {
     assert_eq!(step(&lagging, &nodes), None);
     assert!(wait_reason(&lagging, &nodes).unwrap().contains("n1, n3"));
 }
+
+fn move_to(addresses: &[(NodeId, &str)]) -> NodesCommand {
+    let addresses = addresses.iter().map(|(id, at)| (*id, (*at).to_owned())).collect();
+    command(NodesAction::Move { addresses })
+}
+
+#[test]
+fn moved_address_outlasts_membership_changes() {
+    let mut nodes = nodes_with_voters(&[1, 2, 3]);
+    assert!(!serde_json::to_string(&nodes).unwrap().contains("\"moved\""));
+    let moved = move_to(&[(2, "new:1")]);
+    assert_eq!(apply(&mut nodes, &moved), CommandReply::Applied { operation: None });
+    assert_eq!(apply(&mut nodes, &moved), CommandReply::Nothing);
+    let events: Vec<String> = nodes.history.iter().map(|e| e.kind.to_string()).collect();
+    assert_eq!(events, ["moved from h2:1 to new:1"]);
+    set_membership(&mut nodes, &[&[1, 2, 3]], &[4]);
+    assert_eq!(nodes.members[&2].address, "new:1");
+    set_membership(&mut nodes, &[&[1, 3]], &[]);
+    assert!(nodes.moved.is_empty());
+}
+
+#[test]
+fn moves_apply_together_and_never_share_an_address() {
+    let mut nodes = nodes_with_voters(&[1, 2, 3]);
+    apply(&mut nodes, &add(4, "x"));
+    let before = nodes.clone();
+    for (moves, refusal) in [
+        (&[(1, "new:1"), (2, "h3:1")], "node.address-free"),
+        (&[(1, "new:1"), (2, "new:1")], "node.address-free"),
+        (&[(1, "new:1"), (2, "x4:1")], "node.address-free"),
+        (&[(1, "new:1"), (9, "new:2")], "node.exists"),
+    ] {
+        assert_eq!(rule(&apply(&mut nodes, &move_to(moves))), refusal);
+        assert_eq!(nodes, before);
+    }
+    apply(&mut nodes, &move_to(&[(1, "h2:1"), (2, "h1:1")]));
+    assert_eq!((&*nodes.members[&1].address, &*nodes.members[&2].address), ("h2:1", "h1:1"));
+}

@@ -118,14 +118,14 @@ fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
     let moved = voter.advertised.as_ref().filter(|advertised| *advertised != address);
     let hint = match moved {
         Some(advertised) => format!(
-            "{name} runs at {advertised}, but the Raft leader contacts it at {address}: set the \
-             new address in [[controller]] on the other controllers and restart hanode there, \
-             one at a time"
+            "{name} runs at {advertised}, but the Raft leader contacts it at {address}: check \
+             that the controllers can reach the new address; `hactl logs` on the Raft leader says \
+             why it was refused"
         ),
         None => format!(
             "run `systemctl status quorate` on {name} and check that the Raft leader can reach \
-             it at {address}; if that address has changed, update [[controller]] on the other \
-             controllers"
+             it at {address}; if that address has changed, set the new one in the configuration \
+             file of {name}"
         ),
     };
     let message = match (voter.since_last_response, voter.lag_entries) {

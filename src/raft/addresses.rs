@@ -1,0 +1,136 @@
+//! Decides at which address this controller contacts each peer.
+//!
+//! The first of these applies:
+//! 1. an address that the peer has announced and this controller has verified,
+//! 2. a move recorded in the replicated state,
+//! 3. the configuration file,
+//! 4. the Raft membership.
+//!
+//! A wrong address costs only availability. Every message names its recipient and every reply its
+//! sender and store, so no vote or acknowledgment is ever credited to another node.
+
+mod moves;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use quorate_host::watch;
+use quorate_types::lock::MutexExt as _;
+
+pub(crate) use moves::{Announcer, announcer};
+
+use crate::storage::state_machine::AppliedState;
+use crate::transport::wire::StoreId;
+use crate::types::Peer;
+
+/// The addresses of the controllers. Clones share them.
+#[derive(Clone)]
+pub(crate) struct AddressBook(Arc<Inner>);
+
+struct Inner {
+    own_id: u64,
+    configured: BTreeMap<u64, Peer>,
+    applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
+    claims: Mutex<BTreeMap<u64, AddressClaim>>,
+    verified: Mutex<BTreeMap<u64, VerifiedAddress>>,
+}
+
+/// The address that a peer last announced.
+#[derive(Clone)]
+struct AddressClaim {
+    address: String,
+    store: StoreId,
+    /// Whether it was announced again since it was last checked.
+    is_pending: bool,
+    /// Why it failed its last check.
+    refusal: Option<String>,
+}
+
+struct VerifiedAddress {
+    address: String,
+    /// The recorded move at the time of the verification. A later one takes precedence.
+    overrides: Option<String>,
+}
+
+impl AddressBook {
+    pub(crate) fn new(own_id: u64, configured: BTreeMap<u64, Peer>) -> Self {
+        let (claims, verified) = (Mutex::default(), Mutex::default());
+        Self(Arc::new(Inner { own_id, configured, applied: OnceLock::new(), claims, verified }))
+    }
+
+    /// Starts using the moves in the applied state.
+    pub(crate) fn follow(&self, applied: watch::Receiver<Arc<AppliedState>>) {
+        // Set only once, at startup.
+        let _ = self.0.applied.set(applied);
+    }
+
+    pub(crate) fn configured(&self) -> &BTreeMap<u64, Peer> {
+        &self.0.configured
+    }
+
+    /// Returns the address in this controller's own configuration file.
+    pub(crate) fn own_address(&self) -> String {
+        self.0.configured.get(&self.0.own_id).map(|own| own.address.clone()).unwrap_or_default()
+    }
+
+    /// Returns where to contact controller `id`. `stored` is its entry in the Raft membership.
+    pub(crate) fn resolve(&self, id: u64, stored: &Peer) -> Peer {
+        let mut peer = self.0.configured.get(&id).unwrap_or(stored).clone();
+        if let Some(address) = self.accepted(id).filter(|_| id != self.0.own_id) {
+            peer.address = address;
+        }
+        peer
+    }
+
+    /// Returns the verified or recorded address of a controller that has moved.
+    pub(crate) fn accepted(&self, id: u64) -> Option<String> {
+        let recorded = self.recorded(id);
+        match self.0.verified.lock_unpoisoned().get(&id) {
+            Some(verified) if verified.overrides == recorded => Some(verified.address.clone()),
+            _ => recorded,
+        }
+    }
+
+    fn recorded(&self, id: u64) -> Option<String> {
+        self.0.applied.get()?.get().state.nodes.moved.get(&id).cloned()
+    }
+
+    /// Notes an announced address for verification. Returns the reason if it was refused before.
+    pub(crate) fn claim(&self, id: u64, store: &StoreId, address: String) -> Option<String> {
+        let mut claims = self.0.claims.lock_unpoisoned();
+        let refusal = claims.remove(&id).filter(|c| c.address == address).and_then(|c| c.refusal);
+        let (store, is_pending) = (store.clone(), true);
+        claims.insert(id, AddressClaim { address, store, is_pending, refusal: refusal.clone() });
+        refusal
+    }
+
+    /// Returns all claims, and marks them as checked.
+    fn take_claims(&self) -> BTreeMap<u64, AddressClaim> {
+        let mut claims = self.0.claims.lock_unpoisoned();
+        let taken = claims.clone();
+        for claim in claims.values_mut() {
+            claim.is_pending = false;
+        }
+        taken
+    }
+
+    fn accept(&self, id: u64, address: String) {
+        let overrides = self.recorded(id);
+        self.0.verified.lock_unpoisoned().insert(id, VerifiedAddress { address, overrides });
+    }
+
+    /// Stores the outcome of checking a claim. Returns whether it differs from the previous one.
+    fn set_refusal(&self, id: u64, address: &str, refusal: Option<String>) -> bool {
+        let mut claims = self.0.claims.lock_unpoisoned();
+        let Some(claim) = claims.get_mut(&id).filter(|claim| claim.address == address) else {
+            return false;
+        };
+        std::mem::replace(&mut claim.refusal, refusal) != claim.refusal
+    }
+
+    /// Drops overridden verifications, which would apply again if a controller moved back.
+    fn drop_overridden(&self) {
+        let mut verified = self.0.verified.lock_unpoisoned();
+        verified.retain(|id, verified| verified.overrides == self.recorded(*id));
+    }
+}
