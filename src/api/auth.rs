@@ -5,7 +5,8 @@
 //!   over the node's Unix socket    root or the daemon's user: full access
 //!   with an API token              the token's role, see `quorate_domain::state::access`
 //!   forwarded by another node      the identity that the node asserts
-//!   without credentials            full access, until the API is closed
+//!   with a node certificate        full access: only the shared secret yields one
+//!   without credentials            full access, unless the API is closed
 //! ```
 
 use std::convert::Infallible;
@@ -36,6 +37,9 @@ const CALLER_HEADER: &str = "quorate-caller";
 const JOIN_METHOD: &str = "JoinNode";
 /// Prefix of every API token, so that a leaked one can be recognized.
 const TOKEN_PREFIX: &str = "quorate";
+/// Name in the audit log of a caller that presents a node certificate, such as root on a node whose
+/// daemon is down.
+const SECRET_HOLDER: &str = "holder of the shared secret";
 
 tokio::task_local! {
     static KNOWN: Principal;
@@ -81,6 +85,9 @@ pub enum AuthError {
     /// The API token is malformed or unknown.
     #[error("invalid API token: it was removed, or belongs to another control plane")]
     InvalidToken,
+    /// The node cannot verify a token, because it has not received the replicated state.
+    #[error("this node cannot verify API tokens before it has reached the control plane")]
+    NoState,
     /// The API token has expired.
     #[error("API token {name} has expired")]
     TokenExpired { name: KeyName },
@@ -112,6 +119,7 @@ impl AuthError {
         match self {
             Self::Closed => rule!("access.closed"),
             Self::InvalidToken => rule!("access.key"),
+            Self::NoState => rule!("node.serving"),
             Self::TokenExpired { .. } => rule!("access.key-ended"),
             Self::Role { .. } => rule!("access.role"),
             Self::PlaintextJoin => rule!("access.encrypted"),
@@ -241,19 +249,31 @@ fn authenticate(
         let caller = Caller { name, way: CallerAuth::Socket, from: view.node.clone() };
         return Ok(Principal { caller, role: Role::Admin });
     }
-    if matches!(way, Some(PeerTransport::Encrypted { node: Some(_) }))
-        && let Some(asserted) = headers.get(CALLER_HEADER)
-    {
-        return serde_json::from_slice(asserted.as_bytes()).map_err(|_| AuthError::InvalidToken);
+    let is_node = matches!(way, Some(PeerTransport::Encrypted { node: Some(_) }));
+    if is_node && let Some(asserted) = headers.get(CALLER_HEADER) {
+        let principal: Principal =
+            serde_json::from_slice(asserted.as_bytes()).map_err(|_| AuthError::InvalidToken)?;
+        // The forwarding node may not know yet that the API is closed.
+        return match principal.caller.way == CallerAuth::Open && view.is_api_closed() {
+            true => Err(AuthError::Closed),
+            false => Ok(principal),
+        };
     }
     let from = peer.and_then(|peer| peer.address).map(|address| address.ip().to_string());
     let from = from.unwrap_or_default();
     if let Some(credential) = headers.get(AUTHORIZATION_HEADER) {
+        if view.index == 0 && view.state.access.is_default() {
+            return Err(AuthError::NoState);
+        }
         let key =
             credential.to_str().ok().and_then(|credential| credential.strip_prefix("Bearer "));
         return authenticate_token(&view.state.access, key.unwrap_or_default().trim(), from, now);
     }
-    if view.state.access.closed {
+    if is_node {
+        let caller = Caller { name: SECRET_HOLDER.to_owned(), way: CallerAuth::Socket, from };
+        return Ok(Principal { caller, role: Role::Admin });
+    }
+    if view.is_api_closed() {
         return Err(AuthError::Closed);
     }
     let caller = Caller { name: String::new(), way: CallerAuth::Open, from };
@@ -442,6 +462,26 @@ mod tests {
             who(&[(CALLER_HEADER, asserted)], PeerTransport::Encrypted { node: Some(7) }, NOW),
             Ok(eve)
         );
+    }
+
+    #[test]
+    fn node_without_state_lets_no_anonymous_caller_through() {
+        let who = |credential: &[(&'static str, &str)], node, view: &NodeView| {
+            let peer = peer(PeerTransport::Encrypted { node });
+            authenticate(&headers(credential), Some(&peer), view, NOW).map(|found| found.role)
+        };
+        let mut starting = NodeView::default();
+        starting.local_access.starts_closed = true;
+        assert_eq!(who(&[], None, &starting), Err(AuthError::Closed));
+        assert_eq!(who(&[], Some(7), &starting), Ok(Role::Admin));
+        // The client tries another node instead of reporting the token as invalid.
+        let token = [(AUTHORIZATION_HEADER, "Bearer quorate.ann.00")];
+        assert_eq!(who(&token, None, &starting), Err(AuthError::NoState));
+
+        let asserted = r#"{"caller":{"name":"","way":"open","from":"10.0.0.9"},"role":"admin"}"#;
+        let forwarded = [(CALLER_HEADER, asserted)];
+        assert_eq!(who(&forwarded, Some(7), &NodeView::default()), Ok(Role::Admin));
+        assert_eq!(who(&forwarded, Some(7), &closed_api().0), Err(AuthError::Closed));
     }
 
     #[test]

@@ -64,6 +64,11 @@ pub trait NodeSource: Send + Sync + 'static {
     fn authority(&self) -> String {
         String::new()
     }
+    /// Returns the PEM CA certificate that verifies the nodes' HTTPS ports, or an empty string if
+    /// there is none.
+    fn https_authority(&self) -> String {
+        String::new()
+    }
     /// Returns the shared node secret for a joining node, or `None` during a rotation.
     fn secret(&self) -> Option<String> {
         None

@@ -5,6 +5,7 @@
 
 pub(crate) mod document;
 pub(crate) mod file;
+pub(crate) mod local_node;
 pub(crate) mod rollout;
 pub(crate) mod settings;
 pub(crate) mod timing;

@@ -39,9 +39,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default time that `hactl` waits for an operation, such as a switchover, to complete.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Paths of the local node's API socket: with the `run_dir` of the example configuration, and with
-/// the default.
-const LOCAL_SOCKETS: [&str; 2] = ["/run/quorate/api.sock", "/var/lib/quorate/run/api.sock"];
 /// Default timeout for a restart of all members.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Default timeout for reinitializing a member.
@@ -63,7 +60,8 @@ pub struct Cli {
 #[command(next_help_heading = "Global options")]
 struct GlobalOptions {
     /// Nodes to connect to; one reachable node is enough. Default: the local node's socket, then
-    /// `endpoints` in ~/.config/quorate/hactl.toml or /etc/quorate/hactl.toml, then 127.0.0.1:7401
+    /// `endpoints` in ~/.config/quorate/hactl.toml or /etc/quorate/hactl.toml, then the
+    /// controllers in /etc/quorate/hanode.toml, then 127.0.0.1:7400
     #[arg(
         short,
         long = "endpoint",
@@ -239,15 +237,13 @@ struct CommandContext {
 impl CommandContext {
     fn new(common: &GlobalOptions, default_timeout: Duration) -> Result<Self, Failure> {
         let file = config::settings::HactlSettings::find()?;
-        let endpoints = config::settings::endpoints(&common.endpoints, &file, &LOCAL_SOCKETS);
         let timeout = common.timeout.unwrap_or(default_timeout);
         // Never send a change long after it was typed, however long the wait for its completion may
         // be.
         let request_timeout = timeout.min(READ_TIMEOUT);
         Ok(Self {
-            client: Client::new(&endpoints, request_timeout)?
-                .patient(timeout)
-                .holding(file.credentials()?),
+            client: config::settings::client(&common.endpoints, &file, request_timeout)?
+                .patient(timeout),
             cluster: common.cluster.clone().or(file.cluster),
             format: common.output,
             timeout,

@@ -8,7 +8,10 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod node_credentials;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quorate_net::{CallerCredentials, Channel, DialOptions};
@@ -18,6 +21,8 @@ use quorate_pb::{details, v1};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
+
+use crate::node_credentials::NodeCredentials;
 
 /// Timeout for establishing one connection.
 pub const CONNECT_MAX: Duration = Duration::from_secs(1);
@@ -154,6 +159,9 @@ pub struct Client {
     /// share them.
     discovered: watch::Sender<Vec<String>>,
     holder: Option<Holder>,
+    node_credentials: Option<NodeCredentials>,
+    /// Whether a closed API has refused this client, which therefore uses `node_credentials`.
+    needs_node_credentials: bool,
     limit: Duration,
     patience: Duration,
     channels: BTreeMap<String, Channel>,
@@ -174,6 +182,8 @@ impl Client {
             endpoints,
             discovered: watch::Sender::default(),
             holder: None,
+            node_credentials: None,
+            needs_node_credentials: false,
             limit,
             patience: operation_timeout,
             channels,
@@ -196,6 +206,14 @@ impl Client {
         Self { holder: credentials, ..self }
     }
 
+    /// Sets a function that loads credentials for when a closed API refuses this client. It may
+    /// block.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn or_holding(self, load: impl Fn() -> Option<Holder> + Send + Sync + 'static) -> Self {
+        Self { node_credentials: Some(NodeCredentials(Arc::new(load))), ..self }
+    }
+
     /// Returns a copy of this API client with its own connections and the call timeout `limit`.
     pub fn anew(&self, limit: Duration) -> Self {
         let Self { endpoints, holder: credentials, .. } = self.clone();
@@ -204,6 +222,8 @@ impl Client {
             endpoints,
             discovered: watch::Sender::default(),
             holder: credentials,
+            node_credentials: self.node_credentials.clone(),
+            needs_node_credentials: self.needs_node_credentials,
             limit,
             patience: operation_timeout,
             channels,
@@ -656,7 +676,13 @@ impl Client {
                         to_try.extend(self.others(&endpoint, endpoint_deadline).await);
                     }
                     NextStep::Older(refusal) => unimplemented = Some(refusal),
-                    NextStep::Stop(error) => return Err(error),
+                    NextStep::Stop(error) => {
+                        if !self.switch_to_node_credentials(&error, deadline).await {
+                            return Err(error);
+                        }
+                        tried.pop();
+                        to_try.push(endpoint);
+                    }
                 }
             }
             if let Some(unimplemented) = unimplemented {
@@ -688,8 +714,26 @@ impl Client {
         controllers.unwrap_or_default().iter().map(|c| beyond(endpoint, &c.address)).collect()
     }
 
-    fn caller(&self) -> CallerCredentials {
-        self.holder.clone().map_or(CallerCredentials::Anonymous, CallerCredentials::Holder)
+    /// Starts using the node's credentials if a closed API refused the call. Returns whether the
+    /// call should be repeated.
+    async fn switch_to_node_credentials(&mut self, error: &Error, deadline: Instant) -> bool {
+        let Error::Refused(refusal) = error else { return false };
+        let is_closed = refusal.infos.iter().any(|info| info.rule == "access.closed");
+        let unused = self.node_credentials.as_ref().filter(|_| !self.needs_node_credentials);
+        let Some(credentials) = unused.filter(|_| is_closed) else { return false };
+        self.needs_node_credentials = credentials.load(deadline).await.is_some();
+        self.channels.clear();
+        self.needs_node_credentials
+    }
+
+    async fn caller(&self, endpoint: &str, deadline: Instant) -> CallerCredentials {
+        let holder = match &self.node_credentials {
+            // The socket identifies its caller, and has no TLS.
+            _ if endpoint.starts_with(SOCKET) => None,
+            Some(credentials) if self.needs_node_credentials => credentials.load(deadline).await,
+            _ => self.holder.clone(),
+        };
+        holder.map_or(CallerCredentials::Anonymous, CallerCredentials::Holder)
     }
 
     async fn connect(&mut self, endpoint: &str, deadline: Instant) -> Result<Connection, Silence> {
@@ -702,7 +746,7 @@ impl Client {
                 let until = deadline.min(Instant::now() + options.connect_timeout);
                 let (address, caller) = match endpoint.split_once(RELAY_SEPARATOR) {
                     Some((socket, node)) => (socket, CallerCredentials::forwarded_to(node)),
-                    None => (endpoint, Ok(self.caller())),
+                    None => (endpoint, Ok(self.caller(endpoint, until).await)),
                 };
                 let caller = caller.map_err(|error| silence(error.to_string()))?;
                 let connecting = quorate_net::connect(address, caller, &options);

@@ -1,6 +1,7 @@
 //! Validation across configuration sections: uniqueness, consistency and warnings.
 
 pub(crate) mod host_check;
+mod key_owner;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -355,6 +356,7 @@ pub fn machine_warnings(config: &Config) -> Vec<ConfigProblem> {
     // Without these files the node starts and presents its own certificate.
     let own = config.tls.iter().flat_map(|tls| check_tls_files(tls, ["tls.cert", "tls.key"]));
     let mut out: Vec<ConfigProblem> = own.collect();
+    out.extend(key_owner::warnings(config));
     out.extend(config.proxy.iter().flat_map(ProxyConfig::machine_warnings));
     for member in &config.members {
         let absent = absent_addresses(&member.listen_addresses);

@@ -1,5 +1,6 @@
 //! Read-only views of the state, for status output, diagnostics and explanations.
 
+pub mod api_access;
 pub mod doctor;
 pub mod explain;
 pub mod local_member;

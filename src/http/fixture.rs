@@ -141,6 +141,7 @@ pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
         )]),
         proxy_metrics: proxy_samples(),
         api_closed: false,
+        closed_initially: false,
     }
 }
 

@@ -49,6 +49,8 @@ pub struct HttpPort {
     /// Whether the cluster's HTTP endpoints are readable without an API token even when the control
     /// API requires one.
     pub public_reads: bool,
+    /// The option `http.patroni_reads`: whether the JSON endpoints need no API token.
+    pub patroni_reads: Option<bool>,
 }
 
 /// A complete HTTP response.
@@ -112,7 +114,9 @@ pub fn handle_request(
         Err(response) => return response,
     };
     let origin_error = request.host_or_origin_error(&port.host_names);
-    let may_read = !snapshot.api_closed || port.public_reads;
+    let may_read = !snapshot.api_closed
+        || port.public_reads
+        || port.patroni_reads.unwrap_or(snapshot.closed_initially);
     let Some(check) = check else {
         return json_endpoint(path, local, port, snapshot, origin_error, may_read);
     };
@@ -167,8 +171,8 @@ fn json_endpoint(
         return HttpResponse::json(200, &patroni_json::member_json(snapshot, local));
     }
     if !may_read {
-        let text =
-            "the API requires a token: use hactl with an API token, or set open = true in [http]";
+        let text = "the API requires a token: use hactl with an API token, or set \
+                    patroni_reads = true or open = true in [http]";
         return HttpResponse::text(403, text);
     }
     // An empty list would read as a cluster without members or failovers.
@@ -275,13 +279,25 @@ mod tests {
             let response = send("GET", path, &port("a"), &snapshot);
             if ["/cluster", "/history", "/config"].contains(path) {
                 assert!(
-                    response.status == 403 && response.body.contains("open = true"),
+                    response.status == 403 && response.body.contains("patroni_reads = true"),
                     "{response:?}"
                 );
             } else {
                 assert_eq!(response, before, "{path}");
             }
             assert_eq!(send("GET", path, &open, &snapshot), before, "{path}");
+        }
+    }
+
+    #[test]
+    fn initially_closed_api_serves_monitoring_unless_told_otherwise() {
+        let open = snapshot_for(MemberCase::Primary);
+        let closed = NodeSnapshot { api_closed: true, closed_initially: true, ..open.clone() };
+        let private = HttpPort { patroni_reads: Some(false), ..port("a") };
+        for path in ["/cluster", "/history", "/config"] {
+            let expected = send("GET", path, &port("a"), &open);
+            assert_eq!(send("GET", path, &port("a"), &closed), expected, "{path}");
+            assert_eq!(send("GET", path, &private, &closed).status, 403, "{path}");
         }
     }
 

@@ -50,6 +50,8 @@ pub struct NodeSnapshot {
     pub proxy_metrics: Vec<(&'static str, Vec<String>, u64)>,
     /// Whether the control API requires a token.
     pub api_closed: bool,
+    /// Whether `initial_access` closed the control API.
+    pub closed_initially: bool,
 }
 
 /// A cluster that has a member on this node.

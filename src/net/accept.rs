@@ -155,7 +155,9 @@ async fn handshake(
     match identity.certificates() {
         Some(keys) if stream.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE_BYTE => {
             let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let mut server = identity.server_config_for(&keys, start.client_hello().server_name());
+            let is_http = protocol.is_some();
+            let mut server =
+                identity.server_config_for(&keys, start.client_hello().server_name(), is_http);
             if let Some(protocol) = protocol {
                 Arc::make_mut(&mut server).alpn_protocols = vec![protocol.into()];
             }

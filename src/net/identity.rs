@@ -15,7 +15,7 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use crate::custom_certificate::CustomCertificate;
-use crate::node_certificates::{self, NODE_SERVER_NAME, NodeCertificates};
+use crate::node_certificates::{self, CaSeed, NODE_SERVER_NAME, NodeCertificates};
 use crate::peer_secrets::PeerSecrets;
 use crate::tls_policy::TlsPolicy;
 use crate::{AUTHORIZATION_HEADER, Error, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
@@ -55,6 +55,8 @@ struct NodeCredentials {
     certificates: Option<NodeCertificates>,
     /// Certificate presented to API clients instead of the node's own.
     custom_certificate: Option<CustomCertificate>,
+    /// Host names and addresses for the certificate of the HTTP ports.
+    https_names: Vec<String>,
     /// The node's certificates from before its credentials last changed, and when they were
     /// retired.
     retired: Option<(NodeCertificates, Instant)>,
@@ -101,6 +103,7 @@ impl NodeIdentity {
             tokens,
             certificates: None,
             custom_certificate: None,
+            https_names: Vec::new(),
             retired: None,
             version: 0,
         };
@@ -148,16 +151,31 @@ impl NodeIdentity {
         self.credentials.write_unpoisoned().custom_certificate = Some(custom);
     }
 
+    /// Sets the host names and addresses for the certificate of the HTTP ports. Call it before they
+    /// accept connections.
+    pub fn set_https_names(&self, names: Vec<String>) {
+        self.credentials.write_unpoisoned().https_names = names;
+    }
+
     /// Selects the TLS configuration for the server name (SNI) that the client requested.
     pub(super) fn server_config_for(
         &self,
         keys: &NodeCertificates,
         host: Option<&str>,
+        is_http: bool,
     ) -> Arc<ServerConfig> {
-        let custom = self.with_credentials(|credentials| {
-            credentials.custom_certificate.as_ref().map(|custom| custom.server.clone())
+        if host == Some(NODE_SERVER_NAME) {
+            return keys.server_config();
+        }
+        let for_clients = self.with_credentials(|credentials| {
+            let names = &credentials.https_names;
+            match &credentials.custom_certificate {
+                Some(custom) => Some(custom.server.clone()),
+                None if is_http && !names.is_empty() => keys.https_config(names),
+                None => None,
+            }
         });
-        custom.filter(|_| host != Some(NODE_SERVER_NAME)).unwrap_or_else(|| keys.server_config())
+        for_clients.unwrap_or_else(|| keys.server_config())
     }
 
     /// Returns the change counter of the node's credentials, and whether a rotation of the shared
@@ -289,6 +307,18 @@ impl Holder {
     /// Fails if the certificate is invalid.
     pub fn without_key(authority: &str) -> Result<Self, Error> {
         Ok(Self { key: None, client: node_certificates::client_config_for_ca(authority)? })
+    }
+
+    /// Creates credentials with a node certificate, for a program that can read the shared secret.
+    /// `seeds` has the ID and the CA key seed of each secret, the preferred one first.
+    ///
+    /// # Errors
+    /// Fails if `seeds` is empty.
+    pub fn from_secrets(control_plane: &str, seeds: &[(u64, [u8; 32])]) -> Result<Self, Error> {
+        let seeds: Vec<CaSeed> = seeds.iter().map(|&(id, key)| CaSeed { id, key }).collect();
+        // No node has a name with a dot, so a rotation never counts this caller as a node.
+        let keys = NodeCertificates::new(control_plane, "local.client", &seeds, None)?;
+        Ok(Self { key: None, client: keys.client_config() })
     }
 }
 

@@ -14,6 +14,7 @@ mod connection;
 mod connector;
 mod custom_certificate;
 mod dial;
+mod https_certificate;
 mod identity;
 mod node_certificates;
 mod peer;

@@ -8,7 +8,7 @@
 //! During secret rotation a node has two secrets and a certificate for each. Both sides of a
 //! handshake list the CAs they trust, so two nodes always find one in common.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use p256::pkcs8::EncodePrivateKey as _;
 use rcgen::{
@@ -32,7 +32,7 @@ use rustls::{
     RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use crate::Error;
+use crate::{Error, https_certificate};
 
 /// ALPN name of HTTP/2, which gRPC clients in other languages require.
 pub(super) const ALPN_H2: &[u8] = b"h2";
@@ -75,13 +75,17 @@ struct NodeCertificatesInner {
     authorities: Vec<CertificateAuthority>,
     /// The current CA's certificate, cross-signed by the previous CA, as PEM.
     cross_signed: Option<String>,
+    /// The CAs of the HTTP ports, in the same order as `authorities`.
+    https_authorities: Vec<CertificateAuthority>,
+    /// The TLS configuration of the HTTP ports, built at the first HTTPS connection.
+    https: OnceLock<Option<Arc<ServerConfig>>>,
 }
 
 /// The certificate authority derived from one secret.
-struct CertificateAuthority {
+pub(super) struct CertificateAuthority {
     id: u64,
     certificate: Certificate,
-    issuer: Issuer<'static, KeyPair>,
+    pub(super) issuer: Issuer<'static, KeyPair>,
     params: CertificateParams,
     /// A trust store that contains only this CA.
     roots: RootCertStore,
@@ -126,6 +130,23 @@ impl NodeCertificates {
         self.0.authorities.iter().map(|authority| authority.certificate.pem()).collect()
     }
 
+    /// Returns the CA certificates as PEM that verify the nodes' HTTP ports.
+    pub fn https_ca_pem(&self) -> String {
+        self.0.https_authorities.iter().map(|authority| authority.certificate.pem()).collect()
+    }
+
+    /// Returns the TLS configuration of the HTTP ports. Only the `names` of the first call count.
+    pub(super) fn https_config(&self, names: &[String]) -> Option<Arc<ServerConfig>> {
+        let build = || {
+            https_certificate::server_config(self.0.https_authorities.first()?, names)
+                .inspect_err(
+                    |error| tracing::warn!(%error, "could not issue the HTTPS certificate"),
+                )
+                .ok()
+        };
+        self.0.https.get_or_init(build).clone()
+    }
+
     /// Returns the cross-signed PEM certificate that lets clients of the previous CA trust the
     /// current one.
     pub fn cross_signed_pem(&self) -> Option<&str> {
@@ -162,6 +183,7 @@ impl NodeCertificates {
             .is_ok()
         };
         let secret = self.0.authorities.iter().find(signed)?.id;
+        verify_server_name(&certificate, &ServerName::try_from(NODE_SERVER_NAME).ok()?).ok()?;
         let parsed = webpki::EndEntityCert::try_from(leaf).ok()?;
         let node = parsed.valid_dns_names().find_map(node_from_dns_name);
         Some(VerifiedPeer { node: node.unwrap_or_default().to_owned(), secret })
@@ -197,7 +219,7 @@ impl NodeCertificates {
     }
 }
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 fn build_certificates(
     control_plane: &str,
@@ -262,7 +284,10 @@ fn build_certificates(
     client.alpn_protocols = vec![ALPN_H2.to_vec()];
     client.resumption = Resumption::disabled();
     let (server, client) = (Arc::new(server), Arc::new(client));
+    let https = seeds.iter().map(|seed| https_certificate::authority(control_plane, seed));
     Ok(NodeCertificates(Arc::new(NodeCertificatesInner {
+        https_authorities: https.collect::<Result<_, _>>()?,
+        https: OnceLock::new(),
         server,
         client,
         authorities,
@@ -272,7 +297,7 @@ fn build_certificates(
 
 impl CertificateAuthority {
     /// Derives the CA for a control plane and a secret. The result is the same on every node.
-    fn new(control_plane: &str, seed: &CaSeed) -> Result<Self, BoxError> {
+    pub(super) fn new(control_plane: &str, seed: &CaSeed) -> Result<Self, BoxError> {
         // A private key must be below the order of the curve, which holds for any 255-bit number.
         let mut key = seed.key;
         key[0] &= 0x7f;
@@ -371,7 +396,10 @@ pub(super) fn client_config_for_ca(authority: &str) -> Result<Arc<ClientConfig>,
 }
 
 /// Builds parameters for a non-expiring certificate with common name `name`, valid for `hosts`.
-fn certificate_params(name: &str, hosts: &[String]) -> Result<CertificateParams, rcgen::Error> {
+pub(super) fn certificate_params(
+    name: &str,
+    hosts: &[String],
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::OrganizationName, "Quorate");
     params.distinguished_name.push(DnType::CommonName, name);
@@ -418,6 +446,21 @@ struct NodeCertVerifier {
 const ID_CHARS: usize = 16;
 
 impl NodeCertVerifier {
+    /// Checks whether the certificate is also valid for TLS clients. No PostgreSQL certificate is,
+    /// whatever names an older version has put into it.
+    fn is_valid_for_clients(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
+        let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else { return false };
+        let (algorithms, roots) = (self.algorithms.all, &self.roots.roots);
+        let usage = webpki::KeyUsage::client_auth();
+        parsed
+            .verify_for_usage(algorithms, roots, intermediates, FIXED_TIME, usage, None, None)
+            .is_ok()
+    }
+
     /// Checks whether the certificate was issued for this control plane, but by a CA derived from a
     /// different shared secret.
     fn has_other_secret(&self, certificate: &CertificateDer<'_>) -> bool {
@@ -455,6 +498,9 @@ impl ServerCertVerifier for NodeCertVerifier {
                 Err(CertificateError::BadSignature.into())
             }
             Err(error) => Err(error),
+            Ok(()) if !self.is_valid_for_clients(end_entity, intermediate) => {
+                Err(CertificateError::InvalidPurpose.into())
+            }
             Ok(()) => {
                 // Check the name too: this CA also signs the certificates of PostgreSQL and the
                 // proxy, whose keys other users can read.
@@ -537,7 +583,15 @@ mod tests {
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,
     ) -> Result<(), rustls::Error> {
-        let name = ServerName::try_from(NODE_SERVER_NAME).unwrap();
+        handshake_with(NODE_SERVER_NAME, client, server)
+    }
+
+    fn handshake_with(
+        name: &'static str,
+        client: Arc<ClientConfig>,
+        server: Arc<ServerConfig>,
+    ) -> Result<(), rustls::Error> {
+        let name = ServerName::try_from(name).unwrap();
         let mut client = rustls::ClientConnection::new(client, name)?;
         let mut server = rustls::ServerConnection::new(server)?;
         while client.is_handshaking() {
@@ -556,18 +610,85 @@ mod tests {
                 client.process_new_packets()?;
             }
         }
+        // The server verifies a client's certificate only after the client has finished.
+        let mut bytes = Vec::new();
+        while client.wants_write() {
+            client.write_tls(&mut bytes).unwrap();
+        }
+        let mut unread = bytes.as_slice();
+        while !unread.is_empty() {
+            server.read_tls(&mut unread).unwrap();
+            server.process_new_packets()?;
+        }
         Ok(())
+    }
+
+    type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+
+    fn postgres_certificate(keys: &NodeCertificates) -> ChainAndKey {
+        let (chain, key) = keys.issue_server_certificate(&["db.example.org".to_owned()]).unwrap();
+        let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).map(Result::unwrap).collect();
+        (chain, PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap())
+    }
+
+    fn server_with((chain, key): ChainAndKey) -> Arc<ServerConfig> {
+        let server = ServerConfig::builder_with_provider(Arc::new(provider()));
+        let server = server.with_protocol_versions(&[&TLS13]).unwrap().with_no_client_auth();
+        Arc::new(server.with_single_cert(chain, key).unwrap())
+    }
+
+    /// Starts the configuration of an ordinary TLS client that trusts these PEM certificates.
+    fn client_trusting(authority: &str) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
+            roots.add(certificate.unwrap()).unwrap();
+        }
+        let client = ClientConfig::builder_with_provider(Arc::new(provider()));
+        client.with_protocol_versions(&[&TLS13]).unwrap().with_root_certificates(roots)
+    }
+
+    #[test]
+    fn postgresql_certificate_cannot_call_as_a_node() {
+        for seeds in [&[OLD][..], &[NEW, OLD]] {
+            let keys = NodeCertificates::new("plane", "n1", seeds, None).unwrap();
+            let (chain, key) = postgres_certificate(&keys);
+            assert_eq!(keys.identify_peer(&chain), None);
+            let client = client_trusting(&keys.ca_pem()).with_client_auth_cert(chain, key);
+            let refused = handshake(Arc::new(client.unwrap()), keys.server_config()).unwrap_err();
+            assert!(matches!(refused, rustls::Error::InvalidCertificate(_)), "{refused}");
+        }
+    }
+
+    #[test]
+    fn server_certificate_with_the_name_of_nodes_is_refused() {
+        let keys = NodeCertificates::new("plane", "n1", &[OLD], None).unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let mut leaf = certificate_params("db", &[NODE_SERVER_NAME.to_owned()]).unwrap();
+        leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let leaf = leaf.signed_by(&key, &keys.0.authorities[0].issuer).unwrap();
+        let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
+        let server = server_with((vec![leaf.der().clone()], key));
+        let refused = handshake(keys.client_config(), server).unwrap_err();
+        assert_eq!(refused, CertificateError::InvalidPurpose.into());
+    }
+
+    #[test]
+    fn https_clients_accept_the_node_but_not_postgresql_on_the_same_host() {
+        const HOST: &str = "db.example.org";
+        let keys = NodeCertificates::new("plane", "n1", &[OLD], None).unwrap();
+        let other = NodeCertificates::new("plane", "n2", &[OLD], None).unwrap();
+        let client = Arc::new(client_trusting(&other.https_ca_pem()).with_no_client_auth());
+        let https = keys.https_config(&[HOST.to_owned(), "10.0.0.1".to_owned()]).unwrap();
+        handshake_with(HOST, client.clone(), https.clone()).unwrap();
+        handshake_with("10.0.0.1", client.clone(), https.clone()).unwrap();
+        handshake_with(HOST, client, server_with(postgres_certificate(&keys))).unwrap_err();
+        handshake(keys.client_config(), https).unwrap_err();
     }
 
     #[test]
     fn postgresql_certificate_is_not_accepted_as_a_node_certificate() {
         let keys = NodeCertificates::new("plane", "n1", &[OLD], None).unwrap();
-        let (chain, key) = keys.issue_server_certificate(&["db.example.org".to_owned()]).unwrap();
-        let chain = vec![CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()];
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-        let postgres = ServerConfig::builder_with_provider(Arc::new(provider()));
-        let postgres = postgres.with_protocol_versions(&[&TLS13]).unwrap().with_no_client_auth();
-        let postgres = Arc::new(postgres.with_single_cert(chain, key).unwrap());
+        let postgres = server_with(postgres_certificate(&keys));
         for client in [keys.client_config(), client_config_for_ca(&keys.ca_pem()).unwrap()] {
             handshake(client.clone(), keys.server_config()).unwrap();
             let refused = handshake(client, postgres.clone()).unwrap_err();

@@ -89,6 +89,7 @@ pub(super) fn start(
     if endpoints.is_empty() {
         return;
     }
+    identity.set_https_names(certificate_names(&endpoints));
     let serve = move || {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
@@ -107,6 +108,18 @@ pub(super) fn start(
     }
 }
 
+/// Lists the host names and addresses under which HTTPS clients reach these ports.
+fn certificate_names(endpoints: &[ListenerConfig]) -> Vec<String> {
+    let hosts = endpoints.iter().flat_map(|endpoint| endpoint.port.host_names.clone());
+    let addresses = endpoints.iter().map(|endpoint| endpoint.listen.ip());
+    let addresses = addresses.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
+    let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let names = hosts.chain(addresses).chain(loopback);
+    let names = names.map(|name| name.trim_matches(['[', ']']).to_owned());
+    let names = names.filter(|name| !name.is_empty() && name.is_ascii());
+    names.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+}
+
 /// Lists the HTTP ports to listen on: the node's, and those of members that have their own.
 fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
     let http = &config.http;
@@ -121,6 +134,7 @@ fn listener_configs(config: &Config) -> Vec<ListenerConfig> {
         number: listen.port(),
         host_names: names.clone(),
         public_reads: http.open,
+        patroni_reads: http.patroni_reads,
         ..HttpPort::default()
     };
     let mut out = Vec::new();
@@ -257,7 +271,8 @@ fn build_snapshot(view: &NodeView, now: BootTime, wall: WallMillis) -> NodeSnaps
             .iter()
             .map(|(name, cluster_view)| (name.clone(), leader_cluster_status(cluster_view)))
             .collect(),
-        api_closed: view.state.access.closed,
+        api_closed: view.is_api_closed(),
+        closed_initially: view.is_closed_initially(),
         proxy_metrics: Vec::new(),
     }
 }

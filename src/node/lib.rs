@@ -75,6 +75,9 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (shutdown, shutting_down) = watch::channel(false);
     let (stop, stopping) = quorate_host::watch::channel(false);
 
+    // Create the socket before the port and the child processes, so that local clients find it and
+    // wait for the daemon instead of calling a port without credentials.
+    let socket = rpc::server::bind_local(&config);
     // Report problems with the machine before starting anything.
     let node_id = config.raft.node_id.filter(|_| config.has_role(Role::Controller));
     let listener = match node_id {
@@ -113,10 +116,11 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     node.start_rotation_commit(secrets_rx.clone());
     let source = node.api_source(journal, secrets_rx);
     let proxies = source.proxies();
+    node.start_api_access(&source);
     node.start_http(&source, inherited_fds, primaries);
     node.start_certificate_reload();
     node.start_secret_manager(keyrings, secrets);
-    node.start_grpc(source, promises, listener)?;
+    node.start_grpc(source, promises, listener, socket)?;
     let mut controller = node_id.map(|node_id| {
         tokio::spawn(controller::announce::announce_to_agents(view.clone(), identity.clone()));
         let runner = ControllerRunner {

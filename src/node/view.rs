@@ -87,6 +87,7 @@ impl<C: Clock> ViewWriter<C> {
             node: config.node.name.to_string(),
             node_id: config.raft.node_id.unwrap_or_default(),
             controllers: configured.collect(),
+            local_access: crate::security::api_access::load(config),
             ..NodeView::default()
         }));
         let (members_polled_at, copy_at) = Default::default();
@@ -130,7 +131,7 @@ impl<C: Clock> ViewWriter<C> {
     /// Publishes a new snapshot of the node's state. Subscribers are woken only if the replicated
     /// state or the Raft leadership changed.
     fn write(&mut self) {
-        let view = Arc::new(self.build_view());
+        let view = Arc::new(self.build_view().with_current_access());
         self.view.send_if_modified(|current| {
             let changed = view.index != current.index
                 || view.leadership != current.leadership
@@ -207,6 +208,7 @@ impl<C: Clock> ViewWriter<C> {
             control_plane: before.control_plane.clone(),
             node: before.node.clone(),
             node_id: before.node_id,
+            local_access: before.local_access,
             generation: raft.map_or(0, |raft| raft.generation().0),
             state,
             index,

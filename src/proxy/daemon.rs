@@ -107,7 +107,8 @@ impl ProxyProcessConfig {
     }
 
     /// Builds the configuration for a node's proxy. It uses the node's Unix socket, which needs no
-    /// token. While the daemon is down it tries the controllers, which may or may not accept it.
+    /// token. While the daemon is down it calls the controllers, with a node certificate if the API
+    /// is closed.
     ///
     /// # Errors
     /// The node has no `[proxy]` section.
@@ -131,7 +132,11 @@ impl ProxyProcessConfig {
         let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
         let mut endpoints = vec![format!("{SOCKET}{}", socket.display())];
         endpoints.extend(config.controllers.iter().map(|c| c.address.to_string()));
-        let client = Client::new(&endpoints, REQUEST_TIMEOUT)?;
+        let node = config.clone();
+        let client = Client::new(&endpoints, REQUEST_TIMEOUT)?.or_holding(move || {
+            let secrets = quorate_config::NodeSecrets::load(&node).ok()?;
+            Holder::from_secrets(&node.control_plane, &secrets.ca_seeds()).ok()
+        });
         let pid_file = Some(config.node.run_dir.join(PID_FILE));
         let authority = Some(CaSource::File(config.node.data_dir.join(CA_FILE)));
         let name = config.node.name.to_string();

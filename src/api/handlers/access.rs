@@ -50,7 +50,11 @@ impl Operations {
         let invited = state.access.invitations.iter();
         let invited =
             invited.filter(|(_, invitation)| invitation.used.is_none() && now < invitation.until);
+        let view = self.source.view();
         Ok(v1::GetAccessResponse {
+            closed: view.is_api_closed(),
+            closed_initially: view.is_closed_initially(),
+            https_authority: self.source.https_authority(),
             invited_nodes: invited.map(|(node, _)| node.to_string()).collect(),
             secret_changes: secret_waits_for.is_some(),
             secret_waits_for: secret_waits_for.unwrap_or_default(),
@@ -106,12 +110,30 @@ impl Operations {
                 Some(NodeEncryption::Required)
             }
         };
+        let closing = match request.closed {
+            Some(closed) => Some(self.close_or_open(closed, request.initial).await?),
+            None => None,
+        };
         if let Some(encryption) = encryption {
             self.change_access(AccessChange::Encrypt { encryption }).await?;
         }
-        match request.closed {
-            Some(closed) => self.change_access(AccessChange::Close { closed }).await,
+        match closing {
+            Some(change) => self.change_access(change).await,
             None => Ok(()),
+        }
+    }
+
+    /// Chooses the command that closes or opens the API, as far as all nodes understand it.
+    async fn close_or_open(&self, closed: bool, initial: bool) -> Result<AccessChange, Error> {
+        let is_supported = self.confirmed_state().await?.level >= FeatureLevel::THIRD;
+        match (closed, initial) {
+            (true, false) => Ok(AccessChange::Close { closed }),
+            (true, true) if is_supported => Ok(AccessChange::CloseInitially),
+            (false, _) if is_supported => Ok(AccessChange::Open),
+            (false, _) if !self.source.view().local_access.starts_closed => {
+                Ok(AccessChange::Close { closed })
+            }
+            _ => Err(AccessError::OutdatedNodes.into()),
         }
     }
 

@@ -365,7 +365,9 @@ impl Operations {
         let admitted = state.access.check_invitation(&node, &digest, &claim, self.source.wall());
         admitted.map_err(Rejection::Access)?;
         self.change_access(AccessChange::Admit { node, digest, claim }).await?;
-        Ok(v1::JoinNodeResponse { secret })
+        let is_closed = self.source.view().is_api_closed();
+        let closed_revision = if is_closed { state.access.revision } else { 0 };
+        Ok(v1::JoinNodeResponse { secret, closed_revision })
     }
 
     pub(crate) async fn remove_node(

@@ -5,13 +5,12 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_client::{Holder, SOCKET};
+use quorate_client::{Client, Holder, SOCKET};
 use serde::Deserialize;
 
+use crate::config::local_node::{self, LocalNode};
 use crate::datetime;
 use crate::failure::Failure;
-
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7401";
 
 /// Contents of `hactl.toml`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -87,15 +86,35 @@ impl HactlSettings {
     }
 }
 
+/// Creates the API client for the endpoints `given` on the command line, or else for those of the
+/// settings file or the local node.
+pub(crate) fn client(
+    given: &[String],
+    file: &HactlSettings,
+    timeout: Duration,
+) -> Result<Client, Failure> {
+    let is_local = file.key.is_none() && given.iter().all(|endpoint| endpoint.trim().is_empty());
+    let node = if is_local { LocalNode::find() } else { LocalNode::default() };
+    let mut endpoints = endpoints(given, file, &node.sockets);
+    if endpoints.is_empty() {
+        endpoints = node.controllers();
+    }
+    if endpoints.is_empty() {
+        endpoints.push(local_node::default_endpoint());
+    }
+    let client = Client::new(&endpoints, timeout)?.holding(file.credentials()?);
+    Ok(client.or_holding(move || node.credentials()))
+}
+
 /// Returns the endpoints to try, in order.
 ///
 /// Endpoints from the command line or environment win. Otherwise the first of `sockets` that
 /// accepts a connection comes first, unless an API token is configured, followed by the endpoints
-/// in the file. The last resort is the default port on this machine.
-pub(crate) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]) -> Vec<String> {
+/// in the file.
+fn endpoints(given: &[String], file: &HactlSettings, sockets: &[String]) -> Vec<String> {
     let mut candidates: Vec<String> = Vec::new();
     if given.iter().all(|endpoint| endpoint.trim().is_empty()) {
-        let opens = |socket: &&&str| file.key.is_none() && UnixStream::connect(socket).is_ok();
+        let opens = |socket: &&String| file.key.is_none() && UnixStream::connect(socket).is_ok();
         candidates.extend(sockets.iter().find(opens).map(|socket| format!("{SOCKET}{socket}")));
         candidates.extend(file.endpoints.iter().cloned());
     } else {
@@ -106,9 +125,6 @@ pub(crate) fn endpoints(given: &[String], file: &HactlSettings, sockets: &[&str]
         if !out.iter().any(|o| o == endpoint) {
             out.push(endpoint.to_owned());
         }
-    }
-    if out.is_empty() {
-        out.push(DEFAULT_ENDPOINT.to_owned());
     }
     out
 }
@@ -147,7 +163,7 @@ mod tests {
         assert_eq!(file.cluster.as_deref(), Some("main"));
         assert_eq!(endpoints(&[], &file, &[]), ["a:1", "b:2"]);
         assert_eq!(endpoints(&["c:3".into(), " c:3".into(), String::new()], &file, &[]), ["c:3"]);
-        assert_eq!(endpoints(&[], &HactlSettings::default(), &[]), [DEFAULT_ENDPOINT]);
+        assert!(endpoints(&[], &HactlSettings::default(), &[]).is_empty());
     }
 
     #[test]

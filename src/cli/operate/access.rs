@@ -40,6 +40,8 @@ enum AccessCommand {
     },
     /// Show the audit log: who changed what, how and from where
     Log,
+    /// Print the CA certificate with which curl and other HTTPS clients verify the nodes
+    Ca,
 }
 
 #[derive(Debug, Args)]
@@ -96,6 +98,14 @@ pub(crate) async fn run(mut context: CommandContext, args: &AccessArgs) -> Resul
                 render_audit_log(&response.log, Screen::stdout())
             })
         }
+        AccessCommand::Ca => {
+            let authority = get_access(&mut context).await?.https_authority;
+            if authority.is_empty() {
+                let message = "the Raft leader runs a version without a CA for HTTPS";
+                return Err(Failure::refused(message, "upgrade all nodes to this version first"));
+            }
+            output::value(context.format, &authority, || authority.replace('\r', ""))
+        }
         AccessCommand::Add(args) => add_token(context, args).await,
         AccessCommand::Remove { name } => {
             let request = v1::RemoveKeyRequest { name: name.clone() };
@@ -145,11 +155,17 @@ async fn describe_remaining_access(context: &mut CommandContext) -> Result<Strin
     };
     let token =
         |key: &v1::AccessKey| format!("{} ({})", key.name, text::of::<v1::AccessRole>(key.role));
+    let monitoring = match access.closed_initially {
+        true => "",
+        false => {
+            "\nThe HTTP endpoints /cluster, /history and /config now answer 403. If monitoring such \
+             as check_patroni reads them, set patroni_reads = true under [http] on each node and \
+             restart hanode. With open = true, the web UI stays readable too."
+        }
+    };
     Ok(format!(
         "These keep their access. Check that you know them all:\n  \
-         API tokens: {}\n  nodes: {}\n  unused join files: {}\n\
-         The HTTP endpoints /cluster, /history and /config now answer 403. If monitoring such as \
-         check_patroni reads them, set open = true under [http] on each node and restart hanode.",
+         API tokens: {}\n  nodes: {}\n  unused join files: {}{monitoring}",
         list(access.keys.iter().map(token).collect()),
         list(nodes.iter().map(|node| node.name.clone()).collect()),
         list(access.invited_nodes.clone()),
@@ -166,7 +182,7 @@ async fn set_access(
     closed: Option<bool>,
     encryption: v1::Encryption,
 ) -> Result<(), Failure> {
-    let request = v1::SetAccessRequest { closed, encryption: encryption.into() };
+    let request = v1::SetAccessRequest { closed, encryption: encryption.into(), initial: false };
     let call = |mut c: Connection, request| async move { c.set_access(request).await };
     context.client.ask(false, &request, call).await?;
     Ok(())

@@ -104,6 +104,12 @@ impl NodeSecrets {
         Ok(secrets)
     }
 
+    /// Returns the ID and the CA key seed of each accepted secret, the preferred one first.
+    pub fn ca_seeds(&self) -> Vec<(u64, [u8; 32])> {
+        let seed = |secret: &Secret| (self.id(secret), secret.ca_key_seed(&self.control_plane));
+        self.accepted().into_iter().map(seed).collect()
+    }
+
     pub fn from_saved(control_plane: &str, saved: &SavedSecrets) -> Option<Self> {
         Some(Self {
             names: Secret::new(&saved.names)?,

@@ -30,6 +30,12 @@ pub struct AccessState {
     /// anything, as in versions without API tokens.
     #[serde(default)]
     pub closed: bool,
+    /// Whether `initial_access` closed the API, rather than an operator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closed_initially: bool,
+    /// Whether an operator has ever opened the API, which overrides `initial_access` for good.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub opened: bool,
     /// API tokens by name.
     #[serde(default)]
     pub keys: BTreeMap<KeyName, ApiTokenRecord>,
@@ -62,10 +68,13 @@ impl AccessState {
     /// Returns a copy without the audit log and without the invitations, which only the leader
     /// needs.
     pub fn without_audit_log(&self) -> Self {
-        let Self { encryption, closed, revision, next_entry, .. } = *self;
         let (keys, secret) = (self.keys.clone(), self.secret.clone());
-        let (invitations, log) = (BTreeMap::new(), VecDeque::new());
-        Self { encryption, closed, keys, secret, invitations, revision, log, next_entry }
+        Self { keys, secret, invitations: BTreeMap::new(), log: VecDeque::new(), ..*self }
+    }
+
+    /// Checks whether `initial_access` still decides, because nobody has closed or opened the API.
+    pub fn is_undecided(&self) -> bool {
+        !self.closed && !self.opened
     }
 
     /// Checks whether a joining node may fetch the control plane's shared secret. An invitation can
@@ -296,6 +305,11 @@ pub enum AccessChange {
     Remove { name: KeyName },
     /// Sets whether the API requires authentication.
     Close { closed: bool },
+    /// Closes the API as `initial_access` requires, unless it was already closed or opened.
+    /// Requires feature level 2.
+    CloseInitially,
+    /// Opens the API and overrides `initial_access`. Requires feature level 2.
+    Open,
     /// Sets the encryption policy between nodes.
     Encrypt { encryption: NodeEncryption },
     /// Rotates the shared secret. No other secret is accepted afterwards.
@@ -334,7 +348,8 @@ impl AccessChange {
             Self::Add { name, role, .. } => format!("added the key {name} ({role})"),
             Self::Remove { name } => format!("removed the key {name}"),
             Self::Close { closed: true } => "closed the API to callers without a key".to_owned(),
-            Self::Close { closed: false } => "opened the API to everybody".to_owned(),
+            Self::Close { closed: false } | Self::Open => "opened the API to everybody".to_owned(),
+            Self::CloseInitially => "closed the API as initial_access requires".to_owned(),
             Self::Encrypt { encryption } => match encryption {
                 NodeEncryption::Automatic => "left encryption between nodes to the leader",
                 NodeEncryption::Required => "required encryption between nodes",
@@ -437,6 +452,10 @@ fn apply_change(
         }
         AccessChange::Close { closed } if access.closed == *closed => return Ok(false),
         AccessChange::Close { closed } => access.closed = *closed,
+        AccessChange::CloseInitially if !access.is_undecided() => return Ok(false),
+        AccessChange::CloseInitially => (access.closed, access.closed_initially) = (true, true),
+        AccessChange::Open if access.opened && !access.closed => return Ok(false),
+        AccessChange::Open => (access.closed, access.opened) = (false, true),
         AccessChange::Encrypt { encryption } if access.encryption == *encryption => {
             return Ok(false);
         }
@@ -559,6 +578,24 @@ mod tests {
         assert_eq!(rule(act(&mut access, short)), "key.digest");
         assert_eq!(act(&mut access, AccessChange::Close { closed: false }), CommandReply::Nothing);
         assert_eq!(access, before);
+    }
+
+    #[test]
+    fn initial_access_never_overrides_an_operator() {
+        let mut access = AccessState::default();
+        let text = serde_json::to_string(&access).unwrap();
+        assert!(!text.contains("opened") && !text.contains("initially"), "{text}");
+        act(&mut access, AccessChange::CloseInitially);
+        assert!(access.closed && access.without_audit_log().closed_initially);
+        act(&mut access, AccessChange::Open);
+        assert_eq!(act(&mut access, AccessChange::CloseInitially), CommandReply::Nothing);
+        assert_eq!(act(&mut access, AccessChange::Open), CommandReply::Nothing);
+        assert!(!access.closed && access.without_audit_log().opened);
+
+        let mut access = AccessState::default();
+        act(&mut access, AccessChange::Close { closed: true });
+        assert_eq!(act(&mut access, AccessChange::CloseInitially), CommandReply::Nothing);
+        assert!(!access.closed_initially);
     }
 
     #[test]

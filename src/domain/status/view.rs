@@ -23,6 +23,7 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::generation::Generation;
 use crate::state::nodes::RaftGroupView;
 use crate::state::observation::Observations;
+use crate::status::api_access::LocalAccess;
 use crate::status::local_member::LocalMember;
 
 /// A snapshot of this node's state.
@@ -66,6 +67,8 @@ pub struct NodeView {
     pub clusters: Arc<BTreeMap<ClusterName, ClusterView>>,
     /// State of this node's agent, if it runs one.
     pub agent: Option<AgentView>,
+    /// Use [`NodeView::is_api_closed`], which combines this with the replicated state.
+    pub local_access: LocalAccess,
 }
 
 impl NodeView {

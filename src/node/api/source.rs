@@ -191,6 +191,10 @@ impl NodeSource for DaemonSource {
         self.identity.certificates().map(|keys| keys.ca_pem()).unwrap_or_default()
     }
 
+    fn https_authority(&self) -> String {
+        self.identity.certificates().map(|keys| keys.https_ca_pem()).unwrap_or_default()
+    }
+
     fn secret(&self) -> Option<String> {
         let secrets = self.secrets.get();
         (!secrets.is_rotating()).then(|| secrets.active.expose().to_owned())

@@ -362,7 +362,7 @@ impl WebUiBackend for NodeWebUi {
     }
 
     fn is_closed(&self) -> bool {
-        !self.public_reads && self.view.get().state.access.closed
+        !self.public_reads && self.view.get().is_api_closed()
     }
 
     fn authenticate(&self, token: &str) -> Result<(String, Role), String> {

@@ -134,7 +134,11 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
             let probe = paths.secret.with_extension("probe");
             write(&probe, "", 0o600)?;
             fs::remove_file(&probe).map_err(|source| Error::File { path: probe, source })?;
-            save_secret(&fetch_secret(&join).await?)?;
+            let response = fetch_secret(&join).await?;
+            save_secret(&response.secret)?;
+            if response.closed_revision > 0 {
+                save_closed(&paths.data_dir, response.closed_revision)?;
+            }
         }
     }
     for (path, file) in files {
@@ -161,8 +165,15 @@ fn write_endpoints(config: &Config) -> Result<(), Error> {
     }
 }
 
+/// Records that the API is closed, so that the node refuses anonymous callers from its first start.
+fn save_closed(data_dir: &Path, revision: u64) -> Result<(), Error> {
+    let error = |source| Error::File { path: data_dir.to_owned(), source };
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(data_dir).map_err(error)?;
+    crate::security::api_access::save(data_dir, Some(revision)).map_err(error)
+}
+
 /// Fetches the shared secret from the controllers, authenticating with the join file's token.
-async fn fetch_secret(join: &JoinFile) -> Result<String, Error> {
+async fn fetch_secret(join: &JoinFile) -> Result<v1::JoinNodeResponse, Error> {
     let addresses: Vec<String> = join.controller.iter().map(|c| c.address.clone()).collect();
     let credentials =
         quorate_client::Holder::without_key(join.authority.as_deref().unwrap_or_default())?;
@@ -179,7 +190,7 @@ async fn fetch_secret(join: &JoinFile) -> Result<String, Error> {
     let call =
         |mut c: quorate_client::Connection, request| async move { c.join_node(request).await };
     let response = client.holding(Some(credentials)).ask(true, &request, call).await;
-    response.map(|response| response.secret).map_err(Error::FetchSecret)
+    response.map_err(Error::FetchSecret)
 }
 
 fn read(path: &Path) -> Result<Option<String>, Error> {

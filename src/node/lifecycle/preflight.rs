@@ -9,7 +9,7 @@ use quorate_net::NodeIdentity;
 use tracing::warn;
 
 use crate::Error;
-use crate::security::secret;
+use crate::security::{encryption, secret};
 
 /// Creates the node's directories, checks the machine against the configuration, and loads the
 /// secrets.
@@ -32,6 +32,7 @@ pub(crate) fn prepare(config: &Config) -> Result<(NodeSecrets, NodeIdentity), Er
     let secrets = NodeSecrets::load(config)
         .map_err(|problem| Error::Secret { file: file.clone(), problem })?;
     let identity = secret::identity(&secrets, config.node.name.as_str())?;
+    identity.tls_policy().set_required(encryption::is_required_at_start(config));
     Ok((secrets, identity))
 }
 

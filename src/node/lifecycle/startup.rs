@@ -25,7 +25,7 @@ use crate::controller::ControllerRunner;
 use crate::http::web_ui::NodeWebUi;
 use crate::isolation::Primaries;
 use crate::rpc::server::{self, ControllerSlots};
-use crate::security::{certificate, encryption, secret};
+use crate::security::{api_access, certificate, encryption, secret};
 use crate::telemetry::Journal;
 use crate::view::{AgentAccessors, ViewWriter};
 use crate::{Error, http};
@@ -65,10 +65,9 @@ pub(crate) struct NodeContext<'a> {
 }
 
 impl NodeContext<'_> {
-    /// Restores the saved TLS policy, and starts the tasks that keep it current.
+    /// Starts the tasks that keep the TLS policy current.
     pub(crate) fn start_tls_policy(&self) {
         let (policy, data_dir) = (self.identity.tls_policy(), &self.config.node.data_dir);
-        policy.set_required(encryption::was_required(data_dir));
         tokio::spawn(encryption::apply_policy(self.view.clone(), policy.clone(), data_dir.clone()));
         tokio::spawn(encryption::require_when_possible(
             self.service_slots.controller.subscribe(),
@@ -108,6 +107,18 @@ impl NodeContext<'_> {
             (self.identity.clone(), secrets),
             (logs, diagnostics),
         ))
+    }
+
+    /// Starts the tasks that keep the API closed across restarts and record `initial_access`.
+    pub(crate) fn start_api_access(&self, source: &Arc<dyn NodeSource>) {
+        let Self { config, view, shutting_down, .. } = *self;
+        tokio::spawn(api_access::save_changes(view.clone(), config.node.data_dir.clone()));
+        if config.starts_closed && config.has_role(quorate_config::Role::Controller) {
+            let user = nix::unistd::geteuid().as_raw();
+            let api =
+                quorate_api::InProcessClient::new(source.clone(), shutting_down.clone(), user);
+            tokio::spawn(api_access::record_initial_access(view.clone(), api));
+        }
     }
 
     /// Starts the HTTP server with the web UI.
@@ -162,16 +173,18 @@ impl NodeContext<'_> {
         source: Arc<dyn NodeSource>,
         promises: Option<PromiseHandler>,
         listener: Option<Listener>,
+        socket: Option<tokio::net::UnixListener>,
     ) -> Result<(), Error> {
         let Self { config, identity, alarms, service_slots, shutting_down, .. } = *self;
         let services = service_slots.services(config, source, promises, shutting_down.clone())?;
-        let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
-        tokio::spawn(server::serve_local(
-            services.clone(),
-            socket,
-            identity.clone(),
-            shutting_down.clone(),
-        ));
+        if let Some(socket) = socket {
+            tokio::spawn(server::serve_local(
+                services.clone(),
+                socket,
+                identity.clone(),
+                shutting_down.clone(),
+            ));
+        }
         tokio::spawn(server::serve(
             services,
             config.node.listen.to_string(),

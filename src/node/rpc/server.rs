@@ -1,6 +1,5 @@
 //! The node's single gRPC server, which hosts all its services.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_net::{Listener, NodeIdentity, ServiceSlot};
+use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
 use tracing::{error, warn};
@@ -113,25 +113,24 @@ pub(crate) async fn serve(
     }
 }
 
-/// Serves local clients on the Unix socket until the node shuts down. If the socket cannot be
-/// created, they use the TCP port.
+/// Creates the Unix socket for local clients. Without it they use the TCP port.
+pub(crate) fn bind_local(config: &Config) -> Option<UnixListener> {
+    let path = config.node.run_dir.join(quorate_net::API_SOCKET);
+    let failed = |error: &std::io::Error| {
+        warn!(%error, path = %path.display(), "could not create the local API socket");
+    };
+    quorate_net::bind_socket(&path).inspect_err(failed).ok()
+}
+
+/// Serves local clients on the Unix socket until the node shuts down.
 pub(crate) async fn serve_local(
     services: Routes,
-    path: PathBuf,
+    listener: UnixListener,
     identity: NodeIdentity,
     shutdown_rx: watch::Receiver<bool>,
 ) {
-    let listener = match quorate_net::bind_socket(&path) {
-        Ok(listener) => listener,
-        Err(error) => {
-            warn!(%error, path = %path.display(), "could not create the local API socket");
-            return;
-        }
-    };
-    let served =
-        quorate_net::serve_socket(listener, services, identity, wait_for_shutdown(shutdown_rx))
-            .await;
-    if let Err(error) = served {
-        warn!(%error, path = %path.display(), "the local API socket failed");
+    let shutdown = wait_for_shutdown(shutdown_rx);
+    if let Err(error) = quorate_net::serve_socket(listener, services, identity, shutdown).await {
+        warn!(%error, "the local API socket failed");
     }
 }

@@ -29,9 +29,13 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// node from falling back to plaintext before it has received the replicated state.
 const MARKER_FILE: &str = "encryption-required";
 
-/// Checks whether TLS between nodes was already mandatory before the daemon started.
-pub(crate) fn was_required(data_dir: &std::path::Path) -> bool {
-    data_dir.join(MARKER_FILE).exists()
+/// Checks whether TLS between nodes is mandatory before the node has the replicated state. Every
+/// version that can close the API supports TLS, so a closed control plane needs no plaintext.
+pub(crate) fn is_required_at_start(config: &quorate_config::Config) -> bool {
+    let local = super::api_access::load(config);
+    local.starts_closed
+        || local.closed_at.is_some()
+        || config.node.data_dir.join(MARKER_FILE).exists()
 }
 
 /// Applies the replicated encryption setting to this node and persists it.
@@ -40,14 +44,18 @@ pub(crate) async fn apply_policy(
     tls_policy: Arc<TlsPolicy>,
     data_dir: PathBuf,
 ) {
+    let mut saved = None;
     loop {
-        let (has_state, state) = {
-            let view = view.borrow_and_update();
-            (view.index > 0, view.state.clone())
+        let current = view.borrow_and_update().clone();
+        let required = match current.state.access.encryption {
+            NodeEncryption::Required => true,
+            NodeEncryption::Automatic => current.is_closed_initially(),
+            NodeEncryption::Optional => false,
         };
-        let required = state.access.encryption == NodeEncryption::Required;
-        if has_state && required != tls_policy.is_required() {
-            info!(required, "encryption policy between nodes changed");
+        if current.index > 0 && saved.replace(required) != Some(required) {
+            if required != tls_policy.is_required() {
+                info!(required, "encryption policy between nodes changed");
+            }
             tls_policy.set_required(required);
             persist(data_dir.join(MARKER_FILE), required).await;
         }

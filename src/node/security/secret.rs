@@ -44,12 +44,9 @@ pub(crate) fn identity(
     secrets: &NodeSecrets,
     name: &str,
 ) -> Result<NodeIdentity, quorate_net::Error> {
-    let seed = |secret: &&Secret| CaSeed {
-        id: secrets.id(secret),
-        key: secret.ca_key_seed(&secrets.control_plane),
-    };
     let all = secrets.accepted();
-    let seeds: Vec<CaSeed> = all.iter().map(seed).collect();
+    let seeds: Vec<_> =
+        secrets.ca_seeds().into_iter().map(|(id, key)| CaSeed { id, key }).collect();
     let keys = NodeCertificates::new(
         &secrets.control_plane,
         name,
