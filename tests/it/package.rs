@@ -1,6 +1,6 @@
 //! Tests the Debian package: builds it from the binaries under test, installs it in a separate
 //! root, upgrades it under a running cluster and purges it. The checks are in
-//! `tests/package/lifecycle.sh`.
+//! `tests/package/lifecycle.sh`. `tests/package/hosts.sh` follows the manual on several hosts.
 
 #![allow(clippy::disallowed_methods)] // a script is waited for
 
@@ -48,4 +48,25 @@ fn installed_upgraded_and_purged_without_an_outage() {
     let (old, new) = (package("0.1.0-1"), package("0.1.0-2"));
     let _turn = ClusterPermit::acquire();
     run(Command::new(root.join("tests/package/root.sh")).arg(old).arg(new));
+}
+
+fn follow_the_manual(flags: &[&str]) {
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
+    if unsafe { libc::geteuid() } != 0 {
+        quorate_testkit::skip!("virtual hosts need root");
+    }
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/package/hosts.sh");
+    let _turn = ClusterPermit::acquire();
+    run(Command::new(script).arg(env!("CARGO_BIN_EXE_hanode")).args(flags));
+}
+
+#[test]
+fn local_tools_work_after_init_and_join() {
+    follow_the_manual(&[]);
+}
+
+#[test]
+#[ignore = "waits for two rotations of the secret: make test-hosts"]
+fn peer_authentication_does_not_hide_the_operators_password() {
+    follow_the_manual(&["--rotate-secret"]);
 }

@@ -14,7 +14,7 @@ fail() {
   echo "---- daemon log" >&2
   tail -n 60 /var/log/quorate.service.log >&2 || true
   echo "---- PostgreSQL server log" >&2
-  cat /var/log/quorate/main/*.log 2>/dev/null | tail -n 20 >&2 || true
+  cat /var/lib/quorate/log/main.a/*.log 2>/dev/null | tail -n 20 >&2 || true
   exit 1
 }
 # In a command substitution, the caller reports the failure.
@@ -72,7 +72,7 @@ for file in /usr/bin/hanode /usr/bin/hactl /usr/lib/systemd/system/quorate.servi
   /usr/lib/systemd/system/quorate-members.service /usr/share/man/man1/hactl-status.1.gz \
   /usr/share/man/man8/hanode.8.gz /usr/share/bash-completion/completions/hactl \
   /usr/share/zsh/vendor-completions/_hactl /usr/share/fish/vendor_completions.d/hactl.fish \
-  /etc/quorate/hactl.toml /etc/quorate/hanode.toml.example; do
+  /etc/quorate/hactl.toml /etc/quorate/hanode.toml.example /var/log/quorate/README; do
   # Minimal systems tell dpkg to leave manual pages out.
   case $file in /usr/share/man/*) grep -q "$file" /tmp/test/contents ;; *) assert_exists "$file" ;; esac
 done
@@ -131,7 +131,9 @@ cluster = "main"
 name = "a"
 address = "127.0.0.1:5432"
 data_dir = "/var/lib/quorate/main"
-log_dir = "/var/log/quorate/main"
+extra_socket_dirs = ["/run/postgresql"]
+superuser_peer_auth = true
+log_link_dirs = ["/var/log/postgresql", "/var/log/quorate"]
 superuser_password_file = "superuser"
 TOML
 echo 'cluster = "main"' >>/etc/quorate/hactl.toml
@@ -141,6 +143,9 @@ until_true "the cluster opens for writes" open_for_writes
 hactl status
 epoch=$(hactl status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["clusters"][0]["epoch"])')
 sql "CREATE ROLE app LOGIN PASSWORD 'app'; CREATE TABLE rows (n int); GRANT ALL ON rows TO app"
+
+[ "$(runuser -u postgres -- env --chdir=/ psql -wAt -p 5432 -c 'SELECT count(*) FROM rows')" = 0 ]
+until_true "the server log is linked" grep -rq 'ready to accept' /var/log/postgresql/main.a/
 
 step "a client writes, on a new connection each time"
 # The last value of a parameter counts. A slow login on a busy machine is not a refused write.
@@ -249,6 +254,7 @@ if grep -rlF "$secret" "$state"; then fail "the secret is still on disk"; fi
 [ "$(control_file_state)" = "shut down" ] || fail "$(control_file_state)"
 [ "$(count postgres)" = 0 ] || fail "$(pgrep -xa postgres)"
 grep -q 'never removed' /tmp/test/purge.log
+[ -z "$(find /var/log/postgresql -type l)" ] || fail "the purge left links to the server log"
 
 step "purge with a custom node.data_dir: only the secret is removed there"
 mkdir -p /etc/quorate /srv/node
