@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::member::desired::{DesiredState, desired_on};
+use quorate_domain::member::logical_slots::SLOT_RESTART;
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
 use quorate_domain::member::reconcile::{Action, EndReason, ProcessState, reconcile};
@@ -572,9 +573,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             Action::Restart => {
                 let job = state.jobs.get(&self.shared.member.name);
-                let text = match job.is_some_and(|job| job.by == AUTOMATIC_RESTART) {
-                    true => "restarting to load the installed PostgreSQL binaries",
-                    false => "restarting PostgreSQL at the operator's request",
+                let text = match job.map(|job| job.by.as_str()) {
+                    Some(AUTOMATIC_RESTART) => {
+                        "restarting to load the installed PostgreSQL binaries"
+                    }
+                    Some(SLOT_RESTART) => "restarting to load copies of logical replication slots",
+                    _ => "restarting PostgreSQL at the operator's request",
                 };
                 self.shared.notice(NoticeCode::Restarted, text);
                 self.stop_server().await

@@ -4,6 +4,7 @@ pub mod cascade;
 pub mod data_identity;
 pub mod desired;
 pub mod health;
+pub mod logical_slots;
 pub mod member_record;
 pub mod readiness;
 pub mod reconcile;

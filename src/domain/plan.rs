@@ -136,7 +136,7 @@ pub fn plan(
         .or_else(|| pass.finish_timing_change())
         .or_else(|| pass.record_primary_lsn())
         .or_else(|| pass.record_health())
-        .or_else(|| pass.restart_for_replaced_binaries());
+        .or_else(|| pass.restart_automatically());
     if findings.is_empty() {
         findings.push(Finding::Settled);
     }

@@ -188,7 +188,8 @@ pub struct ClusterState {
     /// Sequence number of each member's last notice recorded in the history.
     #[serde(default)]
     pub noticed: BTreeMap<MemberName, ReportSequence>,
-    /// Last recorded epoch and LSN of the primary. Maintained only if `max_lag_bytes` is set.
+    /// Last recorded epoch and LSN of the primary. Maintained only for `max_lag_bytes` and
+    /// `failover_slots`.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
     /// The order for a standby to fetch missing WAL during the current failover, kept until the
@@ -339,6 +340,9 @@ pub struct ClusterSpec {
     /// sides support it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encryption_required: bool,
+    /// Whether the standbys keep copies of the primary's logical replication slots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failover_slots: bool,
     /// Whether synchronous standbys must be outside the primary's zone.
     #[serde(default, skip_serializing_if = "CrossZoneCommit::is_auto")]
     pub cross_zone_commit: CrossZoneCommit,
@@ -382,7 +386,8 @@ impl ClusterSpec {
     /// Returns the feature level that every node must support before this spec is committed. An
     /// older version would ignore the new options and apply later commands differently.
     pub fn required_level(&self) -> FeatureLevel {
-        if !self.cross_zone_commit.is_auto() || self.preferred_zone.is_some() {
+        if self.failover_slots || !self.cross_zone_commit.is_auto() || self.preferred_zone.is_some()
+        {
             return FeatureLevel::THIRD;
         }
         match self.early_takeover || self.encryption_required {
@@ -414,6 +419,7 @@ impl ClusterSpec {
             failsafe: false,
             early_takeover: false,
             encryption_required: false,
+            failover_slots: false,
             cross_zone_commit: CrossZoneCommit::Auto,
             preferred_zone: None,
             parameters: BTreeMap::new(),

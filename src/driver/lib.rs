@@ -57,6 +57,7 @@ use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
+use quorate_domain::member::logical_slots::WalGap;
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 use quorate_domain::protocol::lineage::Lineage;
@@ -112,13 +113,14 @@ pub struct PgDatabase {
     /// Whether connections between members require TLS.
     tls_required: AtomicBool,
     /// Keeps writes to the member's durable record in request order. The following fields do the
-    /// same for its run state, PostgreSQL's settings, the archive record and the list of managed
+    /// same for its run state, PostgreSQL's settings, the archive record and the lists of managed
     /// slots.
     record_writes: Arc<WriteSequencer>,
     run_state_writes: Arc<WriteSequencer>,
     settings_writes: Arc<WriteSequencer>,
     archive_record_writes: Arc<WriteSequencer>,
     managed_slots_writes: Arc<WriteSequencer>,
+    logical_slots_writes: Arc<WriteSequencer>,
     worker_session: SessionSlot,
     observer_session: SessionSlot,
     probes: monitoring::health::HealthProbes,
@@ -148,6 +150,8 @@ struct DriverState {
     raised: std::collections::BTreeMap<String, u64>,
     /// State of the operator's WAL archive.
     archive: archive::ArchiveState,
+    /// State of the copies of logical replication slots.
+    logical_slots: slots::logical::LogicalSlotState,
     /// State of the roles, databases and extensions that must exist.
     objects: managed_objects::ManagedObjectState,
     /// Time at which the host names of all other members were last resolved.
@@ -211,6 +215,8 @@ struct ProcessCache {
     readiness: monitoring::readiness::ReadinessCache,
     /// State of the replication slots that belong to backup tools and logical consumers.
     external_slots: slots::external::ExternalSlotState,
+    /// Background work on the copies of logical replication slots.
+    slot_jobs: slots::logical::SlotJobs,
     /// State of the check whether PostgreSQL would restart successfully.
     restart_check: parameters::restart_check::RestartCheck,
     /// Detection of replication clients that use a member's name.
@@ -335,6 +341,7 @@ impl PgDatabase {
             settings_writes: Arc::default(),
             archive_record_writes: Arc::default(),
             managed_slots_writes: Arc::default(),
+            logical_slots_writes: Arc::default(),
             worker_session: SessionSlot::default(),
             observer_session: SessionSlot::default(),
             probes: monitoring::health::HealthProbes::default(),
@@ -682,6 +689,10 @@ impl Maintenance for PgDatabase {
 
     async fn advance_slots(&self, members: &[(MemberName, Lsn)]) -> Result<()> {
         self.advance_slots(members).await
+    }
+
+    async fn skip_wal(&self, gap: WalGap) -> Result<()> {
+        Box::pin(self.skip_wal(gap)).await
     }
 
     async fn maintain_archive(

@@ -131,6 +131,7 @@ impl PgDatabase {
             None => {}
         }
         result.slots = self.client_slots(&mut session, &status, duty).await?;
+        Box::pin(self.maintain_logical_slots(&mut session, &status, duty, &mut result)).await?;
         result.alarms.extend(self.wal_retention_alarms(&mut session, &status, replay).await?);
         result.settings = self.settings_report(&mut session, duty).await?;
         if status.in_recovery && standby_paused {
@@ -283,7 +284,7 @@ async fn logical_slots(
     duty: &MaintenanceInput,
 ) -> Result<Option<Alarm>> {
     let any = status.slots.values().any(|s| !s.physical && !s.temporary);
-    if !any || duty.peers.is_empty() {
+    if !any || duty.peers.is_empty() || duty.spec.failover_slots {
         return Ok(None);
     }
     let copied = syncs_slots(major, &duty.spec.parameters);
@@ -305,9 +306,8 @@ fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
     let names = join_names(names);
     let text = if major < SLOT_SYNC_MAJOR {
         format!(
-            "a failover would lose logical replication slots, because PostgreSQL {major} cannot \
-             synchronize them to standbys: {names}; upgrade to PostgreSQL {SLOT_SYNC_MAJOR}, or \
-             recreate them and resynchronize their consumers after a failover"
+            "a failover would lose logical replication slots, because PostgreSQL {major} does not \
+             synchronize them to standbys: {names}; run `hactl config set failover_slots=true`"
         )
     } else if !copied {
         // From version 19, logical decoding also works with a lower `wal_level`.
@@ -318,9 +318,8 @@ fn logical_alarm(names: &[String], major: u32, copied: bool) -> Option<Alarm> {
     } else {
         format!(
             "a failover would lose logical replication slots, because they were created without \
-             the failover option: {names}; recreate them with failover = true (for a \
-             subscription: disable it, run ALTER SUBSCRIPTION ... SET (failover = true), then \
-             enable it)"
+             the failover option: {names}; recreate them with failover = true, or run \
+             `hactl config set failover_slots=true`"
         )
     };
     Some(Alarm::new(AlarmCode::LogicalSlots, text))

@@ -289,6 +289,7 @@ mod tests {
             extensions: vec!["hstore".into(), "pg_stat_statements".into()],
         });
         let mut duty = MaintenanceInput {
+            slot_source: None,
             obsolete_slots: Vec::new(),
             peers: vec![PeerStatus {
                 member: member("b"),

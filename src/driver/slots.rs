@@ -4,6 +4,7 @@
 //! maintains the other members' slots.
 
 pub(crate) mod external;
+pub(crate) mod logical;
 pub(crate) mod member;
 
 use std::time::Duration;

@@ -194,6 +194,11 @@ fn add_member_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &Lo
             let labels = [labels[0], labels[1], &slot.name];
             samples.put("quorate_slot_survives_failover", &labels, u8::from(slot.copied));
         }
+    } else {
+        for slot in local.report.slots.iter().filter(|slot| slot.logical) {
+            let labels = [labels[0], labels[1], &slot.name];
+            samples.put("quorate_slot_copy_usable", &labels, u8::from(slot.copied));
+        }
     }
     let mut alarms: BTreeMap<&str, u32> = BTreeMap::new();
     for alarm in &local.report.alarms {
@@ -357,7 +362,12 @@ mod tests {
             let mut local = snapshot.members[0].clone();
             let space = Some(DiskSpace { free_bytes: 5, total_bytes: 9, inodes: None });
             (local.report.disks.data, local.report.disks.wal) = (space, space);
-            let slot = ClientSlot { name: "cdc".to_owned(), logical: true, copied: true };
+            let slot = ClientSlot {
+                name: "cdc".to_owned(),
+                logical: true,
+                copied: true,
+                needs_restart: false,
+            };
             local.report.slots = vec![slot];
             local.report.alarms = ["/", "/\"x\"\\"]
                 .map(|subject| Alarm::with_subject(AlarmCode::SpaceLow, subject, "low"))

@@ -8,6 +8,7 @@ pub mod external_dirs;
 pub mod layout;
 pub mod restore_swap;
 pub mod set_aside;
+pub mod slot_image;
 pub mod standalone;
 pub mod volume;
 pub mod xattr;

@@ -1,6 +1,7 @@
 //! SQL connections to a server, and the queries that Quorate runs on them.
 
 pub mod connection;
+pub mod logical_slots;
 pub mod probe;
 pub mod readiness;
 pub mod remote;

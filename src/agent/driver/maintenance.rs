@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_domain::member::logical_slots::{SlotSource, WalGap};
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::ClusterSpec;
@@ -45,6 +46,8 @@ pub struct MaintenanceInput {
     pub active: bool,
     /// Whether the file systems are nearly full. If so, no WAL is retained for unreachable members.
     pub out_of_space: bool,
+    /// Where a standby gets its copies of logical slots; `None` if it keeps none.
+    pub slot_source: Option<SlotSource>,
 }
 
 /// Findings and actions of one round of periodic maintenance of replication slots and settings.
@@ -106,6 +109,13 @@ pub trait Maintenance: Send + Sync + 'static {
         members: &[(MemberName, Lsn)],
     ) -> impl Future<Output = Result<()>> + Send {
         let _ = members;
+        async { Ok(()) }
+    }
+
+    /// On a new primary that has logical slots, writes empty WAL up to the end of `gap`. May be
+    /// interrupted and called again.
+    fn skip_wal(&self, gap: WalGap) -> impl Future<Output = Result<()>> + Send {
+        let _ = gap;
         async { Ok(()) }
     }
 

@@ -21,6 +21,8 @@ use crate::driver::{MaintenanceInput, PeerStatus};
 pub const SLOT_PREFIX: &str = "quorate_";
 /// Name of the slot that retains WAL for the archive. No member name starts with '_'.
 pub const ARCHIVE_SLOT: &str = "quorate__archive";
+/// Name of the slot that retains WAL on a standby until it has its copies of logical slots.
+pub const LOGICAL_RESERVE_SLOT: &str = "quorate__logical";
 /// Minimum distance worth advancing a slot by, because WAL is removed in whole segments.
 const ADVANCE_BYTES_MIN: u64 = 1 << 20;
 /// A member that has reported to the leader within this time counts as reachable and gets a
@@ -212,6 +214,7 @@ pub async fn maintain<S: SlotOps>(
         s.name.starts_with(SLOT_PREFIX)
             && !wanted.contains(&s.name)
             && s.name != ARCHIVE_SLOT
+            && s.name != LOGICAL_RESERVE_SLOT
             && s.physical
             && !s.temporary
     });
@@ -380,6 +383,7 @@ mod tests {
             };
             let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::new(vec![]) };
             let duty = MaintenanceInput {
+                slot_source: None,
                 obsolete_slots: Vec::new(),
                 peers: vec![],
                 sync: None,
@@ -414,6 +418,7 @@ mod tests {
             (31, true, SlotAction::Drop),
         ] {
             let duty = MaintenanceInput {
+                slot_source: None,
                 obsolete_slots: Vec::new(),
                 peers: vec![],
                 sync: None,

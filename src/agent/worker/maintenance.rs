@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::{DesiredState, StandbyDuty, desired_on};
+use quorate_domain::member::logical_slots::slot_source;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
@@ -21,6 +22,9 @@ use crate::driver::{
     ServerStatus,
 };
 use crate::state_poll::AgentSnapshot;
+
+/// Interval of maintenance while a standby lacks a usable copy of a logical slot.
+const SLOT_COPY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
@@ -120,6 +124,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             revision,
             active: primary && state.active_primary() == Some(&self.shared.member.name),
             out_of_space: self.shared.lock().disks.level() == SpaceLevel::Critical,
+            slot_source: slot_source(state, &self.shared.member.name).filter(|_| !primary),
         };
         let database = self.shared.database.clone();
         if primary {
@@ -152,7 +157,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 unlogged_tables,
                 restart,
             }) => {
-                self.running.maintenance_at = now.plus(MAINTENANCE_INTERVAL);
+                let is_copying = maintenance_duty.slot_source.is_some()
+                    && slots.iter().any(|slot| slot.logical && !slot.copied);
+                let interval = if is_copying { SLOT_COPY_INTERVAL } else { MAINTENANCE_INTERVAL };
+                self.running.maintenance_at = now.plus(interval);
                 self.running.maintenance_inputs = Some(inputs);
                 let text = (!problems.is_empty()).then(|| problems.join("; "));
                 self.shared.set_problem("maintenance", text);

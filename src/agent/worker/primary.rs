@@ -2,6 +2,7 @@
 //! (the barrier), and opening for writes.
 
 use quorate_agent_rpc::Transport;
+use quorate_domain::member::logical_slots::wal_gap;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::protocol::sync_config::SyncConfig;
@@ -9,7 +10,7 @@ use quorate_domain::state::ClusterState;
 use quorate_domain::state::observation::ConfirmedSync;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::{BootTime, Epoch};
+use quorate_types::{BootTime, Epoch, MemberName};
 
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error, RunRole};
@@ -100,6 +101,20 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
+    /// Moves the WAL past every LSN at which a logical consumer of the old primary may resume.
+    async fn skip_lost_wal(&mut self, state: &ClusterState) -> Result<(), Error> {
+        let gap = {
+            let (snapshot, own) = (self.snapshots.borrow(), &self.shared.member);
+            wal_gap(state, |member: &MemberName| {
+                let peer = snapshot.presence.get(&own.cluster)?.get(member)?;
+                peer.position.filter(|_| *member != own.name)
+            })
+        };
+        let Some(gap) = gap else { return Ok(()) };
+        let work = self.shared.database.skip_wal(gap);
+        self.interruptible("skipping WAL for logical consumers", LONG_OP_TIMEOUT, work).await
+    }
+
     /// Enables writes on the primary with the synchronous replication configuration `sync`, under
     /// which the standbys have already acknowledged a WAL record (the barrier).
     pub(super) async fn open_writes(
@@ -108,6 +123,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         sync: &SyncConfig,
         state: &ClusterState,
     ) -> Result<(), Error> {
+        self.skip_lost_wal(state).await?;
         let lease = self.shared.lock().postmaster.lease;
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease expired before writes were enabled".to_owned()));

@@ -187,6 +187,7 @@ fn policy(state: &ClusterState) -> v1::SyncPolicy {
         write_quorum_min: spec.write_quorum_min,
         max_lag_bytes: spec.max_lag_bytes,
         early_takeover: spec.early_takeover,
+        failover_slots: spec.failover_slots,
         cross_zone_commit: spec.cross_zone_commit.name().to_owned(),
         preferred_zone: zone(spec.preferred_zone.as_ref()),
         commits_leave_zone: state.open_tenure().is_some_and(leaves_zone),

@@ -207,6 +207,9 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
     if cluster.sync_policy.as_ref().is_some_and(|p| p.early_takeover) {
         facts.push("early failover on".to_owned());
     }
+    if cluster.sync_policy.as_ref().is_some_and(|p| p.failover_slots) {
+        facts.push("failover slots on".to_owned());
+    }
     let mut out = format!("cluster {}: {}\n", cluster.name, facts.join(", "));
     if let Some(t) = &cluster.tenure {
         out.push_str(&tenure_line(t, cluster));

@@ -156,12 +156,18 @@ async fn await_slots(
     request: &v1::SwitchoverRequest,
 ) -> Result<v1::SwitchoverResponse, Failure> {
     let (started, mut progress) = (Instant::now(), Progress::new(context.format));
+    let mut is_waiting = false;
     loop {
         let checked = context.client.switchover(request.clone()).await?;
         let slots = match checked.problems.as_slice() {
             [only] if only.rule == "switchover.target-slots" => &only.message,
+            // The target may be restarting to load its slots.
+            [first, ..] if is_waiting && checked.problems.iter().all(may_be_restarting) => {
+                &first.message
+            }
             _ => return Ok(checked),
         };
+        is_waiting = true;
         if started.elapsed() >= SLOT_SYNC_TIMEOUT {
             return Ok(checked);
         }
@@ -169,6 +175,10 @@ async fn await_slots(
         progress.show(&format!("waiting up to {seconds} s: {slots}"));
         sleep(SLOT_POLL_INTERVAL).await;
     }
+}
+
+fn may_be_restarting(problem: &v1::Check) -> bool {
+    problem.rule.starts_with("switchover.") || problem.rule == "operation.one-a-member"
 }
 
 /// Returns a warning line that names the unlogged tables, to append to a message; empty if there

@@ -127,6 +127,14 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             "Require TLS between members. Otherwise TLS is used if both sides support it. See \
              [TLS for PostgreSQL](../security.md#tls-for-postgresql).",
         ),
+        option(
+            "failover_slots",
+            Type::Boolean,
+            Value("false"),
+            "Copy the primary's logical replication slots to the standbys, so that they survive a \
+             failover. A standby may be restarted to load a new slot. See \
+             [Logical slots](../configuration.md#logical-slots).",
+        ),
         option("hba", Type::List, Unset, "Lines of `pg_hba.conf`."),
         option("ident", Type::List, Unset, "Lines of `pg_ident.conf`."),
         option(

@@ -15,11 +15,17 @@ use crate::state::observation::ReportSequence;
 const RECORD_LSN_INTERVAL_MS: u64 = 2000;
 
 impl PlanPass<'_> {
-    /// Records the primary's LSN if failovers are limited by `max_lag_bytes`, because the next Raft
-    /// leader may never get a report from this primary.
+    /// Records the primary's LSN if failovers are limited by `max_lag_bytes` or must skip its WAL for
+    /// logical consumers, because the next Raft leader may never get a report from this primary.
     pub(super) fn record_primary_lsn(&self) -> Option<Change> {
-        self.state.spec.max_lag_bytes?;
-        let tenure = self.state.open_tenure()?;
+        let (spec, tenure) = (&self.state.spec, self.state.open_tenure()?);
+        let has_logical_slots = || {
+            self.fresh_report(&tenure.member)
+                .is_some_and(|o| o.report.slots.iter().any(|s| s.logical))
+        };
+        if spec.max_lag_bytes.is_none() && !(spec.failover_slots && has_logical_slots()) {
+            return None;
+        }
         let lsn = self.primary_view(tenure).map(|v| v.flushed).filter(|lsn| *lsn > Lsn(0))?;
         let recorded_at = self.state.primary_end_at;
         let due =

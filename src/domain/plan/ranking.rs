@@ -33,6 +33,8 @@ enum Handicap {
     None,
     /// The candidate is outside `preferred_zone`, or has no zone.
     Zone(ZoneFit),
+    /// The candidate lacks a usable copy of a logical slot that another standby has.
+    LacksSlots,
     /// One of the candidate's failover readiness checks fails.
     Unready,
     /// No other standby can connect to the candidate, so none would acknowledge its commits.
@@ -115,6 +117,7 @@ impl PlanPass<'_> {
             Handicap::Unreachable
         } else if readiness_failures(self.state, self.observed, member, self.now).is_empty() {
             match self.state.zone_fit(member) {
+                _ if self.lacks_logical_slots(member) => Handicap::LacksSlots,
                 ZoneFit::Preferred => Handicap::None,
                 fit => Handicap::Zone(fit),
             }

@@ -1,11 +1,11 @@
-//! Finds client replication slots of the primary that a switchover target lacks.
+//! Finds client replication slots of the primary that a candidate for promotion lacks.
 
 use quorate_types::{BootTime, MemberName};
 
-use super::fresh_report;
+use super::{PlanPass, fresh_report};
 use crate::state::ClusterState;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
+use crate::state::observation::{CLIENT_SLOTS_MAX, ClientSlot, MemberCondition, Observations};
 
 /// Maximum number of replication slot names listed in a message about slots that a switchover
 /// target lacks.
@@ -30,6 +30,25 @@ pub fn slots_missing_on<'a>(
     }
     let has = |name: &str| standby.slots.iter().any(|s| s.copied && s.name == name);
     primary.slots.iter().filter(|s| !has(&s.name)).collect()
+}
+
+impl PlanPass<'_> {
+    /// Whether another standby has a usable copy of a logical slot and `member` has none. The
+    /// standbys are compared with each other, because the primary may be gone.
+    pub(super) fn lacks_logical_slots(&self, member: &MemberName) -> bool {
+        let usable = |name: &MemberName| {
+            let report = self.fresh_report(name).map(|o| &o.report);
+            let report = report.filter(|r| !matches!(r.condition, MemberCondition::Primary(_)));
+            report.into_iter().flat_map(|r| &r.slots).filter(|s| s.logical && s.copied)
+        };
+        self.state.spec.failover_slots
+            && self
+                .state
+                .members
+                .keys()
+                .flat_map(usable)
+                .any(|slot| usable(member).all(|own| own.name != slot.name))
+    }
 }
 
 /// Formats slot names for a message, truncating long lists.

@@ -152,6 +152,13 @@ pub const SPEC_OPTIONS: &[SpecOption] = &[
             example: "eu-west-1a",
         },
     },
+    SpecOption {
+        name: "failover_slots",
+        kind: OptionKind::Flag {
+            get: |spec| spec.failover_slots,
+            set: |spec, on| spec.failover_slots = on,
+        },
+    },
     lines!(hba, hba::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
     lines!(ident, hba::check_ident_line, "[\"map system_user database_user\"]"),
     SpecOption { name: "parameters", kind: OptionKind::Parameters },

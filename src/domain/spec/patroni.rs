@@ -23,6 +23,7 @@ pub fn patroni_equivalent(name: &str) -> Option<String> {
         "synchronous_node_count" => "set write_quorum",
         "failsafe_mode" => "set failsafe",
         "member_slots_ttl" => "set slot_ttl_ms",
+        "slots" => "create slots with SQL, and set failover_slots for logical ones",
         _ => match name.split_once('.')?.0 {
             "postgresql" | "bootstrap" | "standby_cluster" | "slots" | "tags" | "restapi" => {
                 "omit it; `hactl config show` lists the options of a cluster"

@@ -118,6 +118,7 @@ impl StoredSpec {
         take!(failsafe);
         take!(early_takeover);
         take!(encryption_required);
+        take!(failover_slots);
 
         // A password file belongs to the old nodes, and the agent would read it as root. The role
         // is in the data.

@@ -12,6 +12,7 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::member::logical_slots::SLOT_RESTART;
 use crate::member::readiness::AUTOMATIC_RESTART;
 use crate::mutant::{self, Mutant};
 use crate::plan::FAILED_PROMOTION_TTL;
@@ -174,6 +175,9 @@ pub struct ClientSlot {
     /// could use it there.
     #[serde(default)]
     pub copied: bool,
+    /// On a standby: whether a restart would load its copy of the slot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_restart: bool,
 }
 
 impl std::fmt::Display for ClientSlot {
@@ -592,7 +596,8 @@ impl Observations {
         if self.catch_up_seen.as_ref().map(|(order, _)| order) != state.catch_up.as_ref() {
             self.catch_up_seen = state.catch_up.clone().map(|order| (order, now));
         }
-        for (member, _) in state.jobs.iter().filter(|(_, job)| job.by == AUTOMATIC_RESTART) {
+        let is_automatic = |by: &str| [AUTOMATIC_RESTART, SLOT_RESTART].contains(&by);
+        for (member, _) in state.jobs.iter().filter(|(_, job)| is_automatic(&job.by)) {
             self.restarted.insert(member.clone(), now);
         }
         self.leaving_seen.retain(|member, _| state.leaving.contains_key(member));

@@ -212,6 +212,9 @@ impl PgDatabase {
             files.settings.tls_files = None;
         }
         files.settings.logical_pending_restart = false;
+        if let Err(error) = Box::pin(self.install_logical_slots(mode, &files.settings)).await {
+            warn!(%error, "could not install the copies of logical replication slots");
+        }
         let (layout, user) = (settings.layout.clone(), self.user.clone());
         let (installed, wanted) = (files.clone(), files.server_settings());
         let install = move || {

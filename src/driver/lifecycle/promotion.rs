@@ -29,9 +29,16 @@ impl PgDatabase {
     ) -> Result<Lineage> {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
+        let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
+        if has_copies {
+            Box::pin(self.prepare_copies_for_promotion(&mut session)).await;
+        }
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
         self.worker_session.put(session);
+        if has_copies {
+            self.record_promoted_copies().await;
+        }
         let mut memory = self.state.lock_unpoisoned();
         (memory.process.following, memory.process.conf_once_streaming) = (None, None);
         memory.process.known_status.primary = true;

@@ -188,7 +188,7 @@ fn is_same_consumer(own: &SlotEntry, theirs: &SlotEntry) -> bool {
 
 /// Returns the number of replication slots available for mirroring the primary's, after reserving
 /// the member slots in `wanted`.
-fn places(max_slots: usize, own: &[SlotEntry], wanted: &BTreeSet<String>) -> i64 {
+pub(super) fn places(max_slots: usize, own: &[SlotEntry], wanted: &BTreeSet<String>) -> i64 {
     let missing = wanted.iter().filter(|name| own.iter().all(|s| s.name != **name)).count();
     let taken = own.len() + missing + RESERVED_SLOTS;
     i64::try_from(max_slots).unwrap_or(i64::MAX) - i64::try_from(taken).unwrap_or(i64::MAX)
@@ -216,6 +216,7 @@ fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<Clien
             (false, true) => s.synced,
             (false, false) => s.failover && copies,
         },
+        needs_restart: false,
     };
     // A slot that was never used retains no WAL and can start anywhere.
     let used = |s: &&SlotEntry| !s.physical || s.restart.is_some();
@@ -287,9 +288,11 @@ impl PgDatabase {
             free_slots: places(max_slots, &own, &wanted),
         };
         let now = crate::awake();
-        let steps = plan_actions(&view, |name| {
+        let mut steps = plan_actions(&view, |name| {
             self.state.lock_unpoisoned().process.slots.idle_for(name, now)
         });
+        let logical = self.managed_logical_slots();
+        steps.retain(|(name, _)| !logical.contains(name));
         // Record the slots before creating them: an unrecorded one would never be dropped.
         let created = steps.iter().filter(|(_, step)| *step == MirrorAction::Create);
         managed.slots.extend(created.map(|(name, _)| (name.clone(), SlotOrigin::Copy)));

@@ -169,6 +169,11 @@ pub const METRICS: &[Metric] = &[
         "cluster member slot",
         "1 if a client's replication slot on the primary is synchronized to the standbys.",
     ),
+    gauge(
+        "quorate_slot_copy_usable",
+        "cluster member slot",
+        "1 if the consumer of a logical slot could continue on this standby after a promotion.",
+    ),
     gauge("quorate_alarm", "cluster member code", "Number of active alarms with this code."),
     gauge("quorate_raft_term", "", "Current Raft term. It increases with each election."),
     gauge(

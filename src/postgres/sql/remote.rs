@@ -85,7 +85,7 @@ impl RemoteServer {
         config
     }
 
-    async fn query(&self, sql: &str, timeout: Duration) -> Result<Vec<Row>, Error> {
+    pub(super) async fn query(&self, sql: &str, timeout: Duration) -> Result<Vec<Row>, Error> {
         let started = Instant::now();
         let config = self.config(timeout).await;
         let remaining = || timeout.saturating_sub(started.elapsed());

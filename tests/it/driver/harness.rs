@@ -392,6 +392,7 @@ pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
         preloaded: Vec::new(),
     };
     MaintenanceInput {
+        slot_source: None,
         obsolete_slots: Vec::new(),
         peers: others.iter().map(other).collect(),
         sync: None,

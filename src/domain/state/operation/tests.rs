@@ -254,6 +254,7 @@ fn failed_switchover_reports_the_actual_reason() {
 fn switchover_waits_for_client_slots() {
     let (bench, mut leader) = healthy_cluster("a b c", 1);
     let slot = |(name, copied): &(&str, bool)| ClientSlot {
+        needs_restart: false,
         name: (*name).to_owned(),
         logical: true,
         copied: *copied,

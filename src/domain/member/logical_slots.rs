@@ -1,0 +1,307 @@
+//! Rules for a standby's copies of the primary's logical replication slots (`failover_slots`).
+//!
+//! A copy is *usable* if decoding from it yields every transaction that the consumer has not
+//! confirmed. That needs three things:
+//!
+//! - The copy is not ahead of the consumer.
+//! - The standby has all WAL from the copy's `restart_lsn`.
+//! - No catalog row that decoding needs was vacuumed. The primary's own slot protects the rows for
+//!   everything after its confirmed LSN. Once the standby's feedback holds the copy's
+//!   `catalog_xmin` on the primary, no further row is lost. So the copy is safe from the moment it
+//!   reaches the LSN that the primary's slot had confirmed when the feedback was first seen.
+
+use std::collections::BTreeMap;
+
+use quorate_types::{Epoch, Lsn, MemberName};
+use serde::{Deserialize, Serialize};
+
+use crate::state::event::EventKind;
+use crate::state::{CloseReason, ClusterState};
+
+/// Requester name recorded for the restarts with which standbys load their copies.
+pub const SLOT_RESTART: &str = "quorate (logical slots)";
+
+/// Time, in microseconds, for which feedback that was seen on the primary is assumed to stay in
+/// effect. A primary clears the `xmin` of an inactive member slot after 30 s.
+const FEEDBACK_TTL_US: i64 = 25_000_000;
+/// Allowance for the WAL that a lost primary wrote after its last report.
+const GAP_MARGIN_BYTES: u64 = 64 << 20;
+/// Maximum WAL that a new primary skips, because clients wait meanwhile.
+const GAP_BYTES_MAX: u64 = 1 << 30;
+
+/// A logical replication slot, as a server shows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogicalSlot {
+    pub name: String,
+    pub database_oid: u32,
+    /// Empty if the database has been dropped.
+    pub database: String,
+    pub plugin: String,
+    pub two_phase: bool,
+    pub temporary: bool,
+    pub active: bool,
+    /// Whether PostgreSQL has invalidated the slot.
+    pub lost: bool,
+    /// Whether it has the `failover` option, with which PostgreSQL synchronizes it itself.
+    pub native: bool,
+    pub catalog_xmin: Option<u32>,
+    pub restart: Lsn,
+    /// 0 while the slot is being created.
+    pub confirmed: Lsn,
+}
+
+impl LogicalSlot {
+    /// Whether Quorate keeps this slot of a primary across failovers.
+    pub fn is_kept(&self) -> bool {
+        !self.temporary
+            && !self.lost
+            && !self.native
+            && self.confirmed > Lsn(0)
+            && !is_table_sync_slot(&self.name)
+    }
+
+    /// Whether both slots decode the same changes in the same way.
+    pub fn decodes_like(&self, other: &Self) -> bool {
+        (self.database_oid, &self.plugin, self.two_phase)
+            == (other.database_oid, &other.plugin, other.two_phase)
+    }
+}
+
+/// Whether a subscription made the slot for the initial copy of one table:
+/// `pg_OID_sync_OID_SYSTEMID`. Such slots come and go too fast to restart standbys for them.
+fn is_table_sync_slot(name: &str) -> bool {
+    let parts: Vec<&str> = name.split('_').collect();
+    matches!(parts[..], ["pg", a, "sync", b, c] if [a, b, c].iter().all(|n| n.parse::<u64>().is_ok()))
+}
+
+/// What a member records durably about a logical slot that Quorate manages.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopyRecord {
+    /// Whether this member had the slot as primary, and has not compared it with another primary's
+    /// since.
+    pub original: bool,
+    /// The epoch of the primary that the copy was last compared with.
+    pub epoch: Epoch,
+    /// That primary's confirmed LSN at the last comparison.
+    pub source: Lsn,
+    /// The highest LSN that the consumer is known to have confirmed.
+    pub ceiling: Lsn,
+    /// The LSN from which the copy's catalog rows are known to be retained.
+    pub floor: Option<Lsn>,
+    /// When the feedback was last known to be in effect, by the upstream's clock, in microseconds.
+    pub protected_us: i64,
+}
+
+impl CopyRecord {
+    /// Creates the record of a new copy whose consumer has confirmed `confirmed`.
+    pub fn new(confirmed: Lsn) -> Self {
+        Self { ceiling: confirmed, ..Self::default() }
+    }
+
+    /// Creates the record of a primary's own slot.
+    pub fn original() -> Self {
+        Self { original: true, ..Self::default() }
+    }
+}
+
+/// The state of a standby's WAL.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StandbyWal {
+    /// The LSN from which the standby has all WAL up to `replay`.
+    pub from: Lsn,
+    pub replay: Lsn,
+    /// Commit time of the last replayed transaction, in microseconds.
+    pub replayed_us: Option<i64>,
+    /// If the standby is streaming: when the upstream sent its last message, in microseconds.
+    pub streamed_us: Option<i64>,
+}
+
+impl StandbyWal {
+    /// Returns the upstream's current time, if the standby is streaming. A cascading upstream's
+    /// clock may be behind the primary's.
+    pub fn upstream_us(&self) -> Option<i64> {
+        self.streamed_us.map(|sent| sent.max(self.replayed_us.unwrap_or(sent)))
+    }
+}
+
+/// Why a copy is not usable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CopyDefect {
+    #[error("the copy was invalidated")]
+    Invalidated,
+    #[error("this member lacks WAL that the slot needs")]
+    WalMissing,
+    #[error("the copy is ahead of the slot's consumer")]
+    Ahead,
+    #[error("the primary is not known to retain the catalog rows that the copy needs")]
+    Unprotected,
+    #[error("the copy has not caught up with the primary's slot")]
+    Behind,
+}
+
+/// Returns why a consumer must not use the copy if this standby is promoted now.
+pub fn copy_defect(own: &LogicalSlot, record: &CopyRecord, wal: &StandbyWal) -> Option<CopyDefect> {
+    if record.original {
+        return own.lost.then_some(CopyDefect::Invalidated);
+    }
+    // WAL from after the feedback may have lapsed can remove catalog rows.
+    let has_lapsed =
+        wal.replayed_us.is_some_and(|at| at.saturating_sub(record.protected_us) > FEEDBACK_TTL_US);
+    permanent_defect(own, record, wal).or(match record.floor.filter(|_| !has_lapsed) {
+        None => Some(CopyDefect::Unprotected),
+        Some(floor) => (own.confirmed < floor).then_some(CopyDefect::Behind),
+    })
+}
+
+fn permanent_defect(
+    own: &LogicalSlot,
+    record: &CopyRecord,
+    wal: &StandbyWal,
+) -> Option<CopyDefect> {
+    if own.lost {
+        Some(CopyDefect::Invalidated)
+    } else if own.restart < wal.from {
+        Some(CopyDefect::WalMissing)
+    } else {
+        (own.confirmed > record.ceiling).then_some(CopyDefect::Ahead)
+    }
+}
+
+/// The primary's slots, as a standby has just read them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PrimarySlots {
+    pub epoch: Epoch,
+    /// The slots that Quorate keeps, by name.
+    pub slots: BTreeMap<String, LogicalSlot>,
+    /// The `catalog_xmin` of each member slot through which this standby's feedback can arrive.
+    pub feedback: Vec<u32>,
+}
+
+/// Why a standby drops a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DropReason {
+    #[error("the primary's slot was dropped or invalidated, or PostgreSQL synchronizes it now")]
+    Gone,
+    #[error("the primary's slot was recreated or changed")]
+    Recreated,
+    #[error(transparent)]
+    Defect(CopyDefect),
+}
+
+/// What a standby does with a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyAction {
+    Keep,
+    Advance(Lsn),
+    Drop(DropReason),
+}
+
+/// Compares a copy with the primary's slot, and updates its record. The record must be durable
+/// before the action is taken.
+pub fn review_copy(
+    own: &LogicalSlot,
+    record: &mut CopyRecord,
+    primary: &PrimarySlots,
+    wal: &StandbyWal,
+) -> CopyAction {
+    if record.original {
+        *record = CopyRecord::new(own.confirmed);
+    }
+    let Some(theirs) = primary.slots.get(&own.name) else {
+        record.floor = None;
+        return CopyAction::Drop(DropReason::Gone);
+    };
+    // A new primary's slot may be behind this copy, because both lagged behind the consumer.
+    let is_same_primary = record.epoch == primary.epoch;
+    let has_regressed = is_same_primary && theirs.confirmed < record.source.min(own.confirmed);
+    if has_regressed || !own.decodes_like(theirs) {
+        record.floor = None;
+        return CopyAction::Drop(DropReason::Recreated);
+    }
+    record.ceiling = record.ceiling.max(theirs.confirmed);
+    if let Some(defect) = permanent_defect(own, record, wal) {
+        return CopyAction::Drop(DropReason::Defect(defect));
+    }
+    // A standby that receives no WAL loses no catalog rows.
+    if let Some(now) = wal.upstream_us() {
+        let retains = |held: &u32| own.catalog_xmin.is_some_and(|xmin| !xid_follows(*held, xmin));
+        let is_continuous =
+            is_same_primary && now.saturating_sub(record.protected_us) <= FEEDBACK_TTL_US;
+        let floor = record.floor.filter(|_| is_continuous).unwrap_or(theirs.confirmed);
+        record.floor = primary.feedback.iter().any(retains).then_some(floor);
+        (record.epoch, record.source, record.protected_us) = (primary.epoch, theirs.confirmed, now);
+    }
+    let target = theirs.confirmed.min(wal.replay);
+    if target > own.confirmed { CopyAction::Advance(target) } else { CopyAction::Keep }
+}
+
+/// Compares transaction IDs modulo 2^32, as PostgreSQL does.
+fn xid_follows(a: u32, b: u32) -> bool {
+    a.wrapping_sub(b).cast_signed() > 0
+}
+
+/// Where a standby gets its copies of logical slots.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotSource {
+    /// The primary's epoch.
+    pub epoch: Epoch,
+    /// The primary's `host:port`.
+    pub address: String,
+    /// The member slots through which the standby's feedback can reach the primary: its own, and
+    /// those of its cascading upstreams.
+    pub feedback_slots: Vec<String>,
+}
+
+/// Returns where the standby `member` gets its copies, or `None` if it keeps none.
+pub fn slot_source(state: &ClusterState, member: &MemberName) -> Option<SlotSource> {
+    let primary = state.members.get(&state.tenure.as_ref()?.member)?;
+    let is_wanted = state.spec.failover_slots && state.members.get(member)?.is_promotable();
+    let chain = std::iter::successors(Some(member), |name| {
+        state.members.get(*name)?.tags.replicatefrom.as_ref()
+    });
+    is_wanted.then(|| SlotSource {
+        epoch: state.epoch,
+        address: primary.address.clone(),
+        feedback_slots: chain.take(state.members.len()).map(MemberName::slot_name).collect(),
+    })
+}
+
+/// The WAL that a new primary skips before it accepts writes.
+///
+/// A consumer can have received WAL that no standby had. It resumes at an LSN past the start of the
+/// new timeline, and PostgreSQL silently omits every commit below that LSN. So no commit may be
+/// there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WalGap {
+    /// The LSN that the new primary must reach.
+    pub until: Lsn,
+    /// Whether the previous primary may have written WAL beyond `until`.
+    pub is_truncated: bool,
+}
+
+/// Returns the WAL that the holder of the current epoch must skip, if any. `last_report` gives the
+/// LSN that a member last reported.
+pub fn wal_gap(
+    state: &ClusterState,
+    last_report: impl Fn(&MemberName) -> Option<Lsn>,
+) -> Option<WalGap> {
+    let start = state.lineage.last().filter(|_| state.spec.failover_slots)?.start;
+    let closure = state.history.iter().rev().find_map(|event| match &event.kind {
+        EventKind::EpochClosed { member, reason, .. } => Some((member, *reason)),
+        _ => None,
+    });
+    let recorded = state.primary_end.filter(|(epoch, _)| *epoch < state.epoch).map(|(_, lsn)| lsn);
+    let known = recorded.max(closure.and_then(|(member, _)| last_report(member)));
+    let is_clean = matches!(closure, Some((_, CloseReason::Switchover | CloseReason::Initial)));
+    (!is_clean).then(|| gap_after(start, known))
+}
+
+fn gap_after(start: Lsn, known: Option<Lsn>) -> WalGap {
+    let wanted = known.unwrap_or(start).max(start).0.saturating_add(GAP_MARGIN_BYTES);
+    let limit = start.0.saturating_add(GAP_BYTES_MAX);
+    WalGap { until: Lsn(wanted.min(limit)), is_truncated: wanted > limit }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,229 @@
+use super::*;
+use crate::fixture::{Bench, TestLeader, m, sealed, sealed_report, standby};
+use crate::plan::tests::{ended_report, grantee, healthy_cluster};
+use crate::spec::validate_spec;
+use crate::state::ClusterSpec;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::{ClientSlot, MemberReport, SealedState};
+use crate::state::operation::Restart;
+
+const SECOND: i64 = 1_000_000;
+
+fn slot(confirmed: u64) -> LogicalSlot {
+    LogicalSlot {
+        name: "app".to_owned(),
+        database_oid: 5,
+        plugin: "pgoutput".to_owned(),
+        catalog_xmin: Some(700),
+        restart: Lsn(100),
+        confirmed: Lsn(confirmed),
+        ..LogicalSlot::default()
+    }
+}
+
+fn primary(epoch: u64, theirs: LogicalSlot, feedback: &[u32]) -> PrimarySlots {
+    let slots = [(theirs.name.clone(), theirs)].into();
+    PrimarySlots { epoch: Epoch(epoch), slots, feedback: feedback.to_vec() }
+}
+
+fn wal(seconds: i64) -> StandbyWal {
+    let now = Some(seconds * SECOND);
+    StandbyWal { from: Lsn(50), replay: Lsn(1000), replayed_us: now, streamed_us: now }
+}
+
+/// Returns the record of a copy at LSN 300 that was verified in epoch 2 at second 100.
+fn verified() -> CopyRecord {
+    let mut record = CopyRecord::new(Lsn(300));
+    review_copy(&slot(300), &mut record, &primary(2, slot(300), &[700]), &wal(100));
+    assert_eq!(copy_defect(&slot(300), &record, &wal(100)), None);
+    record
+}
+
+#[test]
+fn a_copy_is_usable_once_it_is_protected_and_has_caught_up() {
+    let mut record = CopyRecord::new(Lsn(200));
+    let defect = |at, record: &CopyRecord| copy_defect(&slot(at), record, &wal(100));
+    assert_eq!(defect(200, &record), Some(CopyDefect::Unprotected));
+    for feedback in [&[][..], &[701]] {
+        review_copy(&slot(200), &mut record, &primary(2, slot(200), feedback), &wal(100));
+        assert_eq!(defect(200, &record), Some(CopyDefect::Unprotected), "{feedback:?}");
+    }
+    // The second slot is that of a cascading upstream, and its ID is from before a wraparound.
+    let held = [701, u32::MAX - 5];
+    let action = review_copy(&slot(200), &mut record, &primary(2, slot(300), &held), &wal(100));
+    assert_eq!(action, CopyAction::Advance(Lsn(300)));
+    assert_eq!(defect(299, &record), Some(CopyDefect::Behind));
+    assert_eq!(defect(300, &record), None);
+    // A consumer that keeps advancing does not keep the copy unusable.
+    let action = review_copy(&slot(300), &mut record, &primary(2, slot(5000), &held), &wal(105));
+    assert_eq!((action, defect(300, &record)), (CopyAction::Advance(Lsn(1000)), None));
+}
+
+#[test]
+fn a_break_in_the_feedback_requires_a_new_verification() {
+    let cut_off = StandbyWal { streamed_us: None, ..wal(100) };
+    let mut record = verified();
+    review_copy(&slot(300), &mut record, &primary(2, slot(400), &[]), &cut_off);
+    assert_eq!(copy_defect(&slot(300), &record, &cut_off), None, "it has received nothing");
+    assert_eq!(copy_defect(&slot(300), &record, &wal(140)), Some(CopyDefect::Unprotected));
+    for (epoch, at) in [(2, 140), (3, 101)] {
+        let mut record = verified();
+        review_copy(&slot(300), &mut record, &primary(epoch, slot(400), &[700]), &wal(at));
+        assert_eq!(copy_defect(&slot(300), &record, &wal(at)), Some(CopyDefect::Behind));
+    }
+}
+
+#[test]
+fn obsolete_and_damaged_copies_are_dropped() {
+    let (recreated, defect) = (DropReason::Recreated, DropReason::Defect);
+    let table = [
+        (slot(300), LogicalSlot { name: "other".to_owned(), ..slot(300) }, DropReason::Gone),
+        (slot(300), LogicalSlot { plugin: "wal2json".to_owned(), ..slot(400) }, recreated),
+        (slot(300), LogicalSlot { database_oid: 6, ..slot(400) }, recreated),
+        (slot(300), LogicalSlot { two_phase: true, ..slot(400) }, recreated),
+        (slot(300), slot(250), recreated),
+        (slot(401), slot(400), defect(CopyDefect::Ahead)),
+        (LogicalSlot { lost: true, ..slot(300) }, slot(400), defect(CopyDefect::Invalidated)),
+        (LogicalSlot { restart: Lsn(49), ..slot(300) }, slot(400), defect(CopyDefect::WalMissing)),
+    ];
+    for (own, theirs, reason) in table {
+        let mut record = verified();
+        let action = review_copy(&own, &mut record, &primary(2, theirs, &[700]), &wal(101));
+        assert_eq!(action, CopyAction::Drop(reason));
+        assert!(copy_defect(&own, &record, &wal(101)).is_some(), "{reason}");
+    }
+}
+
+#[test]
+fn a_former_primary_keeps_a_slot_that_is_ahead_of_the_new_one() {
+    let mut record = CopyRecord::original();
+    assert_eq!(copy_defect(&slot(500), &record, &wal(100)), None);
+    for at in [100, 105] {
+        let action = review_copy(&slot(500), &mut record, &primary(3, slot(300), &[700]), &wal(at));
+        assert_eq!((action, copy_defect(&slot(500), &record, &wal(at))), (CopyAction::Keep, None));
+    }
+}
+
+#[test]
+fn only_lasting_slots_are_kept() {
+    let named = |name: &str| LogicalSlot { name: name.to_owned(), ..slot(300) };
+    assert!(slot(300).is_kept() && named("pg_main_sync_1_2").is_kept());
+    for other in [
+        slot(0),
+        named("pg_16400_sync_16390_7311234567890123456"),
+        LogicalSlot { temporary: true, ..slot(300) },
+        LogicalSlot { lost: true, ..slot(300) },
+        LogicalSlot { native: true, ..slot(300) },
+    ] {
+        assert!(!other.is_kept(), "{other:?}");
+    }
+}
+
+fn cluster(members: &str) -> (Bench, TestLeader) {
+    let (mut bench, mut leader) = healthy_cluster(members, 1);
+    leader.observed.level = FeatureLevel::THIRD;
+    let spec = ClusterSpec { failover_slots: true, ..bench.state().spec.clone() };
+    let expect_revision = bench.state().spec_revision;
+    bench.ok(Change::UpdateSpec { expect_revision, spec, by: "operator".to_owned() });
+    (bench, leader)
+}
+
+fn with_slot(mut report: MemberReport, copied: bool) -> MemberReport {
+    let name = "app".to_owned();
+    report.slots = vec![ClientSlot { name, logical: true, copied, needs_restart: !copied }];
+    report
+}
+
+#[test]
+fn standbys_restart_one_at_a_time_and_never_stall_commits() {
+    let restarted = |bench: &Bench, leader: &mut TestLeader| {
+        leader.advance_ms(1);
+        let mut bench = bench.clone();
+        while let Some(change) = leader.plan(&bench).proposal {
+            if let Change::StartRestart { restart: Restart::Member { member, .. }, .. } = &change {
+                return Some((member.clone(), change));
+            }
+            bench.ok(change);
+        }
+        None
+    };
+    let (mut bench, mut leader) = cluster("a b c");
+    assert_eq!(restarted(&bench, &mut leader), None);
+    for name in ["b", "c"] {
+        leader.receive(name, with_slot(standby(name, 2, 500), false));
+    }
+    let (member, change) = restarted(&bench, &mut leader).unwrap();
+    assert_eq!(member, m("b"));
+    bench.ok(change);
+    assert_eq!(restarted(&bench, &mut leader), None);
+
+    let (bench, mut leader) = cluster("a b");
+    leader.receive("b", with_slot(standby("b", 2, 500), false));
+    assert_eq!(restarted(&bench, &mut leader), None);
+}
+
+#[test]
+fn a_failover_prefers_the_standby_with_usable_slots() {
+    for (ready, other) in [("b", "c"), ("c", "b")] {
+        let (mut bench, mut leader) = cluster("a b c");
+        leader.receive("a", ended_report("a", 2, true));
+        bench.ok(leader.plan(&bench).proposal.unwrap());
+        for (name, copied) in [(ready, true), (other, false)] {
+            let lineage = bench.state().lineage.clone();
+            let seal = SealedState { lineage, ..sealed(name, 3, 2, 900) };
+            leader.receive(name, with_slot(sealed_report(&seal), copied));
+        }
+        assert_eq!(grantee(leader.plan(&bench).proposal), ready);
+    }
+}
+
+#[test]
+fn feedback_may_arrive_through_any_upstream() {
+    let mut state = cluster("a b c d").0.state().clone();
+    state.members.get_mut(&m("d")).unwrap().tags.replicatefrom = Some(m("c"));
+    state.members.get_mut(&m("b")).unwrap().tags.nofailover = true;
+    assert_eq!(slot_source(&state, &m("d")).unwrap().feedback_slots, ["quorate_d", "quorate_c"]);
+    assert_eq!(slot_source(&state, &m("b")), None);
+    state.spec.failover_slots = false;
+    assert_eq!(slot_source(&state, &m("d")), None);
+}
+
+#[test]
+fn a_failover_skips_what_the_old_primary_may_have_sent() {
+    let closed = |reason| {
+        let (mut bench, _) = cluster("a b c");
+        bench.close(reason, true);
+        let mut state = bench.state().clone();
+        (state.epoch, state.lineage) = (Epoch(3), state.lineage.with(Epoch(3), Lsn(1000)));
+        state
+    };
+    let gap = |from, is_truncated| Some(WalGap { until: Lsn(from), is_truncated });
+    let mut state = closed(CloseReason::Crashed);
+    let reported = |lsn| move |member: &MemberName| (*member == m("a")).then_some(Lsn(lsn));
+    assert_eq!(wal_gap(&state, |_| None), gap(1000 + GAP_MARGIN_BYTES, false));
+    assert_eq!(wal_gap(&state, reported(5000)), gap(5000 + GAP_MARGIN_BYTES, false));
+    assert_eq!(wal_gap(&state, reported(1 << 40)), gap(1000 + GAP_BYTES_MAX, true));
+    state.primary_end = Some((Epoch(2), Lsn(7000)));
+    assert_eq!(wal_gap(&state, reported(5000)), gap(7000 + GAP_MARGIN_BYTES, false));
+    state.spec.failover_slots = false;
+    assert_eq!(wal_gap(&state, |_| None), None);
+    let mut state = closed(CloseReason::Crashed);
+    for event in &mut state.history {
+        if let EventKind::EpochClosed { reason, .. } = &mut event.kind {
+            *reason = CloseReason::Switchover;
+        }
+    }
+    assert_eq!(wal_gap(&state, |_| None), None);
+}
+
+#[test]
+fn the_option_needs_feedback_and_upgraded_nodes() {
+    let mut spec = cluster("a b c").0.state().spec.clone();
+    assert_eq!(spec.required_level(), FeatureLevel::THIRD);
+    let is_refused =
+        |spec: &ClusterSpec| validate_spec(spec, 3).iter().any(|p| p.key == "failover_slots");
+    assert!(!is_refused(&spec));
+    spec.parameters.insert("hot_standby_feedback".to_owned(), "OFF".to_owned());
+    assert!(is_refused(&spec));
+}
