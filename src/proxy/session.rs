@@ -230,7 +230,8 @@ async fn admit_client(
             // A new session has no state.
             let state = Some(SessionSnapshot::default());
             let is_replication = startup.replication != ReplicationMode::No;
-            let keys = keys.filter(|_| port.kind == PortKind::Rw);
+            // A replication connection cannot migrate: only its client knows where to resume.
+            let keys = keys.filter(|_| port.kind == PortKind::Rw && !is_replication);
             if let Some(keys) = &keys {
                 keys.track(&open.control);
             }

@@ -152,8 +152,9 @@ pub(crate) async fn authenticate_client(
         }
     };
     if start.replication != ReplicationMode::No {
-        // A replication connection cannot migrate, because only its client knows where to resume.
-        authenticated.keys = None;
+        // Only the commit guard uses the keys, for a connection of its own.
+        authenticated.keys.take_if(|_| start.replication == ReplicationMode::Physical);
+        return Ok(authenticated);
     }
     if let Some(keys) = authenticated.keys.take_if(|keys| keys.role.is_none()) {
         let id =

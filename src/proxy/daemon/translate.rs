@@ -76,6 +76,7 @@ impl RouteBuilder {
                 && !is_checkpointing
                 && cluster.operation.as_ref().is_some_and(stops),
             primary_isolated: false,
+            failover_slots: cluster.sync_policy.as_ref().is_some_and(|p| p.failover_slots),
             standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),

@@ -29,6 +29,8 @@ pub struct ClusterRoutes {
     /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have
     /// been replaced.
     pub primary_isolated: bool,
+    /// Whether logical replication streams wait for the synchronous standbys.
+    pub failover_slots: bool,
     /// The standbys that are replicating.
     pub standbys: Vec<StandbyRoute>,
     /// One-sentence cluster status, reported to clients when there is no primary.

@@ -35,6 +35,7 @@
 
 mod barrier;
 mod gate;
+mod logical_stream;
 mod side_connection;
 
 use std::pin::Pin;
@@ -56,6 +57,7 @@ use crate::session::ProxyPort;
 pub(crate) use barrier::Barrier;
 use gate::HoldId;
 pub(crate) use gate::ReplyGate;
+use logical_stream::LogicalStream;
 use side_connection::{BackendActivity, BackendInspector, SideConnector};
 
 /// How long a cancel request waits for a commit that is waiting for standbys.
@@ -103,9 +105,11 @@ pub(crate) struct CommitGuard {
     /// The epoch (term number) of the primary that the client is connected to; [`NOT_GUARDED`] on a
     /// standby.
     epoch: u64,
-    /// Whether this is a replication session. Its replies are never held, because the barrier
-    /// commit that releases them may be waiting for this session.
+    /// Whether this is a replication session. Its replies never wait for a barrier, because the
+    /// barrier commit may be waiting for this session.
     is_exempt: bool,
+    /// Holds the replies of a logical replication session instead.
+    stream: Option<Box<LogicalStream>>,
     in_transaction: bool,
     cancel: Option<ForwardedCancel>,
     held: Option<Box<HeldReplies>>,
@@ -137,8 +141,11 @@ impl CommitGuard {
     /// Creates the commit guard of one client. `keys` let it open server connections of its own as
     /// the client's user.
     pub(crate) fn new(port: &ProxyPort, start: &StartupMessage, keys: Option<&ScramKeys>) -> Self {
+        let connector = Arc::new(SideConnector::new(port, start, keys));
+        let is_logical = start.replication == ReplicationMode::Logical;
         Self {
-            connector: Arc::new(SideConnector::new(port, start, keys)),
+            stream: is_logical.then(|| Box::new(LogicalStream::new(connector.clone()))),
+            connector,
             epoch: NOT_GUARDED,
             is_exempt: start.replication != ReplicationMode::No,
             in_transaction: false,
@@ -155,6 +162,7 @@ impl CommitGuard {
     pub(crate) fn attach(&mut self, epoch: Option<u64>) {
         self.abandon_cancel();
         self.epoch = epoch.filter(|_| !self.is_exempt).unwrap_or(NOT_GUARDED);
+        self.stream.iter_mut().for_each(|stream| stream.epoch = epoch);
     }
 
     /// Inspects a message from the server, before it is passed to [`Self::intercept`].
@@ -263,6 +271,9 @@ impl CommitGuard {
     /// have been registered.
     #[inline]
     pub(crate) fn intercept(&mut self, replies: &[u8]) -> bool {
+        if let Some(stream) = &mut self.stream {
+            return stream.intercept(replies);
+        }
         if self.held.is_none() && self.gate().is_open(self.epoch) {
             return false;
         }
@@ -290,7 +301,7 @@ impl CommitGuard {
     /// Whether replies are being kept from the client.
     #[inline]
     pub(crate) fn is_holding(&self) -> bool {
-        self.held.is_some()
+        self.held.is_some() || self.stream.as_ref().is_some_and(|stream| stream.is_holding())
     }
 
     /// Whether nothing more may be read from the server until the held replies are released.
@@ -298,6 +309,7 @@ impl CommitGuard {
     pub(crate) fn is_full(&self) -> bool {
         let limit = || if self.cancel.is_some() { HELD_AFTER_CANCEL_MAX } else { HELD_MAX };
         self.held.as_ref().is_some_and(|held| held.bytes.len() >= limit())
+            || self.stream.as_ref().is_some_and(|stream| stream.is_full())
     }
 
     /// The held replies, once the client may have them. Pending, without a wake-up, if there are
@@ -310,6 +322,9 @@ impl CommitGuard {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Vec<u8>, ErrorResponse>> {
+        if let Some(stream) = &mut self.stream {
+            return stream.poll_release(cx);
+        }
         let Some(held) = &mut self.held else { return Poll::Pending };
         if !ready!(held.released.as_mut().poll(cx)) {
             held.released = Box::pin(std::future::ready(false));

@@ -282,6 +282,8 @@ impl Relay {
                     Err(error) => return Poll::Ready(RelayEvent::HeldTooLong(Box::new(error))),
                 };
                 (self.withheld, got_replies) = (Withheld::default(), true);
+                // A logical stream is released in parts, which can end within a message.
+                self.withheld.splits_message = self.guard.is_holding();
                 if self.to_client.backlog.send(&released, &mut self.client, cx).is_err() {
                     return Poll::Ready(RelayEvent::ClientClosed);
                 }

@@ -76,10 +76,15 @@ impl SideConnector {
         }
     }
 
+    /// Whether the server has asked for credentials that the proxy does not have.
+    pub(super) fn is_rejected(&self) -> bool {
+        self.is_rejected.load(Ordering::Relaxed)
+    }
+
     /// Logs in at `address` as the client's user. Without SCRAM keys that works only if the server
     /// asks for no password.
     pub(super) async fn connect(&self, address: &str) -> Option<MessageStream> {
-        if self.is_rejected.load(Ordering::Relaxed) {
+        if self.is_rejected() {
             return None;
         }
         timeout(LOGIN_TIMEOUT, self.log_in(address)).await.ok()?
