@@ -5,6 +5,7 @@
 
 mod admin;
 mod direct_clients;
+mod logical_slots;
 mod partition;
 
 use std::fs;
