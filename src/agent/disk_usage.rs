@@ -175,8 +175,12 @@ mod tests {
 
     #[test]
     fn space_alarms_include_sizes_and_path() {
-        let space =
-            DiskSpace { free_bytes: 900 * MIB, total_bytes: 100 * 1024 * MIB, inodes: None };
+        let space = DiskSpace {
+            free_bytes: 900 * MIB,
+            total_bytes: 100 * 1024 * MIB,
+            inodes: None,
+            wal_segment_bytes: None,
+        };
         assert_eq!(space_alarm("/d", &space, SpaceLevel::Enough, ""), None);
         let low = space_alarm("/d", &space, SpaceLevel::Low, "; hint").unwrap();
         assert_eq!((low.code, low.subject.as_str()), (AlarmCode::SpaceLow, "/d"));

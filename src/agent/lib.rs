@@ -12,6 +12,7 @@
 //! - the *fence* kills the process tree when the lease expires, regardless of the worker;
 //! - the *observer* queries PostgreSQL's status, and the *health check* detects hangs;
 //! - the *readiness checks* test what a promotion will need;
+//! - the *locale check* tests that the node supports the cluster's `initdb` options;
 //! - the *disk usage scan* measures the file systems;
 //! - the *primary probe* connects to the primary's host if early failover is enabled;
 //! - the *connectivity check* tests the path to the primary while a standby does not stream;
@@ -21,12 +22,14 @@
 
 mod catalog;
 mod connectivity;
+pub mod custom_tags;
 mod disk_usage;
 pub mod driver;
 mod failsafe;
 mod fence;
 mod health;
 pub mod hooks;
+mod initdb_support;
 mod lease_renewal;
 mod observe;
 mod primary_probe;
@@ -209,6 +212,7 @@ where
         tasks.push(Box::pin(disk_usage::run::<RT, D, C>(shared.clone())));
         if shared.options.checks_readiness {
             tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
+            tasks.push(Box::pin(initdb_support::run::<RT, D, C>(shared.clone())));
         }
         tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), state_cache.clone())));
         if shared.has_hooks() {

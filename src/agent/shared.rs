@@ -1,7 +1,7 @@
 //! State shared by the tasks of one member, and the reports built from it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use quorate_domain::member::cascade;
@@ -11,6 +11,9 @@ use quorate_domain::protocol::connectivity::{BlockedReplication, Connectivity};
 use quorate_domain::protocol::failsafe::Abstention;
 use quorate_domain::protocol::lease::HolderLease;
 use quorate_domain::protocol::primary_probe::PrimaryProbe;
+use quorate_domain::spec::SettingsReport;
+use quorate_domain::spec::initdb::InitdbSupport;
+use quorate_domain::state::Tags;
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
@@ -22,11 +25,13 @@ use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_domain::status::local_member::LocalMember;
 use quorate_host::clock::Clock;
 use quorate_host::watch;
+use quorate_types::custom_tags::CustomTags;
 use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 use tokio::sync::Notify;
 
+use crate::custom_tags::ReadTagsFn;
 use crate::driver::{Database, ProcessTree, ServerStatus};
 use crate::hooks::final_role;
 use crate::scoped_state::{DataFindings, EpochMemory, POSTMASTER_PROBLEM_KEYS, PostmasterState};
@@ -55,6 +60,8 @@ pub(super) struct MemberContext<D, C> {
     pub wake_disk_scanner: Notify,
     /// Wakes the task that polls PostgreSQL's role and replication status.
     pub wake_observer: Notify,
+    /// Reads the custom tags for a reload operation, if the node has a configuration file.
+    pub read_tags: OnceLock<ReadTagsFn>,
 }
 
 /// Mutable state of one member. Only the reconciliation worker changes the member record and the
@@ -98,6 +105,10 @@ pub(super) struct MemberRuntime {
     /// Whether the member record has been loaded from disk. Nothing is reported to the leader
     /// before that.
     pub loaded: bool,
+    /// The custom tags as of the last reload.
+    pub custom_tags: CustomTags,
+    /// Whether this node supports the cluster's `initdb` options.
+    pub initdb_support: Option<InitdbSupport>,
 }
 
 impl<D: Database, C: Clock> MemberContext<D, C> {
@@ -132,6 +143,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             run: clock.wall().0,
             reports: 0,
             loaded: false,
+            custom_tags: member.tags.custom.clone(),
+            initdb_support: None,
         };
         Self {
             member,
@@ -147,6 +160,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             wake_renewer: Notify::new(),
             wake_disk_scanner: Notify::new(),
             wake_observer: Notify::new(),
+            read_tags: OnceLock::new(),
         }
     }
 
@@ -313,7 +327,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             name: self.member.name.clone(),
             address: self.member.address.clone(),
             priority: self.member.priority,
-            tags: self.member.tags.clone(),
+            tags: Tags { custom: inner.custom_tags.clone(), ..self.member.tags.clone() },
             report: self.build_report(&inner, true, FeatureLevel::KNOWN),
             stopping: inner.process == ProcessState::Exiting,
             responsive: !matches!(inner.postmaster.status, None | Some(ServerStatus::Starting)),
@@ -371,7 +385,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                 level: FeatureLevel::KNOWN,
                 zone: self.options.zone.clone(),
             },
-            settings: inner.postmaster.settings.clone(),
+            settings: SettingsReport {
+                initdb: inner.initdb_support.clone(),
+                ..inner.postmaster.settings.clone()
+            },
             slots: inner.postmaster.slots.clone(),
             oldest: server.oldest,
             load: server.load,

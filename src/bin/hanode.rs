@@ -291,6 +291,7 @@ fn check(file: PathBuf) -> ExitCode {
         }
         let mut problems = quorate_config::check_machine(&config);
         problems.extend(quorate_config::check_data_dirs(&config));
+        problems.extend(runtime()?.block_on(quorate_node::check_locales(&config)));
         problems.extend(quorate_config::check_repositories(&config));
         if problems.is_empty() {
             println!("{}: the configuration is valid and matches this host", config.file.display());

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod clusters;
 pub(crate) mod connect;
 pub(crate) mod init;
+mod initdb_args;
 pub(crate) mod jobs;
 pub(crate) mod member;
 pub(crate) mod node;

@@ -3,6 +3,8 @@
 //!
 //! The domain defines the keys and their rules.
 
+pub(crate) mod initdb;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::protocol::lease::LeaseTiming;
@@ -197,6 +199,7 @@ pub(super) fn read(
                 }
             }
             OptionKind::Lines { set, example, .. } => set(&mut spec, s.texts(name, example)),
+            OptionKind::Initdb => spec.initdb = initdb::read(s.table(name), &mut nested_problems),
             OptionKind::Parameters => {
                 spec.parameters = read_parameters(s.table(name), &mut nested_problems)
             }
@@ -322,6 +325,7 @@ pub fn spec_to_document(spec: &ClusterSpec) -> Table {
         OptionKind::Flag { get, .. } => Some(get(spec).into()),
         OptionKind::Text { get, .. } => get(spec).map(Value::from),
         OptionKind::Lines { get, .. } => non_empty_toml(get(spec)),
+        OptionKind::Initdb => non_empty_toml(initdb::initdb_to_table(&spec.initdb)),
         OptionKind::Parameters => non_empty_toml(&spec.parameters),
         OptionKind::Roles => non_empty_toml(&spec.roles),
         OptionKind::Databases => non_empty_toml(&spec.databases),

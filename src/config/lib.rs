@@ -31,6 +31,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig, repository};
+pub use cluster_spec::initdb::initdb_to_table;
 pub use cluster_spec::{
     definition_with_former_keys, parse_cluster_definition, parse_spec_document, spec_keys,
     spec_to_document, standard_spec_key, with_former_spec_keys,
@@ -46,6 +47,7 @@ pub use control_plane::timing_update::{
 pub use control_plane::{edit, template};
 pub use error::Error;
 pub use http::{HTTP_PORT, HttpConfig};
+pub use member::custom_tags::reload_custom_tags;
 pub use member::hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
 pub use member::local_access::LocalAccess;
 pub use member::stream::StreamConfig;

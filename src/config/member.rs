@@ -1,5 +1,6 @@
-//! The subsections of `[[member]]`: hooks, and streaming from another data center.
+//! The subsections of `[[member]]`: custom tags, hooks, and streaming from another data center.
 
+pub(crate) mod custom_tags;
 pub(crate) mod hooks;
 pub(crate) mod local_access;
 pub(crate) mod stream;

@@ -5,6 +5,7 @@
 
 mod backup;
 mod cluster;
+mod initdb;
 mod member;
 mod node;
 mod proxy;
@@ -24,6 +25,7 @@ pub const SECTIONS: &[SectionInfo] = &[
     node::CONTROLLER,
     node::TIMING,
     cluster::CLUSTER,
+    initdb::INITDB,
     cluster::ROLE,
     cluster::DATABASE,
     member::MEMBER,
@@ -113,6 +115,11 @@ impl OptionInfo {
     const fn formerly(self, former: &'static str) -> Self {
         Self { former: Some(former), ..self }
     }
+}
+
+/// Whether `name` is an option of `[cluster.initdb]`.
+pub fn is_initdb_option(name: &str) -> bool {
+    initdb::INITDB.options.iter().any(|option| option.name == name)
 }
 
 /// Returns the former name of a renamed option. The section is not needed, because the name of a

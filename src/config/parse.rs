@@ -366,6 +366,7 @@ fn read_member(
         clonefrom: s.flag("clonefrom", false),
         replicatefrom: s.parsed("replicatefrom", "\"b\""),
         delay_ms: s.number_or("delay_ms", 0..=i32::MAX as u64, 0),
+        custom: crate::member::custom_tags::read(s.table("tags"), problems),
     };
     if tags.replicatefrom.is_some() && tags.replicatefrom == name {
         let hint = "name another member, or remove the option to stream from the primary";

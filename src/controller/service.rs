@@ -587,7 +587,13 @@ fn spec_differences(cluster: &ClusterState, local: &ClusterSpec) -> Vec<String> 
     let committed = as_map(committed);
     let differing =
         committed.iter().filter(|(key, value)| local.get(*key) != Some(value) && matters(key));
-    differing.map(|(key, _)| key.clone()).collect()
+    let mut keys: Vec<String> = differing.map(|(key, _)| key.clone()).collect();
+    // An edit of `[cluster.initdb]` has no effect in any revision. The default is not serialized.
+    let is_edited = local.get("initdb").is_some_and(|own| committed.get("initdb") != Some(own));
+    if is_edited && !keys.iter().any(|key| key == "initdb") {
+        keys.push("initdb".to_owned());
+    }
+    keys
 }
 
 fn malformed(error: &TransportError) -> RpcError {

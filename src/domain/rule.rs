@@ -100,6 +100,8 @@ rules! {
     // Bootstrap and adoption
     "bootstrap.all-members" => Refused "run `systemctl status quorate` on that member's node and check that it can reach the \
          controllers; if the member should not exist, remove it from bootstrap_members";
+    "bootstrap.locale" => Refused "install what that node lacks, or choose another value with `hactl config set \
+         initdb.locale=NAME`; initdb then starts automatically";
     "bootstrap" => Refused "fix the error on that node; hanode retries automatically";
     "data.no-bootstrap-beside" => Refused "to keep the data, adopt it (`hactl cluster adopt`) or start the control plane that \
          manages it; otherwise move the data directory away";

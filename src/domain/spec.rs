@@ -4,7 +4,9 @@
 //! This module is pure. The spec itself is defined in [`crate::state`] and changed by `apply`. The
 //! submodules list its options and validate their values.
 
+pub mod feedback;
 pub mod hba;
+pub mod initdb;
 mod objects;
 mod options;
 mod patroni;
@@ -196,6 +198,10 @@ pub struct SettingsReport {
     /// Libraries on the node that can be loaded by plain name; `None` if unknown.
     #[serde(default)]
     pub libraries: Option<BTreeSet<String>>,
+    /// Whether the member's host supports the cluster's `initdb` options; `None` if they are the
+    /// defaults or have not been checked yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initdb: Option<initdb::InitdbSupport>,
 }
 
 impl SettingsReport {
@@ -291,6 +297,11 @@ fn keys(spec: &ClusterSpec) -> BTreeMap<String, String> {
                 }
             }
             OptionKind::Lines { .. } => {}
+            OptionKind::Initdb => {
+                for (name, value) in spec.initdb.entries() {
+                    put(&format!("initdb.{name}"), value);
+                }
+            }
             OptionKind::Parameters => {
                 for (name, value) in &spec.parameters {
                     put(&format!("parameters.{name}"), value.clone());

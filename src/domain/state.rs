@@ -36,6 +36,7 @@ use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
 use crate::protocol::timing_change::TimingChange;
 use crate::protocol::zones::CrossZoneCommit;
+use crate::spec::initdb::InitdbOptions;
 use crate::spec::{DatabaseSpec, RoleSpec, SpecRevision};
 use crate::state::access::AccessState;
 use crate::state::adoption::AdoptedData;
@@ -349,6 +350,9 @@ pub struct ClusterSpec {
     /// The zone whose members are promoted first, where that loses no commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_zone: Option<ZoneName>,
+    /// How `initdb` creates the data. Fixed once a member has begun to create or adopt it.
+    #[serde(default, skip_serializing_if = "InitdbOptions::is_default")]
+    pub initdb: InitdbOptions,
     /// The operator's PostgreSQL parameters.
     #[serde(default)]
     pub parameters: BTreeMap<String, String>,
@@ -386,6 +390,9 @@ impl ClusterSpec {
     /// Returns the feature level that every node must support before this spec is committed. An
     /// older version would ignore the new options and apply later commands differently.
     pub fn required_level(&self) -> FeatureLevel {
+        if !self.initdb.is_default() || self.sets_feedback() {
+            return FeatureLevel::THIRD;
+        }
         if self.failover_slots || !self.cross_zone_commit.is_auto() || self.preferred_zone.is_some()
         {
             return FeatureLevel::THIRD;
@@ -422,6 +429,7 @@ impl ClusterSpec {
             failover_slots: false,
             cross_zone_commit: CrossZoneCommit::Auto,
             preferred_zone: None,
+            initdb: InitdbOptions::default(),
             parameters: BTreeMap::new(),
             hba: Vec::new(),
             ident: Vec::new(),

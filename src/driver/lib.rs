@@ -62,6 +62,7 @@ use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::spec::initdb::InitdbOptions;
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::state::adoption::AdoptableData;
 use quorate_domain::state::alarm::{NOTICES_MAX, NoticeCode};
@@ -77,6 +78,7 @@ use quorate_postgres::process::binaries::{self, Binaries};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::LocalTarget;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::initdb;
 use quorate_postgres::tools::rewind;
 use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
@@ -421,6 +423,11 @@ impl DataStorage for PgDatabase {
 
     async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
         self.external_dirs().await
+    }
+
+    async fn check_initdb(&self, options: &InitdbOptions) -> Result<Option<String>> {
+        let found = initdb::host_problem(&self.binaries, &self.user, options).await;
+        Ok(found.map_err(|e| error::initdb(e.into()))?.map(|problem| problem.to_string()))
     }
 
     async fn initialize(&self, spec: &ClusterSpec) -> Result<SystemId> {

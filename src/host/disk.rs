@@ -21,6 +21,7 @@ pub fn space(path: &Path) -> io::Result<DiskSpace> {
         free_bytes: free.saturating_mul(unit),
         total_bytes: stats.blocks().saturating_sub(reserved).saturating_mul(unit),
         inodes: (inodes.total > 0).then_some(inodes),
+        wal_segment_bytes: None,
     })
 }
 

@@ -151,7 +151,8 @@ fn is_standby_ready(
     Ok(receives && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
 }
 
-/// Checks whether the member matches every `tag_*` query parameter.
+/// Checks whether the member matches every `tag_*` query parameter. As in Patroni, a parameter
+/// without a value is ignored, and of a repeated one only the first value counts.
 fn has_tags(request: &HttpRequest, local: &LocalMember) -> bool {
     let tags = patroni::tags(&local.tags, local.priority);
     let has = |name: &str, wanted: &str| {
@@ -161,8 +162,10 @@ fn has_tags(request: &HttpRequest, local: &LocalMember) -> bool {
         });
         value.as_deref() == Some(wanted)
     };
+    let mut seen = std::collections::BTreeSet::new();
     request
         .parameters()
+        .filter(|(name, wanted)| !wanted.is_empty() && seen.insert(name.clone()))
         .all(|(name, wanted)| name.strip_prefix("tag_").is_none_or(|name| has(name, &wanted)))
 }
 
@@ -289,6 +292,28 @@ mod tests {
         assert_eq!(passing("/health", "tag_noloadbalance=true"), "E");
         assert_eq!(passing("/replica", "tag_region=eu"), "");
         assert_eq!(passing("/primary", "tag_region=eu"), "A", "the primary check ignores tags");
+    }
+
+    #[test]
+    fn custom_tags_match_as_in_patroni() {
+        let mut snapshot = snapshot_for(MemberCase::Async);
+        let tags = serde_json::json!({"dc": "Zürich 1", "rack": 7, "reports": false});
+        std::sync::Arc::make_mut(&mut snapshot.members)[0].tags.custom =
+            serde_json::from_value(tags).unwrap();
+        for (query, expected) in [
+            ("tag_dc=Z%C3%BCrich+1&tag_rack=7&tag_reports=false", true),
+            ("tag_dc=z%C3%BCrich+1", false),
+            ("tag_rack=7&tag_other=7", false),
+            ("tag_rack=07", false),
+            ("tag_reports=False", false),
+            ("tag_rack=7&tag_rack=8", true),
+            ("tag_rack=&tag_rack=8&tag_rack=7", false),
+            ("tag_other=&tag_rack", true),
+        ] {
+            let request = HttpRequest { query, ..HttpRequest::default() };
+            let passes = HealthCheck::Replica.passes(&request, &snapshot, &snapshot.members[0]);
+            assert_eq!(passes, Ok(expected), "{query}");
+        }
     }
 
     #[test]

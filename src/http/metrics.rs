@@ -360,7 +360,12 @@ mod tests {
         for state in [MemberCase::Primary, MemberCase::Quorum] {
             let mut snapshot = snapshot_for(state);
             let mut local = snapshot.members[0].clone();
-            let space = Some(DiskSpace { free_bytes: 5, total_bytes: 9, inodes: None });
+            let space = Some(DiskSpace {
+                free_bytes: 5,
+                total_bytes: 9,
+                inodes: None,
+                wal_segment_bytes: None,
+            });
             (local.report.disks.data, local.report.disks.wal) = (space, space);
             let slot = ClientSlot {
                 name: "cdc".to_owned(),

@@ -154,6 +154,7 @@ pub(crate) fn tags(tags: &Tags, priority: i32) -> Map<String, Value> {
     ];
     let set = flags.into_iter().filter(|(_, set)| *set);
     let mut out: Map<_, _> = set.map(|(name, _)| (name.to_owned(), json!(true))).collect();
+    out.extend(tags.custom.iter().map(|(name, value)| (name.clone(), json!(value))));
     if let Some(from) = &tags.replicatefrom {
         out.insert("replicatefrom".to_owned(), json!(from.as_str()));
     }

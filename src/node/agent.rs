@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::ManagedMember;
+use quorate_agent::custom_tags::ReadTagsFn;
 use quorate_config::{Config, MemberConfig, NodeSecrets, Role};
 use quorate_domain::state::alarm::Alarm;
 use quorate_driver::{Keyring, PgDatabase, Settings};
@@ -66,6 +67,7 @@ pub(super) async fn start(
         node_alarms,
     };
     let agent = quorate_agent::Agent::new(options, members, clock);
+    agent.reload_tags_with(&tag_reader(config));
     let promises = agent.failsafe_handler();
     let accessors = AgentAccessors {
         snapshot: agent.watch_state(),
@@ -81,6 +83,16 @@ pub(super) async fn start(
         accessors: Some(accessors),
         keyrings,
         client: Some(client),
+    })
+}
+
+/// Returns the callback that reads a member's custom tags from the node's configuration file.
+fn tag_reader(config: &Config) -> ReadTagsFn {
+    let file = config.file.clone();
+    Arc::new(move |cluster, member| {
+        let file = file.clone();
+        let read = move || quorate_config::reload_custom_tags(&file, &cluster, &member);
+        Box::pin(async { tokio::task::spawn_blocking(read).await.map_err(|e| e.to_string())? })
     })
 }
 

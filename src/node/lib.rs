@@ -42,6 +42,7 @@ use crate::controller::ControllerRunner;
 use crate::controller::cache::ControllerCache;
 pub use crate::error::Error;
 pub use crate::http::web_ui;
+pub use crate::lifecycle::locale_check::check_locales;
 use crate::lifecycle::startup::NodeContext;
 pub use crate::lifecycle::{join, stop};
 use crate::lifecycle::{preflight, shutdown, startup};

@@ -48,6 +48,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             "#[serde(serialize_with = \"crate::text::absent_as_false\")]",
         );
     }
+    // Sorted, so that the JSON output is the same every time.
+    builder = builder.btree_map(format!(".{PUBLIC}.Tags.custom"));
     builder.compile_fds(descriptors)?;
     Ok(())
 }

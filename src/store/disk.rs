@@ -168,6 +168,7 @@ mod tests {
                 free_bytes: free * MIB,
                 total_bytes: 100 * 1024 * MIB,
                 inodes: None,
+                wal_segment_bytes: None,
             },
             reserved,
         };

@@ -49,6 +49,10 @@ pub struct DiskSpace {
     /// older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inodes: Option<Inodes>,
+    /// Size of the WAL segments on this file system; `None` if it has none, or if they are no
+    /// larger than the 16 MiB that the fixed thresholds allow for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal_segment_bytes: Option<u64>,
 }
 
 /// Severity of a file system's free space.
@@ -62,16 +66,28 @@ pub enum SpaceLevel {
 }
 
 impl DiskSpace {
+    /// Raises the thresholds for a file system that holds WAL segments of this size.
+    #[must_use]
+    pub fn with_wal_segments(self, bytes: Option<u64>) -> Self {
+        Self { wal_segment_bytes: bytes.filter(|bytes| *bytes > CRITICAL_BYTES_MIN / 2), ..self }
+    }
+
+    /// Returns the size of the two WAL segments that every promotion writes.
+    fn promotion_bytes(&self) -> u64 {
+        // The size can come from another node's report, and 1 GiB is PostgreSQL's maximum.
+        self.wal_segment_bytes.map_or(CRITICAL_BYTES_MIN, |bytes| 2 * bytes.min(1024 * MIB))
+    }
+
     /// Returns the free bytes below which the disk counts as full. On small file systems this is a
     /// fiftieth of the total, but never less than a promotion needs.
     pub fn critical_bytes(&self) -> u64 {
-        CRITICAL_BYTES.min((self.total_bytes / 50).max(CRITICAL_BYTES_MIN))
+        CRITICAL_BYTES.min(self.total_bytes / 50).max(self.promotion_bytes())
     }
 
     /// Returns the free bytes below which an alarm is raised: a tenth of the total on small file
     /// systems, and always well above the critical threshold.
     pub fn low_bytes(&self) -> u64 {
-        LOW_BYTES.min((self.total_bytes / 10).max(2 * self.critical_bytes()))
+        LOW_BYTES.min(self.total_bytes / 10).max(2 * self.critical_bytes())
     }
 
     /// Returns the severity of the free space: the worse of the levels for bytes and for inodes.
@@ -99,7 +115,7 @@ impl DiskSpace {
     /// first be moved to the data disk. A rewind needs extra space for as much WAL as is written
     /// before the next checkpoint.
     pub fn is_short_for_wal(&self) -> bool {
-        self.free_bytes < self.critical_bytes() + 2 * CRITICAL_BYTES_MIN
+        self.free_bytes < self.critical_bytes() + 2 * self.promotion_bytes()
     }
 
     /// Returns the severity of the free disk space, with hysteresis so that it does not flap: it
@@ -169,10 +185,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn thresholds_leave_space_for_two_large_wal_segments() {
+        let level = |free: u64, segment: u64| {
+            let (free_bytes, total_bytes) = (free * MIB, 1 << 40);
+            let space =
+                DiskSpace { free_bytes, total_bytes, inodes: None, wal_segment_bytes: None };
+            space.with_wal_segments(Some(segment * MIB)).level()
+        };
+        assert_eq!([level(63, 1), level(64, 16)], [SpaceLevel::Critical, SpaceLevel::Low]);
+        assert_eq!([level(511, 256), level(512, 256)], [SpaceLevel::Critical, SpaceLevel::Low]);
+        assert_eq!([level(4095, 1024), level(4096, 1024)], [SpaceLevel::Low, SpaceLevel::Enough]);
+    }
+
+    #[test]
     fn thresholds_scale_down_on_small_disks() {
         let gib = 1024 * MIB;
         let level = |free: u64, total: u64| {
-            DiskSpace { free_bytes: free, total_bytes: total, inodes: None }.level()
+            DiskSpace {
+                free_bytes: free,
+                total_bytes: total,
+                inodes: None,
+                wal_segment_bytes: None,
+            }
+            .level()
         };
         assert_eq!(level(500 * gib, 1000 * gib), SpaceLevel::Enough);
         assert_eq!(level(3 * gib, 1000 * gib), SpaceLevel::Enough);
@@ -188,7 +223,12 @@ mod tests {
     #[test]
     fn rewind_with_full_wal_disk_needs_space_on_data_disk() {
         let space = |free: u64, total: u64| {
-            Some(DiskSpace { free_bytes: free * MIB, total_bytes: total * MIB, inodes: None })
+            Some(DiskSpace {
+                free_bytes: free * MIB,
+                total_bytes: total * MIB,
+                inodes: None,
+                wal_segment_bytes: None,
+            })
         };
         let can_rewind = |data, wal| Disks { data, wal }.have_space_for_rewind();
         assert!(can_rewind(None, None) && can_rewind(space(900, 1000), None));
@@ -208,7 +248,7 @@ mod tests {
     fn inodes_count_like_bytes() {
         let with = |free, total| {
             let inodes = Some(Inodes { free, total });
-            DiskSpace { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes }
+            DiskSpace { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes, wal_segment_bytes: None }
         };
         assert_eq!(with(0, 6_000_000).level(), SpaceLevel::Critical);
         assert_eq!(with(9_000, 6_000_000).level(), SpaceLevel::Low);
@@ -228,6 +268,7 @@ mod tests {
             free_bytes: free * MIB,
             total_bytes: 1000 * 1024 * MIB,
             inodes: None,
+            wal_segment_bytes: None,
         };
         assert_eq!(
             at(63).level_with_hysteresis(SpaceLevel::Enough),

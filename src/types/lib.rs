@@ -3,6 +3,7 @@
 
 pub mod backoff;
 pub mod calendar;
+pub mod custom_tags;
 pub mod disk_space;
 pub mod hex;
 pub mod lock;
@@ -164,6 +165,9 @@ pub struct Tags {
     /// WAL apply delay in milliseconds, or 0 for none. A delayed member is never promoted.
     #[serde(default)]
     pub delay_ms: u64,
+    /// Free-form tags, which health checks can match.
+    #[serde(default, skip_serializing_if = "custom_tags::CustomTags::is_empty")]
+    pub custom: custom_tags::CustomTags,
 }
 
 /// ID of a controller in the Raft group. Never reused for another store.

@@ -6,6 +6,7 @@ use std::future::Future;
 use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::spec::initdb::InitdbOptions;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::observation::DataDirState;
 use quorate_types::disk_space::{Disks, SetAsideDir};
@@ -117,6 +118,14 @@ pub trait DataStorage: Send + Sync + 'static {
     /// Lists the parts of the data that are stored outside the data directory.
     fn external_dirs(&self) -> impl Future<Output = Result<Vec<ExternalVolume>>> + Send {
         async { Ok(Vec::new()) }
+    }
+
+    /// Returns what this host lacks to run a cluster with these options, with a hint.
+    fn check_initdb(
+        &self,
+        _options: &InitdbOptions,
+    ) -> impl Future<Output = Result<Option<String>>> + Send {
+        async { Ok(None) }
     }
 
     /// Creates a data directory with `initdb`, adds Quorate's internal roles, and syncs it to disk,

@@ -244,7 +244,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if !runs {
             return;
         }
-        let work = self.shared.database.reload(&state.spec);
+        let work = async {
+            let problem = self.shared.database.reload(&state.spec).await?;
+            let tags = self.shared.reload_tags().await.err();
+            Ok(problem.into_iter().chain(tags).reduce(|a, b| format!("{a}; {b}")))
+        };
         let problem =
             match self.interruptible("reloading the configuration", SHORT_OP_TIMEOUT, work).await {
                 Ok(problem) => problem.unwrap_or_default(),

@@ -18,11 +18,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn register(&mut self, state: Option<&ClusterState>) {
         let data = self.shared.lock().data.clone();
         let member = &self.shared.member;
+        let level = self.snapshots.borrow().level;
+        let tags = self.shared.tags_for_level(level);
         let listed = state.and_then(|s| s.members.get(&member.name)).is_some_and(|m| {
             m.address == member.address
                 && m.agent_address == member.agent_address
                 && m.priority == member.priority
-                && m.tags == member.tags
+                && m.tags == tags
                 && m.node == self.shared.options.node
         });
         let now = self.shared.clock.now();
@@ -43,7 +45,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             address: member.address.clone(),
             agent_address: member.agent_address.clone(),
             priority: member.priority,
-            tags: member.tags.clone(),
+            tags,
             adopt: member.adopt,
             generation: self.shared.lock().record.generation,
             system_id: match &data {

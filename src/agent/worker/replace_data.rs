@@ -277,6 +277,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         duty: &StandbyDuty,
         spec: &ClusterSpec,
     ) -> Result<(), Error> {
+        self.shared.expect_initdb_support(spec)?;
         let database = self.shared.database.clone();
         // Also needed when copying a standby: only the primary knows what the copy lacks and when
         // it can count in a quorum.

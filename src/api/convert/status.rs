@@ -202,6 +202,7 @@ fn tags(tags: &Tags) -> v1::Tags {
         clonefrom: tags.clonefrom,
         replicatefrom: tags.replicatefrom.as_ref().map(ToString::to_string).unwrap_or_default(),
         delay_ms: tags.delay_ms,
+        custom: tags.custom.iter().map(|(name, value)| (name.clone(), value.to_string())).collect(),
     }
 }
 

@@ -101,6 +101,7 @@ mod tests {
                 OptionKind::Number { range, set, .. } => set(&mut current, *range.end()),
                 OptionKind::Text { set, example, .. } => set(&mut current, example).unwrap(),
                 OptionKind::Lines { set, .. } => set(&mut current, vec!["line".to_owned()]),
+                OptionKind::Initdb => current.initdb.data_checksums = false,
                 // These are fields of the first release.
                 OptionKind::Mode
                 | OptionKind::Parameters

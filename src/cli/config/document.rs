@@ -75,11 +75,14 @@ pub(crate) fn read(
     // Parsing the whole document reports the problems of this section too.
     let timing = table.get("timing").cloned().map(quorate_config::parse_timing_update);
     let timing = timing.and_then(Result::ok).as_ref().map(convert::timing_update);
+    let has_initdb = table.contains_key("initdb");
     let spec = quorate_config::parse_spec_document(table, &name, &members).map_err(|problems| {
         let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
         Failure::Usage(messages.join("\n       "))
     })?;
-    Ok(v1::ClusterSpec { timing, ..convert::spec(&spec) })
+    // A document without `[initdb]` keeps the current options.
+    let initdb = has_initdb.then(|| convert::initdb(&spec.initdb));
+    Ok(v1::ClusterSpec { timing, initdb, ..convert::spec(&spec) })
 }
 
 /// Qualifies a key with its table. A bare `work_mem`, which users type first, can only mean
@@ -103,6 +106,9 @@ fn qualify_key(key: &str) -> Result<String, Failure> {
         let message =
             format!("{name} is a Quorate option, not a PostgreSQL parameter: omit \"parameters.\"");
         return Err(Failure::Usage(message));
+    }
+    if quorate_config::options::is_initdb_option(key) {
+        return Ok(format!("initdb.{key}"));
     }
     if key.is_empty() || is_known(key.split_once('.').map_or(key, |(table, _)| table)) {
         return Ok(key.to_owned());
@@ -130,7 +136,7 @@ fn parent_table<'a, 'k>(
     match key.split_once('.') {
         None => Ok((table, key)),
         // The name of an extension's parameter contains a dot itself.
-        Some((section @ ("parameters" | "timing"), name)) if !name.is_empty() => {
+        Some((section @ ("parameters" | "timing" | "initdb"), name)) if !name.is_empty() => {
             let inner =
                 table.entry(section).or_insert_with(|| Value::Table(Table::new())).as_table_mut();
             let inner =
@@ -251,6 +257,7 @@ mod tests {
             ("parameters.work_mem", "parameters.work_mem"),
             ("write_quorum", "write_quorum"),
             ("hba", "hba"),
+            ("locale", "initdb.locale"),
             ("early_takeover", "early_failover"),
             ("postgresql.parameters.work_mem", "parameters.work_mem"),
             ("role.app", "role.app"),

@@ -415,6 +415,11 @@ fn tags_text(member: &v1::Member) -> String {
     if member.priority != 0 {
         out.push(format!("priority {}", member.priority));
     }
+    let is_plain = |c: char| c.is_alphanumeric() || "_-.:/".contains(c);
+    out.extend(tags.custom.iter().map(|(name, value)| match value.chars().all(is_plain) {
+        true => format!("{name}={value}"),
+        false => format!("{name}={value:?}"),
+    }));
     if out.is_empty() { "-".to_owned() } else { out.join(", ") }
 }
 

@@ -18,6 +18,7 @@ use clap::Args;
 use quorate_config::{Address, Config};
 use quorate_types::NodeName;
 
+use super::initdb_args::InitdbArgs;
 use crate::confirm;
 use crate::failure::Failure;
 use crate::render::output;
@@ -66,6 +67,8 @@ pub(crate) struct InitArgs {
     /// Leave the API open to anyone who can reach a node, without a warning
     #[arg(long)]
     open: bool,
+    #[command(flatten)]
+    initdb: InitdbArgs,
     /// Output directory, which must not exist. It gets one subdirectory per node
     #[arg(long, default_value = "quorate-nodes", value_name = "DIR")]
     out: PathBuf,
@@ -96,6 +99,7 @@ struct InitNode {
 }
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
+    args.initdb.check()?;
     let nodes = nodes(args)?;
     let args = &match args.is_prompted() {
         true => with_answers(args, &nodes, &mut confirm::read_line)?,
@@ -287,6 +291,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let data_dir =
         data_dir.unwrap_or_else(|| Path::new("/var/lib/quorate").join(&args.cluster_name));
     let cluster = quoted(&args.cluster_name);
+    let initdb = args.initdb.section();
     let _ = write!(
         out,
         "\n# The initial cluster configuration. Once the cluster exists, change it with `hactl config`.\n\
@@ -299,7 +304,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
          early_failover = true\n\
          # Client authentication rules, as in pg_hba.conf.\n\
          hba = {}\n\n\
-         # The PostgreSQL instance on this node.\n\
+         {initdb}# The PostgreSQL instance on this node.\n\
          [[member]]\n\
          cluster = {cluster}\n\
          name = {}\n\
@@ -445,6 +450,33 @@ mod tests {
             }
         }
         assert!(TestCommand::try_parse_from(["init", "--open", "--closed"]).is_err());
+    }
+
+    #[test]
+    fn initdb_flags_are_checked_before_anything_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let out = dir.path().join("nodes");
+        let init = |flags: &str| {
+            let line = format!("--node=n1=10.0.0.1 --out={} {flags}", out.display());
+            run(&args(&line.split(' ').collect::<Vec<_>>()))
+        };
+        for (flags, expected) in [
+            ("--encoding=LATIN1", "--encoding = \"LATIN1\": does not match locale"),
+            ("--wal-segsize=24", "--wal-segsize = 24MB: must be a power of two"),
+            ("--locale-provider=icu", "--icu-locale: is required"),
+            ("--lc-ctype=xx_XX", "--lc-ctype = \"xx_XX\": is not installed"),
+        ] {
+            let Err(Failure::Usage(text)) = init(flags) else { panic!("{flags} was accepted") };
+            assert!(text.contains(expected) && !out.exists(), "{flags}: {text}");
+        }
+        init("--locale=xx_XX --no-locale-check --no-data-checksums --wal-segsize=64").unwrap();
+        let text = fs::read_to_string(out.join("n1/hanode.toml")).unwrap();
+        let config = Config::parse(&text, Path::new("/etc/quorate/hanode.toml")).unwrap();
+        let initdb = &config.clusters.values().next().unwrap().initdb;
+        assert_eq!(
+            (initdb.locale.as_str(), initdb.data_checksums, initdb.wal_segment_bytes),
+            ("xx_XX", false, 64 << 20)
+        );
     }
 
     #[test]

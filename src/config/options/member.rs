@@ -178,6 +178,13 @@ pub(super) const MEMBER: SectionInfo = SectionInfo {
             "Delay of WAL replay. A delayed standby is never promoted and never synchronous.",
         ),
         option(
+            "tags",
+            Type::Table,
+            Unset,
+            "Free-form tags, which health checks can match. See \
+             [Custom tags](../nodes.md#custom-tags).",
+        ),
+        option(
             "adopt",
             Type::Boolean,
             Value("false"),

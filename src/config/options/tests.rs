@@ -27,6 +27,7 @@ data_dir = "/node"
 [[cluster]]
 name = "main"
 bootstrap_members = ["a", "b", "c"]
+initdb = {}
 role = [{ name = "app" }]
 database = [{ name = "app" }]
 [[member]]

@@ -64,6 +64,17 @@ pub fn check_spec(
                 .to_owned(),
         });
     }
+    if state.phase != ClusterPhase::AwaitingMembers
+        && let Some(option) = spec.initdb.first_difference(&state.spec.initdb)
+    {
+        return Err(Rejection::SpecFixed {
+            key: format!("initdb.{option}"),
+            why: "the cluster already has data; for another locale or encoding use CREATE \
+                  DATABASE with TEMPLATE template0, or else create a new cluster and move the \
+                  data with pg_dump or logical replication"
+                .to_owned(),
+        });
+    }
     let members: BTreeSet<&MemberName> = match state.phase {
         ClusterPhase::Running => state.members.keys().collect(),
         _ => state.members.keys().chain(&state.spec.bootstrap_members).collect(),

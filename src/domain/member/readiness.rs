@@ -186,7 +186,7 @@ pub fn failures<'a>(
     is_up: impl Fn(&str) -> bool,
 ) -> Vec<&'a Alarm> {
     let counts = |alarm: &&Alarm| match (alarm.code, unreachable_peer(alarm)) {
-        (AlarmCode::BinariesReplaced, _) => true,
+        (AlarmCode::BinariesReplaced | AlarmCode::LocaleMissing, _) => true,
         _ if lacks_wal_sender(alarm) => false,
         // A peer that does not answer counts against that peer alone.
         (_, Some(peer)) => is_up(peer) && !alarm.text.contains(NO_ANSWER),

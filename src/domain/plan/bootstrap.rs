@@ -45,6 +45,9 @@ impl PlanPass<'_> {
                 ready = false;
             }
         }
+        if ready {
+            ready = self.all_support_initdb(findings);
+        }
         let priority = |m: &&MemberName| {
             let priority = self.state.members.get(*m).map_or(0, |x| x.priority);
             (std::cmp::Reverse(self.state.zone_fit(m)), priority)
@@ -62,6 +65,30 @@ impl PlanPass<'_> {
         };
         (ready && self.zones_are_ready(findings))
             .then(|| Change::BeginBootstrap { member: chosen.clone() })
+    }
+
+    /// Whether every bootstrap member is known to have the cluster's locales, and no other member
+    /// is known to lack them. Afterward the locale could no longer be changed.
+    fn all_support_initdb(&self, findings: &mut Vec<Finding>) -> bool {
+        let spec = &self.state.spec;
+        let before = findings.len();
+        for member in self.state.members.keys().filter(|_| !spec.initdb.is_default()) {
+            let support = self.fresh_report(member).and_then(|o| o.report.settings.initdb.as_ref());
+            let member = member.clone();
+            match support.filter(|support| support.options == spec.initdb) {
+                Some(support) => findings.extend(
+                    support
+                        .problem
+                        .clone()
+                        .map(|problem| Finding::LocaleMissing { member, problem }),
+                ),
+                None if spec.bootstrap_members.contains(&member) => {
+                    findings.push(Finding::AwaitingMember { member });
+                }
+                None => {}
+            }
+        }
+        findings.len() == before
     }
 
     pub(super) fn await_bootstrap(

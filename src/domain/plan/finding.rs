@@ -27,6 +27,12 @@ pub enum Finding {
         member: MemberName,
         system_id: SystemId,
     },
+    /// The cluster is not bootstrapped because a member's node does not support the `initdb`
+    /// options.
+    LocaleMissing {
+        member: MemberName,
+        problem: String,
+    },
     /// `initdb` is running or has failed.
     Bootstrapping {
         member: MemberName,
@@ -229,6 +235,7 @@ impl Finding {
         match self {
             Finding::Settled => rule!("settled"),
             Finding::AwaitingMember { .. } => rule!("bootstrap.all-members"),
+            Finding::LocaleMissing { .. } => rule!("bootstrap.locale"),
             Finding::UnknownData { .. } => rule!("data.no-bootstrap-beside"),
             Finding::Bootstrapping { .. } => rule!("bootstrap"),
             Finding::Adoptable { .. } => rule!("adopt.waits"),
@@ -301,6 +308,7 @@ impl Finding {
     pub fn member(&self) -> Option<&MemberName> {
         match self {
             Finding::AwaitingMember { member }
+            | Finding::LocaleMissing { member, .. }
             | Finding::UnknownData { member, .. }
             | Finding::Bootstrapping { member, .. }
             | Finding::Adoptable { member, .. }
@@ -343,6 +351,12 @@ impl fmt::Display for Finding {
                 "{member} has a data directory with system identifier {system_id}, which is \
                  unknown to this control plane; a new cluster will not be initialized"
             ),
+            Finding::LocaleMissing { member, problem } => {
+                write!(
+                    f,
+                    "the cluster is not initialized because {member} could not run it: {problem}"
+                )
+            }
             Finding::Bootstrapping { member, problem: None } => {
                 write!(f, "{member} is running initdb")
             }

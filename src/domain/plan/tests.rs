@@ -89,6 +89,40 @@ fn bootstrap_starts_only_when_all_members_are_empty() {
 }
 
 #[test]
+fn bootstrap_waits_until_every_member_has_the_locale() {
+    use crate::spec::initdb::{InitdbOptions, InitdbSupport};
+    let with_locale = |locale: &str| InitdbOptions { locale: locale.into(), ..Default::default() };
+    let choose = |bench: &Bench, locale| {
+        let mut spec = bench.state().spec.clone();
+        spec.initdb = with_locale(locale);
+        Change::UpdateSpec { expect_revision: bench.state().spec_revision, spec, by: "t".into() }
+    };
+    let checked = |name, locale, problem: Option<&str>| {
+        let mut report = report(name, MemberCondition::Down);
+        let (options, problem) = (with_locale(locale), problem.map(str::to_owned));
+        report.settings.initdb = Some(InitdbSupport { options, problem });
+        MemberReport { data: DataDirState::Empty, ..report }
+    };
+    let mut bench = Bench::registered("a b c", QUORUM, 1);
+    bench.ok(choose(&bench, "de_DE"));
+    let mut leader = TestLeader::new();
+    leader.receive("a", checked("a", "de_DE", None)).receive("b", checked("b", "de_DE", None));
+    for (report, rule) in [
+        (checked("c", "fr_FR", None), "bootstrap.all-members"),
+        (checked("c", "de_DE", Some("not installed")), "bootstrap.locale"),
+    ] {
+        let plan = leader.receive("c", report).plan(&bench);
+        assert_eq!(plan.proposal, None);
+        assert!(rules(&plan).contains(&rule), "{:?}", rules(&plan));
+    }
+    let begin = leader.receive("c", checked("c", "de_DE", None)).plan(&bench).proposal;
+    assert_eq!(begin, Some(Change::BeginBootstrap { member: m("a") }));
+    bench.ok(begin.unwrap());
+    let refusal = bench.rejected(choose(&bench, "C")).to_string();
+    assert!(refusal.starts_with("initdb.locale cannot be changed"), "{refusal}");
+}
+
+#[test]
 fn unreachable_bootstrap_member_is_awaited() {
     let mut bench = Bench::registered("a b c", QUORUM, 1);
     bench.ok(Change::BeginBootstrap { member: m("a") });

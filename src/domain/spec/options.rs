@@ -53,6 +53,8 @@ pub enum OptionKind {
         /// Example of a valid value.
         example: &'static str,
     },
+    /// The options of `initdb`.
+    Initdb,
     /// PostgreSQL parameters.
     Parameters,
     /// The cluster option that lists the PostgreSQL roles to create if missing.
@@ -161,6 +163,7 @@ pub const SPEC_OPTIONS: &[SpecOption] = &[
     },
     lines!(hba, hba::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
     lines!(ident, hba::check_ident_line, "[\"map system_user database_user\"]"),
+    SpecOption { name: "initdb", kind: OptionKind::Initdb },
     SpecOption { name: "parameters", kind: OptionKind::Parameters },
     SpecOption { name: "role", kind: OptionKind::Roles },
     SpecOption { name: "database", kind: OptionKind::Databases },

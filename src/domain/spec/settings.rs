@@ -46,11 +46,6 @@ pub const MANAGED_SETTINGS: &[ManagedSetting] = &[
     owned("external_pid_file", FILES_REASON, ""),
     owned("hba_file", FILES_REASON, "cluster.hba"),
     owned("hot_standby", "the agent monitors standbys with queries", ""),
-    owned(
-        "hot_standby_feedback",
-        "it is always on, so that query conflicts on a standby do not delay a failover",
-        "",
-    ),
     owned("ident_file", FILES_REASON, ""),
     owned("ignore_checksum_failure", DAMAGE_REASON, ""),
     owned("ignore_invalid_pages", DAMAGE_REASON, ""),

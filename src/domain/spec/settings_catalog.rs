@@ -111,7 +111,9 @@ impl SettingsCatalog {
             };
             return Err(problem(format!("is not a parameter of PostgreSQL {}", self.major), hint));
         };
-        if let Some(reason) = &entry.owned {
+        // A catalog from an earlier release, which always turned feedback on, may still be cached.
+        let is_feedback = name.eq_ignore_ascii_case(super::feedback::HOT_STANDBY_FEEDBACK);
+        if let Some(reason) = entry.owned.as_ref().filter(|_| !is_feedback) {
             return Err(problem(
                 format!("is managed by Quorate: {reason}"),
                 "remove the parameter",
@@ -180,7 +182,7 @@ fn in_range(number: f64, min: f64, max: f64, unit: &str) -> Result<(), InvalidSe
 }
 
 /// Parses a Boolean: any unambiguous prefix, case-insensitive (PostgreSQL manual, section 20.1.1).
-fn parse_bool(value: &str) -> Option<bool> {
+pub(super) fn parse_bool(value: &str) -> Option<bool> {
     let value = value.to_ascii_lowercase();
     let begins = |word: &str, least: usize| value.len() >= least && word.starts_with(&value);
     if value == "1" || value == "on" || begins("true", 1) || begins("yes", 1) {
@@ -204,6 +206,11 @@ const TIME_UNITS: [(&str, f64); 6] = [
     ("h", 3_600_000.0),
     ("d", 86_400_000.0),
 ];
+
+/// Parses the value of a setting whose unit is megabytes.
+pub(super) fn megabytes(value: &str) -> Option<f64> {
+    parse_with_unit(value, "MB", true).ok().map(f64::round_ties_even)
+}
 
 /// Parses a number with an optional unit and converts it to the setting's unit (PostgreSQL manual,
 /// section 20.1.1).

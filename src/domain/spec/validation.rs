@@ -148,6 +148,8 @@ pub fn validate_entries(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem
     }
     settings::check_parameters(spec, members, &mut all);
     objects::check_objects(spec, &mut all);
+    super::initdb::check_initdb(spec, &mut all);
+    all.extend(super::feedback::feedback_problem(spec));
     all
 }
 

@@ -100,6 +100,8 @@ pub enum AlarmCode {
     Wraparound,
     /// `pg_basebackup` keeps failing for this member, or would fail with this member as its source.
     CopyFailing,
+    /// The node lacks a locale or locale provider of the cluster's `initdb` options.
+    LocaleMissing,
     /// The cluster spans zones, but commits are acknowledged without leaving the primary's zone.
     /// Only the leader raises it, once zones are recorded, which needs [`FeatureLevel::THIRD`].
     SingleZoneCommits,
@@ -144,6 +146,7 @@ impl AlarmCode {
             AlarmCode::Backup => "backup",
             AlarmCode::Wraparound => "wraparound",
             AlarmCode::CopyFailing => "copy-failing",
+            AlarmCode::LocaleMissing => "locale-missing",
             AlarmCode::SingleZoneCommits => "single-zone-commits",
         }
     }
@@ -164,6 +167,7 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::ReadinessCheck, AlarmCode::SettingsChanged),
     (AlarmCode::Wraparound, AlarmCode::SettingsChanged),
     (AlarmCode::CopyFailing, AlarmCode::SettingsChanged),
+    (AlarmCode::LocaleMissing, AlarmCode::SettingsChanged),
 ];
 /// Notice codes that came with the second feature level (version of the feature set), each with the
 /// older code that reports it to nodes below that level.

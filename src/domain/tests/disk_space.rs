@@ -14,7 +14,8 @@ const MIB: u64 = 1 << 20;
 /// Sets the report's free space to `free` MiB out of 100 GiB.
 fn with_mib(mut report: MemberReport, free: u64) -> MemberReport {
     let total_bytes = 100 * 1024 * MIB;
-    let space = DiskSpace { free_bytes: free * MIB, total_bytes, inodes: None };
+    let space =
+        DiskSpace { free_bytes: free * MIB, total_bytes, inodes: None, wal_segment_bytes: None };
     report.disks = Disks { data: Some(space), wal: None };
     report
 }

@@ -168,7 +168,10 @@ fn add_demand(demands: &mut Vec<DiskDemand>, path: &Path, bytes: u64) {
 fn full_wal_disk(old: &Path) -> Option<PathBuf> {
     let all = external_dirs::find_all(old).ok()?;
     let dir = all.into_iter().find(|o| o.tablespace.is_none())?.dir;
-    space(&dir).is_ok_and(|space| space.is_short_for_wal()).then_some(dir)
+    let segment = super::disk_usage::segment_file_bytes(&dir);
+    space(&dir)
+        .is_ok_and(|space| space.with_wal_segments(segment).is_short_for_wal())
+        .then_some(dir)
 }
 
 /// Returns the bytes of WAL that must move into the old data directory to free the WAL disk.

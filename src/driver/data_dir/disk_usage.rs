@@ -221,7 +221,20 @@ fn disks(layout: &Layout) -> Disks {
     let existing_dir = nearest_existing(&layout.pgdata);
     let wal = layout.wal_dir();
     let other = device(&wal).is_some_and(|d| device(existing_dir) != Some(d));
-    Disks { data: space(existing_dir).ok(), wal: space(&wal).ok().filter(|_| other) }
+    let segment = segment_file_bytes(&wal);
+    Disks {
+        data: space(existing_dir).ok().map(|s| s.with_wal_segments(segment.filter(|_| !other))),
+        wal: space(&wal).ok().filter(|_| other).map(|s| s.with_wal_segments(segment)),
+    }
+}
+
+/// Returns the size of the WAL segments in `dir`. Unlike `pg_controldata`, this starts no process.
+pub(crate) fn segment_file_bytes(dir: &Path) -> Option<u64> {
+    let is_segment = |name: &str| name.len() == 24 && name.bytes().all(|b| b.is_ascii_hexdigit());
+    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let segments = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_segment));
+    // One of them may be incomplete.
+    segments.filter_map(|entry| Some(entry.metadata().ok()?.len())).take(2).max()
 }
 
 /// Returns the nearest existing ancestor of `path`, or `path` itself.

@@ -107,7 +107,7 @@ impl PgDatabase {
             &self.user,
             &settings.layout,
             &settings.keyring.logins.active(),
-            &initdb::Options::default(),
+            &spec.initdb,
             &files.settings,
         )
         .await

@@ -24,10 +24,12 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// the last scan's duration.
 const COST_FACTOR: u32 = 100;
 
+/// A name is not converted at login, so in other encodings than UTF8 only ASCII names work.
 const DATABASES: &str = "\
 SELECT datname, pg_stat_get_db_tuples_inserted(oid) + pg_stat_get_db_tuples_updated(oid)
  + pg_stat_get_db_tuples_deleted(oid) AS changes
-FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2
+ AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
 
 const TABLES: &str = "\
 SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER () AS total

@@ -33,7 +33,12 @@ pub(crate) struct ServerSettings {
 
 impl ServerSettings {
     pub(crate) fn from_spec(spec: &ClusterSpec) -> Self {
-        let ClusterSpec { parameters, hba, ident, .. } = spec.clone();
+        let ClusterSpec { mut parameters, hba, ident, .. } = spec.clone();
+        // PostgreSQL rounds `wal_keep_size` down to whole segments, so our default could keep none.
+        let two_segments_mb = 2 * (spec.initdb.wal_segment_bytes >> 20);
+        if two_segments_mb > quorate_postgres::config::conf::WAL_KEEP_MB {
+            parameters.entry("wal_keep_size".to_owned()).or_insert(format!("{two_segments_mb}MB"));
+        }
         Self { parameters, hba, ident }
     }
 

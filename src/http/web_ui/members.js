@@ -61,6 +61,7 @@ function tags(member) {
     pending.length > 0 && h('span.tag.warn', { title: pending.join(', ') }, 'restart pending'),
     member.leaving && h('span.tag.warn', null, 'being removed'),
     plain.filter(Boolean).map((name) => h('span.tag', null, name)),
+    Object.entries(member.tags?.custom ?? {}).map(([name, value]) => h('span.tag', null, `${name}=${value}`)),
   ];
 }
 

@@ -37,6 +37,9 @@ pub enum Error {
     /// The generated configuration is invalid.
     #[error("the generated configuration is invalid, so nothing was written: {0}")]
     Config(#[from] quorate_config::Error),
+    /// This host lacks a locale of the cluster.
+    #[error("{0} Nothing was written")]
+    Locale(quorate_config::ConfigProblem),
     /// The node already has a configuration file or shared secret that differs from the one that
     /// joining would write.
     #[error("{path} already exists with different contents: {hint}")]
@@ -89,6 +92,9 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
     if existing.is_some() {
         let hint = "move it away, or choose another path with --config";
         return Err(Error::AlreadyExists { path: paths.config.clone(), hint });
+    }
+    if let Some(problem) = crate::check_locales(&config).await.into_iter().next() {
+        return Err(Error::Locale(problem));
     }
     let secret_conflict = || {
         let hint = "it holds the secret of another control plane; choose another path with \

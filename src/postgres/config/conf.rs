@@ -16,6 +16,7 @@ use crate::config::tls;
 use crate::process::sockets;
 pub use quorate_config::former_value;
 use quorate_config::{FORMERLY_CONFIGURABLE, is_setting_name, managed_setting};
+use quorate_domain::spec::feedback::{HOT_STANDBY_FEEDBACK, sends_feedback};
 use quorate_types::{ClusterName, Epoch, MemberName};
 
 /// First line of every file that we write.
@@ -66,8 +67,14 @@ pub enum Error {
 }
 
 /// PostgreSQL settings that Quorate manages but that the operator may tune within limits.
-const TUNABLE_SETTINGS: [&str; 5] =
-    ["fsync", "full_page_writes", "max_replication_slots", "max_wal_senders", "wal_level"];
+const TUNABLE_SETTINGS: [&str; 6] = [
+    HOT_STANDBY_FEEDBACK,
+    "fsync",
+    "full_page_writes",
+    "max_replication_slots",
+    "max_wal_senders",
+    "wal_level",
+];
 
 /// Settings that would stop WAL replay at a target.
 const RECOVERY_TARGETS: [&str; 5] = [
@@ -318,6 +325,7 @@ pub fn validate_operator_settings(operator: &BTreeMap<String, String>) -> Result
         let tunable = match name.as_str() {
             "wal_level" => matches!(value.as_str(), "replica" | "logical"),
             "fsync" | "full_page_writes" => matches!(value.as_str(), "on" | "true" | "yes" | "1"),
+            HOT_STANDBY_FEEDBACK => true,
             _ if former_value(name).is_some() => true,
             _ => TUNABLE_SETTINGS.contains(&name.as_str()) && value.parse::<u32>().is_ok(),
         };
@@ -369,6 +377,8 @@ const LOG_ROTATION: [(&str, &str); 4] = [
 /// Default `wal_keep_size`, because `pg_rewind` needs WAL back to the last checkpoint before the
 /// divergence.
 const WAL_KEEP_SIZE: (&str, &str) = ("wal_keep_size", "256MB");
+/// The default `wal_keep_size` as a number of megabytes.
+pub const WAL_KEEP_MB: u64 = 256;
 
 /// Removes the default settings that [`render_operator`] adds from `values`, which were read back
 /// from configuration files.
@@ -424,7 +434,7 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
         ("hba_file", path(&settings.pgdata.join("pg_hba.conf"))),
         ("ident_file", path(&settings.pgdata.join("pg_ident.conf"))),
         ("hot_standby", on(true)),
-        ("hot_standby_feedback", on(true)),
+        (HOT_STANDBY_FEEDBACK, on(sends_feedback(&settings.operator))),
         ("listen_addresses", settings.listen_addresses.clone()),
         ("port", settings.port.to_string()),
         (

@@ -336,6 +336,9 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
         "wal_level" if !["replica", "logical"].contains(&value) => {
             Err("streaming replication requires replica or logical".to_owned())
         }
+        "hot_standby_feedback" => {
+            Err("it is on unless the cluster configuration turns it off".to_owned())
+        }
         "synchronous_commit" => Err("the cluster's synchronous mode determines it".to_owned()),
         "log_destination" | "logging_collector" | "log_directory" => {
             Err("Quorate manages the server log's destination".to_owned())

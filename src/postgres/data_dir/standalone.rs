@@ -435,7 +435,8 @@ fn is_include(name: &str) -> bool {
 }
 
 fn describes_member(name: &str) -> bool {
-    (conf::is_managed(name) && !conf::is_tunable(name)) || name == "stats_temp_directory"
+    (conf::is_managed(name) && !conf::is_tunable(name))
+        || ["hot_standby_feedback", "stats_temp_directory"].contains(&name)
 }
 
 /// Splits a configuration file into lines of bytes, because it may be in any encoding.

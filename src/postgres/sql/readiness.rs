@@ -31,10 +31,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Query for the databases that the readiness checks connect to. Skips those being dropped
 /// (`datconnlimit` is -2) and those in MULE_INTERNAL, which has no conversion to the UTF8 of our
-/// sessions.
+/// sessions. A name is not converted at login, so in other encodings only ASCII names work.
 const DATABASES: &str = "\
 SELECT datname FROM pg_database
-WHERE datallowconn AND datconnlimit <> -2 AND pg_encoding_to_char(encoding) <> 'MULE_INTERNAL'";
+WHERE datallowconn AND datconnlimit <> -2 AND pg_encoding_to_char(encoding) <> 'MULE_INTERNAL'
+ AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
 
 const DEFAULT_COLLATION: &str = "\
 SELECT datcollversion AS recorded, pg_database_collation_actual_version(oid) AS actual

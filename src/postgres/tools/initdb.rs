@@ -5,10 +5,15 @@
 //! standby). No password reaches a log or an argument: `initdb` reads it from a file, and the roles
 //! are created in single-user mode with SCRAM verifiers.
 
+mod options;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_domain::spec::initdb::InitdbOptions;
 use quorate_types::WallMillis;
+
+pub use options::{find_host_problem, host_problem};
 
 use crate::auth::credentials::Credentials;
 use crate::auth::internal_roles;
@@ -55,26 +60,8 @@ pub enum Error {
     File(#[from] files::Error),
 }
 
-/// `initdb` options that cannot be changed later.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// Encoding of the databases, such as `UTF8`.
-    pub encoding: String,
-    /// Locale of the databases. `C.UTF-8` sorts the same on every machine, so that an upgrade of
-    /// the C library breaks no index.
-    pub locale: String,
-    /// Size of WAL segments in MiB; PostgreSQL's default is 16.
-    pub segment_mib: u32,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self { encoding: "UTF8".into(), locale: "C.UTF-8".into(), segment_mib: 16 }
-    }
-}
-
-/// Creates a data directory at `layout.pgdata` on timeline 1, with page checksums, the superuser
-/// and our roles. Does not start the server. Before starting it, call
+/// Creates a data directory at `layout.pgdata` on timeline 1, with the superuser and our roles.
+/// Does not start the server. Before starting it, call
 /// [`crate::process::start::install`] with the same `settings`: those that a standby must not set
 /// lower are recorded in the new directory.
 pub async fn create(
@@ -82,7 +69,7 @@ pub async fn create(
     user: &OsUser,
     layout: &Layout,
     credentials: &Credentials,
-    options: &Options,
+    options: &InitdbOptions,
     settings: &ManagedSettings,
 ) -> Result<ControlData, Error> {
     ensure_no_existing_data(binaries, user, layout).await?;
@@ -91,11 +78,8 @@ pub async fn create(
     let line = format!("{}\n", credentials.superuser.password().reveal());
     files::write_atomic(&pwfile, line.as_bytes(), 0o600, user)?;
     let result = Command::new(&binaries.program("initdb"), user, INITDB_TIMEOUT)
-        .arg("--data-checksums")
+        .args(options::arguments(options, binaries.major()))
         .args(["--auth", "scram-sha-256"])
-        .args(["--encoding", &options.encoding])
-        .args(["--locale", &options.locale])
-        .arg(format!("--wal-segsize={}", options.segment_mib))
         .args(["--username", credentials.superuser.user()])
         .arg("--pwfile")
         .arg(&pwfile)

@@ -195,7 +195,10 @@ impl PgMember {
     }
 
     async fn initdb(&self, env: &PgEnv) -> SystemId {
-        let options = initdb::Options { segment_mib: 1, ..initdb::Options::default() };
+        let options = quorate_domain::spec::initdb::InitdbOptions {
+            wal_segment_bytes: 1 << 20,
+            ..Default::default()
+        };
         let PgEnv { binaries, user, credentials, .. } = env;
         let create =
             initdb::create(binaries, user, &self.layout, credentials, &options, &self.settings);

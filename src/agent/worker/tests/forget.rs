@@ -146,7 +146,12 @@ impl Maintenance for MockDatabase {
 }
 
 fn ample_space() -> DiskUsage {
-    let space = DiskSpace { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes: None };
+    let space = DiskSpace {
+        free_bytes: 1 << 40,
+        total_bytes: 1 << 41,
+        inodes: None,
+        wal_segment_bytes: None,
+    };
     let disks = Disks { data: Some(space), ..Disks::default() };
     DiskUsage { disks, data_path: "/main".to_owned(), ..DiskUsage::default() }
 }

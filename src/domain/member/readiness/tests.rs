@@ -168,7 +168,12 @@ fn a_full_disk_with_the_most_wal_does_not_block_the_failover() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     leader.observed.level = FeatureLevel::THIRD;
     let full = |mut report: MemberReport| {
-        report.disks.data = Some(DiskSpace { free_bytes: 0, total_bytes: 1 << 40, inodes: None });
+        report.disks.data = Some(DiskSpace {
+            free_bytes: 0,
+            total_bytes: 1 << 40,
+            inodes: None,
+            wal_segment_bytes: None,
+        });
         report
     };
     leader.advance_ms(5_000);

@@ -122,6 +122,10 @@ fn default_hint(code: AlarmCode) -> &'static str {
             "fix the error on that node, so that it has the same PostgreSQL packages, locales and \
              access as its peers; until then other standbys are preferred in a failover"
         }
+        AlarmCode::LocaleMissing => {
+            "install the locale or the PostgreSQL build that the alarm names on that node; the \
+             member then continues automatically"
+        }
         AlarmCode::ParametersRefused => {
             "correct the parameters with `hactl config edit`, or revert the change with `hactl \
              config rollback`"

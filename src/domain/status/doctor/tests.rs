@@ -486,7 +486,12 @@ fn reports_clock_skew() {
 }
 
 fn disks(free_mib: u64) -> Disks {
-    let space = DiskSpace { free_bytes: free_mib << 20, total_bytes: 100 << 30, inodes: None };
+    let space = DiskSpace {
+        free_bytes: free_mib << 20,
+        total_bytes: 100 << 30,
+        inodes: None,
+        wal_segment_bytes: None,
+    };
     Disks { data: Some(space), wal: None }
 }
 

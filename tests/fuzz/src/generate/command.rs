@@ -95,6 +95,7 @@ fn tags(input: &mut FuzzInput<'_>) -> Tags {
         clonefrom: bits & 8 != 0,
         replicatefrom: input.option(member),
         delay_ms: if bits & 16 != 0 { input.number(5) } else { 0 },
+        ..Tags::default()
     }
 }
 

@@ -20,6 +20,7 @@ fn space(input: &mut FuzzInput<'_>) -> DiskSpace {
         free_bytes: input.number(10 * GIB),
         total_bytes: input.number(100 * GIB),
         inodes: None,
+        wal_segment_bytes: None,
     }
 }
 

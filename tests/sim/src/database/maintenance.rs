@@ -126,8 +126,12 @@ impl SimDatabase {
         // A hung file system does not respond.
         let answers = |server: &Server, _| (!server.env().disk.hung).then_some(());
         self.machine.until(Duration::from_secs(60), answers).await;
-        let data =
-            DiskSpace { free_bytes: self.free_bytes(), total_bytes: TOTAL_BYTES, inodes: None };
+        let data = DiskSpace {
+            free_bytes: self.free_bytes(),
+            total_bytes: TOTAL_BYTES,
+            inodes: None,
+            wal_segment_bytes: None,
+        };
         let aside = self.machine.lock().files.aside.clone();
         let (data_path, wal_path) = ("/data/pg".to_owned(), "/data/pg/pg_wal".to_owned());
         let disks = Disks { data: Some(data), wal: None };
