@@ -169,6 +169,19 @@ pub struct ReportReply {
     /// supports.
     #[serde(default)]
     pub wants_catalogue: bool,
+    /// Whether the member can stop, if its report says that its node is shutting down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown: Option<ShutdownAdvice>,
+}
+
+/// The leader's answer to a member whose node is shutting down. Safety does not depend on it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShutdownAdvice {
+    /// The member should keep running until the step that this text names is complete.
+    Wait(String),
+    /// Waiting longer would spare no client an error.
+    Stop,
 }
 
 /// Sends the settings catalog of a member's PostgreSQL. The leader keeps it in memory only.

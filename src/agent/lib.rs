@@ -27,6 +27,7 @@ mod disk_usage;
 pub mod driver;
 mod failsafe;
 mod fence;
+mod handover;
 mod health;
 pub mod hooks;
 mod initdb_support;
@@ -141,6 +142,12 @@ impl<D: Database, C: Clock> Agent<D, C> {
     pub fn failsafe_handler(&self) -> PromiseHandler {
         let members = self.members.clone();
         Arc::new(move |request| failsafe::handle_promise_request(&members, request))
+    }
+
+    /// Returns a future that announces the node's shutdown to the Raft leader, and completes once
+    /// the members can stop without clients noticing. Poll it only while the agent runs.
+    pub fn handover<RT: Runtime>(&self) -> quorate_host::runtime::Boxed<'static, ()> {
+        Box::pin(handover::run::<RT, D, C>(self.members.clone()))
     }
 
     /// Returns a callback that gives the current status of this node's members.

@@ -72,6 +72,9 @@ async fn await_reply<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 if reply.wants_catalogue {
                     shared.catalog_wanted.notify_one();
                 }
+                if let Some(advice) = reply.shutdown {
+                    shared.record_advice(advice);
+                }
                 if is_newest {
                     return true;
                 }

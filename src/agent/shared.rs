@@ -70,6 +70,8 @@ pub(super) struct MemberContext<D, C> {
 pub(super) struct MemberRuntime {
     pub record: MemberRecord,
     pub data: DataDirState,
+    /// Set once the node has begun to shut down.
+    pub handover: Option<crate::handover::Handover>,
     pub findings: DataFindings,
     pub process: ProcessState,
     pub postmaster: PostmasterState,
@@ -124,6 +126,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         let inner = MemberRuntime {
             record,
             data: DataDirState::Unknown,
+            handover: None,
             findings: DataFindings::default(),
             process: ProcessState::Down,
             postmaster: PostmasterState::default(),
@@ -403,6 +406,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             replaying: inner.replaying(),
             service: ClientAvailability {
                 readies: inner.postmaster.service.readies || self.database.is_stopping(),
+                shutdown_ms: inner.handover.as_ref().map(|h| h.age_ms(self.clock.now())),
                 ..inner.postmaster.service
             },
         }

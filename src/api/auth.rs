@@ -155,6 +155,7 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
         "Reinitialise" => (Operator, "re-cloning a member"),
         "Restore" => (Admin, "a point-in-time restore"),
         "Pause" | "Resume" => (Operator, "pausing or resuming"),
+        "DrainNode" | "UndrainNode" => (Operator, "draining or undraining a node"),
         "CancelOperation" => (Operator, "canceling an operation"),
         // `archive_command` and libraries run programs on the hosts.
         "UpdateSpec" => (Admin, "changing the cluster configuration"),

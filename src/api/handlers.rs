@@ -5,6 +5,7 @@ pub(crate) mod activity;
 pub(crate) mod clients;
 pub(crate) mod describe_node;
 pub(crate) mod doctor;
+pub(crate) mod drain;
 pub(crate) mod jobs;
 pub(crate) mod logs;
 pub(crate) mod membership;

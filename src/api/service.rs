@@ -331,6 +331,20 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.remove_node(request.into_inner()).await?))
     }
 
+    async fn drain_node(
+        &self,
+        request: Request<v1::DrainNodeRequest>,
+    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
+        Ok(Response::new(self.operations.drain_node(request.into_inner()).await?))
+    }
+
+    async fn undrain_node(
+        &self,
+        request: Request<v1::UndrainNodeRequest>,
+    ) -> Result<Response<v1::UndrainNodeResponse>, Status> {
+        Ok(Response::new(self.operations.undrain_node(request.into_inner()).await?))
+    }
+
     async fn get_spec(
         &self,
         request: Request<v1::GetSpecRequest>,

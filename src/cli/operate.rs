@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod clusters;
 pub(crate) mod connect;
+mod drain;
 pub(crate) mod init;
 mod initdb_args;
 pub(crate) mod jobs;

@@ -467,6 +467,23 @@ impl Client {
         self.ask(false, &request, |mut c, request| async move { c.add_node(request).await }).await
     }
 
+    /// Drains a node. Its primaries move after the response; see [`Self::list_nodes`].
+    pub async fn drain_node(
+        &mut self,
+        request: v1::DrainNodeRequest,
+    ) -> Result<v1::DrainNodeResponse, Error> {
+        self.ask(false, &request, |mut c, request| async move { c.drain_node(request).await }).await
+    }
+
+    /// Ends the drain of a node.
+    pub async fn undrain_node(
+        &mut self,
+        request: v1::UndrainNodeRequest,
+    ) -> Result<v1::UndrainNodeResponse, Error> {
+        self.ask(false, &request, |mut c, request| async move { c.undrain_node(request).await })
+            .await
+    }
+
     /// Starts removing a node. The removal continues after the response.
     pub async fn remove_node(
         &mut self,

@@ -8,6 +8,7 @@ mod barrier_batch;
 mod change_index;
 mod consensus;
 pub mod decision_log;
+mod drain;
 mod feature_level;
 mod memory;
 mod node_changes;

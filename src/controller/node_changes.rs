@@ -17,6 +17,7 @@ use quorate_host::runtime::{self, Runtime as _};
 use quorate_raft::{MembershipError, Peer};
 use tracing::{info, warn};
 
+use crate::drain::successors_drained_last;
 use crate::feature_level::LevelRaiser;
 use crate::{Consensus, LeaderMemory};
 
@@ -129,7 +130,7 @@ async fn hand_over<R: Consensus>(
         let staying = group.configs.iter().all(|config| config.contains(id));
         staying && *id != group.leader && !nodes.is_removed(*id)
     };
-    let candidates = raft.successors(LAG_ENTRIES_MAX);
+    let candidates = successors_drained_last(raft, LAG_ENTRIES_MAX);
     let Some((to, _)) = candidates.into_iter().find(|(id, _)| stays(id)) else {
         return Err("no other controller can become Raft leader now".to_owned());
     };

@@ -262,6 +262,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
 
     /// Moves Raft leadership away from a node that hosts a primary once all clusters are stable.
     /// Losing that node would otherwise cost an election followed by a lease expiry.
+    /// A drained node gives it up whether or not it hosts a primary, and never receives it.
     async fn maybe_transfer_leadership(&mut self, state: &ControlState) {
         let now = self.clock.now();
         let primaries_at = |node: &str| {
@@ -279,25 +280,31 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
                 && c.syncs.len() <= 1
                 && c.open_tenure().is_some_and(|t| matches!(t.stage, TenureStage::Active { .. }))
         });
-        if local_primaries == 0 || !stable {
+        let is_drained = state.is_node_drained(&self.options.node);
+        if !is_drained && (local_primaries == 0 || !stable) {
             self.stable_since = None;
             return;
         }
         let since = *self.stable_since.get_or_insert(now);
-        if now.since(since) < self.options.transfer_delay {
+        let delay = match is_drained {
+            true => self.memory.drained_transfer_delay(state, now),
+            false => self.options.transfer_delay,
+        };
+        if now.since(since) < delay {
             return;
         }
         self.stable_since = None;
         let candidates = self.raft.successors(LAG_ENTRIES_MAX).into_iter();
         let best = candidates
+            .filter(|(_, peer)| !self.memory.is_departing(state, &peer.name, now))
             .map(|(id, peer)| (primaries_at(&peer.name), id, peer.name))
             .min_by_key(|(count, id, _)| (*count, *id));
         if let Some((count, id, node)) = best
-            && count < local_primaries
-            && self.members_are_quiet()
+            && (is_drained || count < local_primaries && self.members_are_quiet())
             && self.raft.read_barrier(TRANSFER_PROBE_TIMEOUT).await.is_ok()
         {
-            info!(to = %node, "moving Raft leadership away from the node of a primary");
+            let from = if is_drained { "a drained node" } else { "the node of a primary" };
+            info!(to = %node, "moving Raft leadership away from {from}");
             if let Err(error) = self.raft.transfer_leadership(id, TRANSFER_TIMEOUT).await {
                 warn!(to = %node, %error, "could not transfer Raft leadership");
             }

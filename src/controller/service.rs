@@ -272,16 +272,22 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         self.check_member_node(&request.cluster, &request.member, &request.node)?;
         if request.generation < self.raft.generation() {
             // A promise made to an older generation does not hold for this one.
-            return Ok(ReportReply { wants_catalogue: false });
+            return Ok(ReportReply { wants_catalogue: false, shutdown: None });
         }
         let now = self.clock.now();
         let wants_catalog =
             self.memory.needs_catalog(&request.cluster, request.report.settings.major);
-        if self.memory.record_report(request.cluster, request.member, request.report, now) {
-            Ok(ReportReply { wants_catalogue: wants_catalog })
-        } else {
-            Err(self.not_leader())
+        let ReportRequest { cluster, member, report, .. } = request;
+        let shutdown_age = report.service.shutdown_ms.map(Duration::from_millis);
+        if !self.memory.record_report(cluster.clone(), member.clone(), report, now) {
+            return Err(self.not_leader());
         }
+        let shutdown = shutdown_age.and_then(|age| {
+            let state = self.raft.applied().get().state.clone();
+            let proxies = self.proxies.as_ref().map(|(awaited, _)| awaited);
+            self.memory.shutdown_advice(&state, (&cluster, &member), age, proxies, &*self.clock)
+        });
+        Ok(ReportReply { wants_catalogue: wants_catalog, shutdown })
     }
 
     fn receive_catalog(&self, request: CatalogRequest) -> Result<CatalogReply, RpcError> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use crate::Consensus;
+use crate::drain::successors_drained_last;
 
 /// Maximum number of Raft log entries by which a follower may lag and still be handed the
 /// leadership at shutdown.
@@ -18,7 +19,7 @@ pub async fn hand_over_leadership<R: Consensus>(raft: &R) {
     if !raft.role().get().is_leader {
         return;
     }
-    if let Some((id, _)) = raft.successors(LAG_ENTRIES_MAX).first()
+    if let Some((id, _)) = successors_drained_last(raft, LAG_ENTRIES_MAX).first()
         && let Err(error) = raft.transfer_leadership(*id, TRANSFER_TIMEOUT).await
     {
         warn!(%error, "could not transfer Raft leadership before shutdown");

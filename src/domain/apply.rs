@@ -71,10 +71,14 @@ pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command
     if let Err(rejection) = timing::check_level(state.level, cluster, &command.change) {
         return CommandReply::Rejected(rejection);
     }
-    match apply_to_cluster(cluster, position, command.at, &command.change) {
-        Ok(reply) => reply,
-        Err(rejection) => CommandReply::Rejected(rejection),
+    let reply = apply_to_cluster(cluster, position, command.at, &command.change);
+    // The member may be the cluster's first on a node that was drained earlier.
+    if let (Change::RegisterMember { node, .. }, Ok(_)) = (&command.change, &reply)
+        && state.nodes.drained.contains_key(node)
+    {
+        cluster.drained_nodes.insert(node.clone());
     }
+    reply.unwrap_or_else(CommandReply::Rejected)
 }
 
 const APPLIED: CommandReply = CommandReply::Applied { operation: None };

@@ -9,6 +9,7 @@ mod auto_restart;
 mod bootstrap;
 mod disagreements;
 mod disk_space;
+mod drain;
 mod failover;
 mod finding;
 mod health;
@@ -41,6 +42,7 @@ use crate::state::live_status::LiveStatus;
 use crate::state::observation::{MemberCondition, Observations, REPORT_TTL, ReceivedReport};
 use crate::state::{ClusterPhase, ClusterState, Tenure};
 pub use adoption::check_adoption;
+pub use drain::{DrainStatus, check_drain};
 pub use finding::Finding;
 pub use jobs::describe_progress;
 pub use operation::{

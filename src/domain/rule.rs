@@ -256,6 +256,12 @@ rules! {
     "node.invited" => Unproven "create a new join file with `hactl node add`";
     "node.invitation-unused" => Unproven "if someone else used the join file, rotate the shared secret (see docs/security.md); \
          then create a new join file with `hactl node add`";
+    "drain.last-candidate" => Refused "run `hactl node undrain NAME` for another node of the cluster first, or add \
+         a standby";
+    "drain.last-controller" => Refused "run `hactl node undrain NAME` for another controller first, or start or add one";
+    "drain.target" => Refused "make a standby on another node eligible; `hactl switchover --dry-run --to MEMBER` \
+         lists what it lacks";
+    "switchover.target-drained" => Refused "choose another standby, or run `hactl node undrain NAME` first";
     "node.not-last" => Refused "a control plane needs at least one controller; add another first with `hactl node add`";
     "node.address-free" | "node.bound" | "node.id-unused" | "node.name-free" => Refused "";
     // Recovery of a control plane

@@ -13,6 +13,7 @@ pub mod backup;
 pub mod clusters;
 pub mod command;
 pub mod cow;
+pub mod drain;
 pub mod event;
 pub mod feature_level;
 pub mod generation;
@@ -142,6 +143,9 @@ pub struct ClusterState {
     /// Members being removed. They still count in quorums until they are no longer needed.
     #[serde(default)]
     pub leaving: BTreeMap<MemberName, PendingRemoval>,
+    /// The drained nodes among those of the members. See [`drain`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub drained_nodes: BTreeSet<NodeName>,
     /// Removed members, which cannot register again automatically.
     #[serde(default)]
     pub removed: BTreeMap<MemberName, MemberTombstone>,
@@ -230,6 +234,7 @@ impl ClusterState {
             members: BTreeMap::new(),
             zones: BTreeMap::new(),
             leaving: BTreeMap::new(),
+            drained_nodes: BTreeSet::new(),
             removed: BTreeMap::new(),
             epoch: Epoch(0),
             tenure: None,

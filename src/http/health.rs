@@ -106,6 +106,8 @@ impl HealthCheck {
                 && running
                 && serves_reads != Some(false)
                 && !local.tags.noloadbalance
+                && !snapshot.is_drained()
+                && local.report.service.shutdown_ms.is_none()
                 && !behind(lag_max)
                 && state_wanted.is_none_or(|wanted| is_streaming(local) && wanted == "streaming")
         };

@@ -72,6 +72,7 @@ pub(crate) fn render(
             &[&snapshot.control_plane, &snapshot.node, snapshot.version],
             1,
         );
+        samples.put("quorate_node_drained", &[], u8::from(snapshot.is_drained()));
         if let Some(raft) = &snapshot.raft {
             add_raft_metrics(&mut samples, raft);
         }

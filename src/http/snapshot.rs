@@ -152,6 +152,13 @@ impl ClusterSnapshot {
 }
 
 impl NodeSnapshot {
+    /// Checks whether this node is drained. A node without a controller learns it from its clusters.
+    pub(crate) fn is_drained(&self) -> bool {
+        let mut drained = self.clusters.values().flat_map(|cluster| &cluster.state.drained_nodes);
+        drained.any(|node| node.as_str() == self.node)
+            || self.control_state.as_ref().is_some_and(|state| state.is_node_drained(&self.node))
+    }
+
     /// Looks up a local member.
     pub(crate) fn member(&self, cluster: &ClusterName, name: &MemberName) -> Option<&LocalMember> {
         self.members.iter().find(|m| m.cluster == *cluster && m.name == *name)

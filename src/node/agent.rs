@@ -9,7 +9,7 @@ use quorate_config::{Config, MemberConfig, NodeSecrets, Role};
 use quorate_domain::state::alarm::Alarm;
 use quorate_driver::{Keyring, PgDatabase, Settings};
 use quorate_host::clock::BootClock;
-use quorate_host::runtime::BootRuntime;
+use quorate_host::runtime::{BootRuntime, Boxed};
 use quorate_host::watch::Receiver;
 use quorate_net::NodeIdentity;
 use tokio::task::JoinHandle;
@@ -34,6 +34,8 @@ pub(super) type Keyrings = Vec<(MemberConfig, Keyring)>;
 #[derive(Default)]
 pub(super) struct AgentHandles {
     pub(super) task: Option<JoinHandle<()>>,
+    /// Moves the members' roles to other nodes, once it is polled.
+    pub(super) handover: Option<Boxed<'static, ()>>,
     pub(super) promises: Option<quorate_agent_rpc::PromiseHandler>,
     pub(super) accessors: Option<AgentAccessors>,
     pub(super) keyrings: Keyrings,
@@ -69,6 +71,7 @@ pub(super) async fn start(
     let agent = quorate_agent::Agent::new(options, members, clock);
     agent.reload_tags_with(&tag_reader(config));
     let promises = agent.failsafe_handler();
+    let handover = Some(agent.handover::<BootRuntime>());
     let accessors = AgentAccessors {
         snapshot: agent.watch_state(),
         has_primary: agent.leads(),
@@ -79,6 +82,7 @@ pub(super) async fn start(
     let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client.clone(), stopping);
     Ok(AgentHandles {
         task: Some(tokio::spawn(running)),
+        handover,
         promises: Some(promises),
         accessors: Some(accessors),
         keyrings,

@@ -92,7 +92,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (alarms, node_alarms) = NodeAlarms::new();
     let controller_cache = ControllerCache::new(&config);
     let (channels, cache) = ((stopping, node_alarms), controller_cache.clone());
-    let AgentHandles { task: agent, promises, accessors, keyrings, client } =
+    let AgentHandles { task: agent, handover, promises, accessors, keyrings, client } =
         agent::start(&config, &secrets, &identity, clock.clone(), channels, cache).await?;
     let service_slots = ControllerSlots::new(match node_id {
         Some(_) => controller::WAITING_MESSAGE,
@@ -143,7 +143,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let signals = interrupt.and_then(|interrupt| Ok((interrupt, signal(SignalKind::terminate())?)));
     let watchdog = startup::notify_ready(&config, manager.clone());
 
-    let outcome = shutdown::supervise(&mut controller, agent, stop, &manager, signals).await;
+    let outcome =
+        shutdown::supervise(&mut controller, agent, handover, stop, &manager, signals).await;
     shutdown.send_replace(true);
     shutdown::wait_for_controller(controller).await;
     if stop_all.get() {

@@ -11,6 +11,7 @@ mod commands;
 mod handover;
 pub mod isolation;
 mod listing;
+mod node_shutdown;
 mod open_files;
 mod reload;
 mod report_clients;
@@ -222,6 +223,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     };
     let routes_rx =
         isolation::mark_cut_off(routes_rx, pid_file.as_deref().and_then(std::path::Path::parent));
+    let (hold, routes_rx) = node_shutdown::TransactionHold::new(routes_rx);
     let proxy = Proxy::start(&settings, routes_rx, tls, shared)?;
     let reporter = tokio::spawn(report_clients::run(
         client.clone(),
@@ -267,6 +269,8 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         }
     } else if let Some(mut successor) = successor {
         let _ = successor.start_kill();
+    } else if pid_file.is_some() {
+        hold.finish_transactions(&proxy, settings.drain_timeout).await;
     }
     proxy.shutdown().await;
     reporter.abort();

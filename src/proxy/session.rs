@@ -4,6 +4,7 @@ pub(crate) mod buffer;
 pub(crate) mod commit_guard;
 pub(crate) mod migration;
 pub(crate) mod protocol_state;
+mod reader_move;
 pub(crate) mod registry;
 pub(crate) mod relay;
 pub(crate) mod snapshot;
@@ -231,7 +232,7 @@ async fn admit_client(
             let state = Some(SessionSnapshot::default());
             let is_replication = startup.replication != ReplicationMode::No;
             // A replication connection cannot migrate: only its client knows where to resume.
-            let keys = keys.filter(|_| port.kind == PortKind::Rw && !is_replication);
+            let keys = keys.filter(|_| !is_replication);
             if let Some(keys) = &keys {
                 keys.track(&open.control);
             }
@@ -521,7 +522,9 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             if session.backend.epoch.is_none() {
                 session.registration.control.status.needs_primary(false);
             }
-            session.relay.is_held = snapshot.holds_statements() && session.backend.epoch.is_some();
+            session.relay.wants_move = reader_move::should_move(&session, port, &snapshot);
+            session.relay.is_held = session.relay.wants_move
+                || (snapshot.holds_statements() && session.backend.epoch.is_some());
             session.relay.offer_barrier();
         }
         signals = match session.next_event(port).await {
@@ -536,6 +539,12 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 session.record_state(rows);
                 session.publish_mobility(port);
                 0
+            }
+            RelayEvent::ReadyToMove => {
+                let moved = Box::pin(reader_move::move_reader(&mut session, port)).await;
+                (session.relay.wants_move, session.relay.is_held) = (false, false);
+                // After a failure, the next change of the routes causes another attempt.
+                if moved { signals::CHECK_ROUTES } else { 0 }
             }
             RelayEvent::HeldTooLong(error) => {
                 increment(&port.cluster.counters.ended);

@@ -10,8 +10,9 @@ use openraft::vote::RaftLeaderId;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
 use quorate_domain::apply::RaftPosition;
 use quorate_domain::state::access::{self, AccessCommand, Caller};
+use quorate_domain::state::drain;
 use quorate_domain::state::feature_level::{self, RaiseLevelCommand};
-use quorate_domain::state::nodes::{self, NodesCommand};
+use quorate_domain::state::nodes::NodesCommand;
 use quorate_domain::{Command, CommandReply, ControlState};
 use quorate_types::{ClusterName, WallMillis};
 use serde::{Deserialize, Serialize};
@@ -142,7 +143,7 @@ impl Proposal {
     pub fn apply(&self, state: &mut ControlState, position: RaftPosition) -> CommandReply {
         match self {
             Self::Cluster(command) => quorate_domain::apply(state, position, command),
-            Self::Nodes(command) => nodes::apply(&mut state.nodes, command),
+            Self::Nodes(command) => drain::apply(state, command),
             Self::Level(command) => feature_level::apply(&mut state.level, *command),
             Self::Access(command) => access::apply(&mut state.access, command),
             Self::Asked(Asked { caller, asked }) => {

@@ -311,6 +311,7 @@ fn member(
         alarms: alarms.map(super::alarm).collect(),
         data: v1::DataState::Unknown.into(),
         leaving: state.leaving.contains_key(name),
+        drained: state.is_drained(name),
         wanted: desired_role(state, name).into(),
         ..Default::default()
     };
@@ -356,6 +357,7 @@ fn member(
         replay_lag_bytes: behind(progress.map_or(position.replayed, |p| p.replayed)),
         streaming: reporting && position.is_standby && live.is_streaming(name),
         counts: position.counts,
+        shutting_down: reporting && report.service.shutdown_ms.is_some(),
         fencing: fencing(report.fencing).into(),
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),

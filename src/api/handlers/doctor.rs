@@ -29,6 +29,7 @@ pub(crate) fn diagnose(
     };
     let snapshot = DoctorSnapshot::new(view);
     let mut findings = snapshot.controller_findings();
+    findings.extend(doctor::check_drained_nodes(state).iter().map(|d| diagnosis("", d)));
     let mut awaited = BTreeSet::new();
     let mut elected = Duration::ZERO;
     for (name, state) in &clusters {

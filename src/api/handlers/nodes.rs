@@ -138,7 +138,7 @@ fn check_majority_without(
     Ok(())
 }
 
-fn parse_node_name(name: &str) -> Result<NodeName, Error> {
+pub(super) fn parse_node_name(name: &str) -> Result<NodeName, Error> {
     NodeName::new(name).map_err(|e| request::field_error("name", e))
 }
 
@@ -197,6 +197,7 @@ impl Operations {
             members,
             ..Default::default()
         }));
+        super::drain::add_drains(&mut nodes, &state, &self.source.view());
         let events = state.nodes.history.iter().map(|e| v1::NodeEvent {
             id: e.id,
             at_unix_ms: e.at.0,
@@ -252,6 +253,7 @@ impl Operations {
                 },
                 members,
                 change: change.to_owned(),
+                drain: None,
             });
         }
         if let Some(NodeChange::Add { id, name, address, .. }) = &nodes.change
@@ -416,7 +418,7 @@ impl Operations {
         Ok(v1::RemoveNodeResponse { id })
     }
 
-    async fn propose_nodes(&self, by: String, act: NodesAction) -> Result<(), Error> {
+    pub(super) async fn propose_nodes(&self, by: String, act: NodesAction) -> Result<(), Error> {
         let command = NodesCommand { nodes_at: self.source.wall(), by, act };
         match with_timeout(PROPOSAL_TIMEOUT, self.source.propose_nodes(command)).await {
             None => Err(Error::UnknownOutcome),

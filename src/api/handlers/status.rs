@@ -77,6 +77,7 @@ fn base_status(view: &NodeView, only: Option<&ClusterName>) -> Result<v1::Status
         leader: c.is_leader,
         last_contact_ms: c.last_contact.map(millis),
         lag_entries: c.lag_entries,
+        drained: view.state.is_node_drained(&c.name),
         zone: convert::zone(view.controller_zone(c)),
     });
     Ok(v1::Status {

@@ -399,6 +399,8 @@ fn tags_text(member: &v1::Member) -> String {
     let Some(tags) = &member.tags else { return "-".to_owned() };
     let mut out: Vec<String> = Vec::new();
     let flags = [
+        (member.drained, "drained"),
+        (member.shutting_down, "shutting down"),
         (tags.nofailover, "nofailover"),
         (tags.nosync, "nosync"),
         (tags.noloadbalance, "noloadbalance"),

@@ -1,4 +1,4 @@
-//! `hactl node`: lists, adds and removes the nodes of the control plane.
+//! `hactl node`: lists, adds, drains and removes the nodes of the control plane.
 
 mod hba;
 mod settings;
@@ -18,6 +18,7 @@ use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::inspect::leaderless::LeaderResult;
+use crate::operate::drain;
 use crate::operate::switchover::requested_by;
 use crate::render::output::{self, Format, age, time};
 use crate::render::table::{CellText, Column, Screen, Tone, render};
@@ -45,6 +46,10 @@ enum NodeCommand {
     Remove(RemoveArgs),
     /// Write the current controllers into hanode.toml and hactl.toml on this host
     SyncConfig(sync_config::SyncConfigArgs),
+    /// Move all primaries and Raft leadership off a node and keep them off, for maintenance
+    Drain(drain::DrainArgs),
+    /// Let a drained node have primaries and Raft leadership again
+    Undrain(drain::UndrainArgs),
     /// Show the history of node changes
     History,
 }
@@ -146,6 +151,8 @@ pub(crate) async fn run(context: CommandContext, args: &NodeArgs) -> Result<(), 
         NodeCommand::Add(args) => add(context, args).await,
         NodeCommand::Remove(args) => remove(context, args).await,
         NodeCommand::SyncConfig(args) => sync_config::run(context, args).await,
+        NodeCommand::Drain(args) => drain::drain(context, args).await,
+        NodeCommand::Undrain(args) => drain::undrain(context, args).await,
         NodeCommand::History => history(context).await,
     }
 }
@@ -168,7 +175,8 @@ async fn list(mut context: CommandContext) -> Result<(), Failure> {
 
 fn table(response: &v1::ListNodesResponse, screen: Screen) -> String {
     let row = |n: &v1::Node| -> Vec<CellText> {
-        let tone = if n.change.is_empty() { Tone::Plain } else { Tone::Changing };
+        let change = drain::drain_text(n).filter(|_| n.change.is_empty()).unwrap_or(&n.change);
+        let tone = if change.is_empty() { Tone::Plain } else { Tone::Changing };
         let in_group = n.id != 0;
         let contact = match n.last_contact_ms {
             Some(ms) => age(ms),
@@ -184,7 +192,7 @@ fn table(response: &v1::ListNodesResponse, screen: Screen) -> String {
             n.lag_entries.map(|lag| lag.to_string()).unwrap_or_default().into(),
             contact.into(),
             n.version.clone().into(),
-            CellText::toned(n.change.clone(), tone),
+            CellText::toned(change.to_owned(), tone),
         ]
     };
     let rows: Vec<Vec<CellText>> = response.nodes.iter().map(row).collect();
@@ -202,7 +210,10 @@ async fn history(mut context: CommandContext) -> Result<(), Failure> {
             return "no events yet".to_owned();
         }
         let row = |e: &v1::NodeEvent| -> Vec<CellText> {
-            let node = format!("{} ({})", e.name, e.node);
+            let node = match e.node {
+                0 => e.name.clone(),
+                id => format!("{} ({id})", e.name),
+            };
             vec![
                 e.id.to_string().into(),
                 time(e.at_unix_ms).into(),

@@ -122,6 +122,13 @@ pub(super) fn expect_no_job(state: &ClusterState, member: &MemberName) -> Result
     }
 }
 
+fn expect_not_drained(state: &ClusterState, member: &MemberName) -> Result<(), Rejection> {
+    match state.drained_node_of(member) {
+        Some(node) => Err(Rejection::Drained { member: member.clone(), node: node.clone() }),
+        None => Ok(()),
+    }
+}
+
 fn expect_active(state: &ClusterState, epoch: Epoch) -> Result<&MemberName, Rejection> {
     let tenure = expect_open(state, epoch)?;
     match tenure.stage {
@@ -247,6 +254,7 @@ fn start_switchover(
     if tenure.member == *target {
         return Err(Rejection::AlreadyPrimary { member: target.clone() });
     }
+    expect_not_drained(state, target)?;
     expect_active(state, epoch)?;
     Ok(begin_operation(state, at, OperationKind::Switchover { target: target.clone() }, request))
 }
@@ -385,6 +393,9 @@ fn next_step(
             expect_not_paused(state)?;
             expect_promotable(state, target)?;
             expect_no_job(state, target)?;
+            if *target != primary {
+                expect_not_drained(state, target)?;
+            }
             (primary, Some(target.clone()))
         }
         OperationStep::Copy => return Ok(CommandReply::Nothing),

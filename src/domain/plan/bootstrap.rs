@@ -50,7 +50,7 @@ impl PlanPass<'_> {
         }
         let priority = |m: &&MemberName| {
             let priority = self.state.members.get(*m).map_or(0, |x| x.priority);
-            (std::cmp::Reverse(self.state.zone_fit(m)), priority)
+            (!self.state.is_drained(m), std::cmp::Reverse(self.state.zone_fit(m)), priority)
         };
         let eligible =
             |m: &&MemberName| self.state.members.get(*m).is_some_and(|x| x.is_promotable());

@@ -175,6 +175,11 @@ pub enum Finding {
         operation: u64,
         why: String,
     },
+    /// The primary's node is drained or shutting down, but no switchover can start.
+    DrainWaits {
+        member: MemberName,
+        why: String,
+    },
     /// A member's removal is pending until it is in no synchronous configuration.
     MemberLeaving {
         member: MemberName,
@@ -266,6 +271,7 @@ impl Finding {
                 rule!("operation.under-way")
             }
             Finding::ScheduledWaits { .. } => rule!("operation.scheduled"),
+            Finding::DrainWaits { .. } => rule!("drain.target"),
             Finding::MemberLeaving { .. } => rule!("member.leaving"),
             Finding::OperationFailed { .. } => rule!("operation.failed"),
             Finding::Verifying { missing, complete: false, .. } if missing.is_empty() => {
@@ -328,6 +334,7 @@ impl Finding {
             | Finding::ZoneRefused { member: Some(member), .. }
             | Finding::SwitchingOver { target: member }
             | Finding::JobRunning { member, .. }
+            | Finding::DrainWaits { member, .. }
             | Finding::MemberLeaving { member }
             | Finding::MemberUnreachable { member }
             | Finding::Outdated { member, .. }
@@ -525,6 +532,9 @@ impl fmt::Display for Finding {
             }
             Finding::ScheduledWaits { operation, why } => {
                 write!(f, "scheduled operation {operation} is due but cannot start: {why}")
+            }
+            Finding::DrainWaits { member, why } => {
+                write!(f, "the node of primary {member} is drained or shutting down, but {why}")
             }
             Finding::MemberLeaving { member } => {
                 write!(

@@ -77,6 +77,7 @@ impl PlanPass<'_> {
                 .finish_sync_change(tenure, view, findings)
                 .or_else(|| self.plan_operation(tenure, findings))
                 .or(sync_change)
+                .or_else(|| self.plan_drain(tenure, findings))
                 .or_else(|| self.plan_removals(tenure, findings))
                 .or_else(|| self.close_if_replication_blocked(tenure, view, findings)),
         }

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use quorate_types::disk_space::SpaceLevel;
-use quorate_types::{BootTime, Lsn, MemberName};
+use quorate_types::{BootTime, Lsn, MemberName, NodeName};
 
+use super::drain::shutdown_age;
 use super::ranking::{is_unreachable, readiness_failures};
 use super::slots::{format_slot_names, slots_missing_on};
 use super::version::is_outdated;
@@ -120,6 +121,10 @@ pub enum OperationProblem {
     OperationInProgress(u64),
     #[error("{0} is tagged nofailover or is a delayed standby")]
     Tagged(MemberName),
+    #[error("{member} is on node {node}, which is drained")]
+    Drained { member: MemberName, node: NodeName },
+    #[error("the node of {0} is shutting down")]
+    ShuttingDown(MemberName),
     #[error("{0} is not reporting")]
     NotReporting(MemberName),
     #[error("{0} is not streaming from the primary")]
@@ -200,6 +205,8 @@ impl OperationProblem {
             OperationProblem::AlreadyPrimary(_) => rule!("switchover.target-is-standby"),
             OperationProblem::OperationInProgress(_) => rule!("operation.one-at-a-time"),
             OperationProblem::Tagged(_) => rule!("switchover.target-tag"),
+            OperationProblem::Drained { .. } => rule!("switchover.target-drained"),
+            OperationProblem::ShuttingDown(_) => rule!("switchover.target-reports"),
             OperationProblem::NotReporting(_) => rule!("switchover.target-reports"),
             OperationProblem::NotStreaming(_) => rule!("switchover.target-streams"),
             OperationProblem::Unproven(_) => rule!("switchover.target-proven"),
@@ -351,6 +358,12 @@ pub(super) fn target_problems(
     let mut problems = Vec::new();
     if !member.is_promotable() {
         problems.push(OperationProblem::Tagged(target.clone()));
+    }
+    if let Some(node) = state.drained_node_of(target) {
+        problems.push(OperationProblem::Drained { member: target.clone(), node: node.clone() });
+    }
+    if shutdown_age(observed, target, now).is_some() {
+        problems.push(OperationProblem::ShuttingDown(target.clone()));
     }
     if let Some(job) = state.jobs.get(target) {
         problems.push(OperationProblem::Busy { member: target.clone(), id: job.id });

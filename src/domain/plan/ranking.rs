@@ -35,6 +35,8 @@ enum Handicap {
     Zone(ZoneFit),
     /// The candidate lacks a usable copy of a logical slot that another standby has.
     LacksSlots,
+    /// The candidate's node is drained or shutting down, so it may stop at any moment.
+    Departing,
     /// One of the candidate's failover readiness checks fails.
     Unready,
     /// No other standby can connect to the candidate, so none would acknowledge its commits.
@@ -117,6 +119,7 @@ impl PlanPass<'_> {
             Handicap::Unreachable
         } else if readiness_failures(self.state, self.observed, member, self.now).is_empty() {
             match self.state.zone_fit(member) {
+                _ if self.drain_status().is_departing(member) => Handicap::Departing,
                 _ if self.lacks_logical_slots(member) => Handicap::LacksSlots,
                 ZoneFit::Preferred => Handicap::None,
                 fit => Handicap::Zone(fit),

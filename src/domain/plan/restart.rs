@@ -65,7 +65,8 @@ impl PlanPass<'_> {
         }
         // The primary cannot change while this operation runs.
         let others = self.state.members.iter().filter(|(m, _)| **m != tenure.member);
-        let alone = !others.clone().any(|(_, m)| m.is_promotable());
+        let alone =
+            !others.clone().any(|(name, m)| m.is_promotable() && !self.state.is_drained(name));
         // A slot may never be synchronized and no operator is there to decide, so the wait is
         // bounded.
         let slots = match self.operation_age(op)? < SLOT_SYNC_TIMEOUT {

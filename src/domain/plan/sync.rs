@@ -162,6 +162,7 @@ impl PlanPass<'_> {
             self.state.active_primary().is_some() && self.state.reinit_operation_id(name).is_some();
         self.state.may_acknowledge(name, primary)
             && !leaves
+            && !self.leaves_sync_for_shutdown(name)
             && !self.state.is_data_discarded(name)
             && !self.is_outdated(name)
     }
@@ -190,10 +191,9 @@ impl PlanPass<'_> {
             return Some(self.async_config(tenure.epoch));
         }
         let since = self.clamp_to_election(self.observed.epoch_seen.map(|(_, at)| at));
-        let shrink_delay = Duration::from_millis(spec.shrink_after_ms);
         let timed_out = |name: &MemberName| {
             let last = self.observed.last_streaming.get(name).copied().unwrap_or(since);
-            self.now.since(last.max(since)) >= shrink_delay
+            self.now.since(last.max(since)) >= self.shrink_delay(name)
         };
         let allowed = |name: &MemberName| {
             self.may_acknowledge(&tenure.member, name) && !self.is_impersonated(name)

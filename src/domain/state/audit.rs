@@ -65,6 +65,8 @@ impl NodesCommand {
             NodesAction::Remove { id } => format!("removal of node {id}"),
             NodesAction::Keep { id } => format!("node {id} stays"),
             NodesAction::Expire { id } => format!("gave node {id} up"),
+            NodesAction::Drain { name } => format!("drained node {name}"),
+            NodesAction::Undrain { name } => format!("undrained node {name}"),
             NodesAction::Move { .. } => "recorded new addresses of controllers".to_owned(),
         }
     }

@@ -536,6 +536,11 @@ pub enum Rejection {
     /// A change of the control plane's nodes was rejected.
     #[error(transparent)]
     Nodes(NodesRejection),
+    /// A node cannot be drained or undrained.
+    #[error(transparent)]
+    Drain(super::drain::DrainRefusal),
+    #[error("{member} is on node {node}, which is drained")]
+    Drained { member: MemberName, node: NodeName },
     /// A change of access control was rejected.
     #[error(transparent)]
     Access(AccessRejection),
@@ -613,6 +618,8 @@ impl Rejection {
             Rejection::MembersUnconfirmed => rule!("recovery.members-complete"),
             Rejection::Outlived { .. } => rule!("recovery.state-too-old"),
             Rejection::Nodes(rejection) => rejection.rule(),
+            Rejection::Drain(refusal) => refusal.rule(),
+            Rejection::Drained { .. } => rule!("switchover.target-drained"),
             Rejection::Access(rejection) => rejection.rule(),
             Rejection::Adoption(refusal) => refusal.rule(),
             Rejection::Membership(refusal) => refusal.rule(),

@@ -57,6 +57,9 @@ pub struct Nodes {
     /// ID of the next event in the history of control plane nodes.
     #[serde(default)]
     pub next_event: u64,
+    /// Drained nodes, with or without a controller.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub drained: BTreeMap<NodeName, super::drain::NodeDrain>,
 }
 
 /// Identity and address of a controller, as advertised to other nodes.
@@ -157,6 +160,10 @@ pub enum NodesAction {
     Keep { id: NodeId },
     /// Aborts the addition of a node that did not join in time.
     Expire { id: NodeId },
+    /// Keeps primaries and Raft leadership off a node. Needs `FeatureLevel::THIRD`.
+    Drain { name: NodeName },
+    /// Ends a drain. Needs `FeatureLevel::THIRD`.
+    Undrain { name: NodeName },
     /// Records new addresses that the leader has verified. Requires feature level `THIRD`.
     Move { addresses: Vec<(NodeId, String)> },
 }
@@ -200,6 +207,10 @@ pub enum NodeEventKind {
     },
     /// The addition was aborted because the node did not join in time.
     Expired,
+    /// The node was drained.
+    Drained { by: String },
+    /// The node's drain was ended.
+    Undrained { by: String },
     /// The node's address changed.
     Moved { from: String, to: String },
 }
@@ -215,6 +226,8 @@ impl std::fmt::Display for NodeEventKind {
             Self::Removed => f.write_str("was removed; its ID will not be reused"),
             Self::Kept { by } => write!(f, "is kept; the removal was canceled by {by}"),
             Self::Expired => f.write_str("did not join in time and was not added"),
+            Self::Drained { by } => write!(f, "was drained by {by}"),
+            Self::Undrained { by } => write!(f, "was undrained by {by}"),
             Self::Moved { from, to } => write!(f, "moved from {from} to {to}"),
         }
     }
@@ -303,6 +316,18 @@ impl Nodes {
         while self.history.len() > NODE_EVENTS_MAX {
             self.history.pop_front();
         }
+    }
+
+    /// Records an event of a node that may have no controller, and then has ID 0.
+    pub(super) fn record_event_by_name(
+        &mut self,
+        at: WallMillis,
+        name: &NodeName,
+        kind: NodeEventKind,
+    ) {
+        let controller = self.members.iter().find(|(_, node)| node.name == name.as_str());
+        let id = controller.map_or(0, |(id, _)| *id);
+        self.record_event(at, id, name.to_string(), kind);
     }
 
     fn mark_removed(&mut self, id: NodeId, name: String, at: WallMillis) {

@@ -198,6 +198,9 @@ pub struct ClientAvailability {
     /// Whether the server is preparing for or performing a clean shutdown, and is making progress.
     #[serde(default)]
     pub readies: bool,
+    /// Time since the member's node began to shut down, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_ms: Option<u64>,
 }
 
 impl Observations {

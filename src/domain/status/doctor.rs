@@ -12,6 +12,7 @@ mod alarm;
 mod backup;
 mod cluster;
 mod controllers;
+mod drain;
 mod failsafe;
 mod member;
 mod proxy;
@@ -30,6 +31,7 @@ use crate::state::live_status::LiveStatus;
 use crate::state::observation::{Observations, ReceivedReport};
 
 pub use controllers::{Voter, check_controllers};
+pub use drain::check_drained_nodes;
 pub use proxy::proxies;
 pub use remedy::remedy;
 
@@ -170,6 +172,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "control-plane.hosts",
     "control-plane.zones",
     "control-plane.follows",
+    "control-plane.drained",
     "cluster.invariants",
     "cluster.primary",
     "cluster.paused",

@@ -175,6 +175,7 @@ pub const METRICS: &[Metric] = &[
         "1 if the consumer of a logical slot could continue on this standby after a promotion.",
     ),
     gauge("quorate_alarm", "cluster member code", "Number of active alarms with this code."),
+    gauge("quorate_node_drained", "", "1 if this node is drained."),
     gauge("quorate_raft_term", "", "Current Raft term. It increases with each election."),
     gauge(
         "quorate_raft_applied_index",

@@ -59,6 +59,8 @@ function tags(member) {
   const plain = [nofailover && 'nofailover', nosync && 'nosync', noloadbalance && 'noloadbalance', delay > 0 && `delayed ${duration(delay)}`];
   return [
     pending.length > 0 && h('span.tag.warn', { title: pending.join(', ') }, 'restart pending'),
+    member.drained && h('span.tag.warn', null, 'drained'),
+    member.shutting_down && h('span.tag.warn', null, 'shutting down'),
     member.leaving && h('span.tag.warn', null, 'being removed'),
     plain.filter(Boolean).map((name) => h('span.tag', null, name)),
     Object.entries(member.tags?.custom ?? {}).map(([name, value]) => h('span.tag', null, `${name}=${value}`)),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_host::runtime::Boxed;
 use quorate_host::systemd::ServiceManager;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
@@ -19,7 +20,7 @@ enum ShutdownMode {
     /// Stop only the daemon, for an upgrade or a restart. PostgreSQL keeps running under its guard,
     /// the process that kills it if its lease expires.
     LeaveRunning,
-    /// Stop PostgreSQL as well as the daemon.
+    /// Hand the primaries over to other nodes, then stop PostgreSQL as well as the daemon.
     StopAll,
 }
 
@@ -27,9 +28,10 @@ enum ShutdownMode {
 pub(crate) async fn supervise(
     controller: &mut Option<JoinHandle<Result<(), Error>>>,
     mut agent: Option<JoinHandle<()>>,
+    handover: Option<Boxed<'static, ()>>,
     stop: quorate_host::watch::Sender<bool>,
     manager: &ServiceManager,
-    signals: std::io::Result<(Signal, Signal)>,
+    mut signals: std::io::Result<(Signal, Signal)>,
 ) -> Result<(), Error> {
     let agent_exit = async {
         match &mut agent {
@@ -48,7 +50,7 @@ pub(crate) async fn supervise(
     };
     let mode = tokio::select! {
         biased;
-        mode = wait_for_signal(signals) => mode,
+        mode = wait_for_signal(&mut signals) => mode,
         result = controller_exit => return result,
         () = agent_exit => return Err(Error::Agent),
     };
@@ -58,6 +60,13 @@ pub(crate) async fn supervise(
         ShutdownMode::LeaveRunning => "leaving this node's members running under their guards",
     });
     if mode == ShutdownMode::StopAll {
+        if let (Some(handover), Ok((interrupt, _))) = (handover, &mut signals) {
+            tokio::select! {
+                biased;
+                _ = interrupt.recv() => info!("interrupted again; stopping without a handover"),
+                () = handover => {}
+            }
+        }
         stop.send_replace(true);
         // The controller keeps running meanwhile, so that the members' stops are recorded.
         if let Some(handle) = agent
@@ -69,8 +78,8 @@ pub(crate) async fn supervise(
     Ok(())
 }
 
-async fn wait_for_signal(signals: std::io::Result<(Signal, Signal)>) -> ShutdownMode {
-    let Ok((mut interrupt, mut term)) = signals else {
+async fn wait_for_signal(signals: &mut std::io::Result<(Signal, Signal)>) -> ShutdownMode {
+    let Ok((interrupt, term)) = signals else {
         error!("could not install signal handlers");
         return std::future::pending().await;
     };

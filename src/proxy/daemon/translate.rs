@@ -68,6 +68,7 @@ impl RouteBuilder {
         let stops = |operation| stops_primary(operation, tenure.epoch);
         let is_checkpointing = holder
             .is_some_and(|m| m.problems.iter().any(|p| p.starts_with(PRE_CHECKPOINT_MESSAGE)));
+        let departing = cluster.members.iter().filter(|m| m.drained || m.shutting_down);
         ClusterRoutes {
             epoch: cluster.epoch,
             ended: tenure.closed.is_some(),
@@ -78,6 +79,7 @@ impl RouteBuilder {
             primary_isolated: false,
             failover_slots: cluster.sync_policy.as_ref().is_some_and(|p| p.failover_slots),
             standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
+            departing: departing.map(|m| m.address.clone()).collect(),
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
         }

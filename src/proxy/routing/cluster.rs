@@ -196,6 +196,7 @@ impl ClusterHandle {
         let state = |c: &ClusterRoutes| (c.epoch, c.ended, c.primary_isolated);
         let must_wake = state(&before.cluster) != state(&cluster)
             || before.cluster.primary != cluster.primary
+            || before.cluster.departing != cluster.departing
             || before.gate != gate;
         if must_wake {
             let primary = cluster.primary.as_ref().filter(|_| !cluster.ended);

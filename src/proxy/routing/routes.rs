@@ -33,6 +33,9 @@ pub struct ClusterRoutes {
     pub failover_slots: bool,
     /// The standbys that are replicating.
     pub standbys: Vec<StandbyRoute>,
+    /// Addresses of the servers whose node is drained or shutting down. They serve reads only if no
+    /// other server can.
+    pub departing: Vec<String>,
     /// One-sentence cluster status, reported to clients when there is no primary.
     pub summary: String,
     /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None`
@@ -92,6 +95,18 @@ impl ClusterRoutes {
     /// with the fewest sessions. `session_count` returns that number, and `tried` lists addresses
     /// that just failed.
     pub(crate) fn choose_read_server<'a>(
+        &'a self,
+        settings: &ClusterSettings,
+        session_count: impl Fn(&str) -> usize,
+        tried: &[String],
+    ) -> Option<&'a ServerEndpoint> {
+        let avoided = (!self.departing.is_empty()).then(|| [tried, &self.departing].concat());
+        let staying =
+            avoided.and_then(|avoided| self.best_read_server(settings, &session_count, &avoided));
+        staying.or_else(|| self.best_read_server(settings, &session_count, tried))
+    }
+
+    fn best_read_server<'a>(
         &'a self,
         settings: &ClusterSettings,
         session_count: impl Fn(&str) -> usize,

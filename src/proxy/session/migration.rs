@@ -64,8 +64,10 @@ pub(crate) async fn migrate_session(
         .to_owned();
     let may_be_shutdown = matches!(sqlstate.as_str(), "" | "57P01" | "57P02");
     let obstacle = migration_obstacle(&session, port);
-    let Some(epoch) =
-        session.backend.epoch.filter(|_| may_be_shutdown && session.migration.is_some())
+    let Some(epoch) = session
+        .backend
+        .epoch
+        .filter(|_| may_be_shutdown && migration_state(&session, port).is_some())
     else {
         end_session(session, port, server_error, obstacle.filter(|_| is_over)).await;
         return None;
@@ -157,12 +159,23 @@ async fn end_with_unknown_outcome(session: DedicatedSession, port: &ProxyPort) {
     end_session(session, port, ErrorResponse::commit_outcome_unknown(text).encode(), None).await;
 }
 
+/// Returns what is needed to migrate a session. One of the read-only port migrates only if its
+/// server's node is drained or shutting down.
+fn migration_state<'a>(
+    session: &'a DedicatedSession,
+    port: &ProxyPort,
+) -> Option<&'a MigrationState> {
+    let is_departing =
+        || port.cluster.snapshot().cluster.departing.contains(&session.backend.address);
+    session.migration.as_deref().filter(|_| port.kind == PortKind::Rw || is_departing())
+}
+
 /// Returns the known reason why a session cannot migrate, if any.
 pub(crate) fn unmovable_reason<'a>(
     session: &'a DedicatedSession,
     port: &ProxyPort,
 ) -> Option<&'a str> {
-    let Some(migration) = &session.migration else {
+    let Some(migration) = migration_state(session, port) else {
         return Some(match port.kind {
             PortKind::Rw => "the proxy cannot log in on its behalf",
             PortKind::Ro => "it is connected to the read-only port",
@@ -234,8 +247,10 @@ async fn reconnect_to_primary(
         // Limit concurrent logins, because a new primary is already busy.
         let Ok(_permit) = port.cluster.login_permits.acquire().await else { return Err(None) };
         let Some(migration) = &session.migration else { return Err(None) };
-        let attempt =
-            timeout(RESTORE_TIMEOUT, restore_session(port, &server.address, migration, loss));
+        let attempt = timeout(
+            RESTORE_TIMEOUT,
+            restore_session(port, &server.address, migration, loss, ServerRole::Primary),
+        );
         let authenticated = tokio::select! {
             authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("timed out".to_owned()))),
             () = port.cluster.wait_for_epoch_end(epoch) => continue,
@@ -269,16 +284,17 @@ async fn reconnect_to_primary(
 
 /// Logs in at one server and restores the session state. Also returns the messages to send to the
 /// client.
-async fn restore_session(
+pub(super) async fn restore_session(
     port: &ProxyPort,
     address: &str,
     migration: &MigrationState,
     loss: MigrationLoss,
+    role: ServerRole,
 ) -> Result<(login::AuthenticatedBackend, Vec<u8>), LoginFailure> {
     let server = port.connector.connect_and_start(address, &migration.startup).await?;
     let mut authenticated =
         login::reauthenticate(server, &migration.startup, &migration.keys).await?;
-    if authenticated.role != ServerRole::Primary {
+    if authenticated.role != role {
         return Err(LoginFailure::TryNextServer(
             "the server does not accept writes yet".to_owned(),
         ));

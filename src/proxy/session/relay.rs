@@ -60,6 +60,8 @@ pub(crate) enum RelayEvent {
     StateQueryDue,
     /// The proxy's query for the session state has returned these rows; `None` if it failed.
     StateQueried(Option<Vec<Row>>),
+    /// The session [wants to move](Relay::wants_move), is idle, and its state is known.
+    ReadyToMove,
     /// The commit guard has held back the server's replies for too long. The session ends with this
     /// error.
     HeldTooLong(Box<ErrorResponse>),
@@ -201,6 +203,8 @@ pub(crate) struct Relay {
     pub(crate) protocol: ProtocolState,
     /// Whether the client must wait before starting its next transaction.
     pub(crate) is_held: bool,
+    /// Whether the client is held so that its session can move to another server.
+    pub(crate) wants_move: bool,
     /// Tracks session state, if the session can migrate to another server.
     pub(crate) tracker: Option<SessionTracker>,
     /// The read watermark (the LSN that a standby must have replayed to serve reads) shared by this
@@ -243,6 +247,7 @@ impl Relay {
             to_client: down,
             protocol,
             is_held,
+            wants_move: false,
             tracker: trace,
             watermark: None,
             is_canceled: false,
@@ -358,6 +363,9 @@ impl Relay {
                 let is_dirty = self.is_state_dirty();
                 if self.is_paused() && !is_dirty && !self.withholds_replies() {
                     self.control.status.needs_primary(false);
+                    if self.wants_move && self.can_run_internal_query() {
+                        return Poll::Ready(RelayEvent::ReadyToMove);
+                    }
                 }
                 if is_dirty && !std::mem::replace(&mut self.is_change_reported, true) {
                     return Poll::Ready(RelayEvent::StateChanged);

@@ -63,6 +63,8 @@ pub fn apply(nodes: &mut Nodes, command: &NodesCommand) -> CommandReply {
         NodesAction::Remove { id } => remove(nodes, command, *id),
         NodesAction::Keep { id } => cancel_removal(nodes, command, *id),
         NodesAction::Expire { id } => expire(nodes, command, *id),
+        // These also change the clusters; see `drain::apply`.
+        NodesAction::Drain { .. } | NodesAction::Undrain { .. } => Ok(CommandReply::Nothing),
         NodesAction::Move { addresses } => {
             super::addresses::record_moves(nodes, command, addresses)
         }
