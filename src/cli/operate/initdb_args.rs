@@ -9,7 +9,7 @@ use quorate_postgres::tools::initdb;
 use crate::failure::Failure;
 use crate::render::output;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct InitdbArgs {
     /// Server encoding. Default: UTF8
     #[arg(long, value_name = "ENCODING")]

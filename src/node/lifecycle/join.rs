@@ -143,7 +143,7 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
             let response = fetch_secret(&join).await?;
             save_secret(&response.secret)?;
             if response.closed_revision > 0 {
-                save_closed(&paths.data_dir, response.closed_revision)?;
+                save_closed(&config.node.data_dir, response.closed_revision)?;
             }
         }
     }
