@@ -330,6 +330,7 @@ mod tests {
                 local_members: Arc::new(Vec::new),
             }),
             view: watch::Sender::default(),
+            zones: watch::Sender::default().subscribe(),
             members_polled_at: BootTime::default(),
             copy_at: BootTime::default(),
         };

@@ -24,7 +24,7 @@ async fn a_new_cluster_begins_as_a_sealed_standby() {
     let env = PgEnv::new().await;
     let (mut a, _) = PgMember::bootstrap_with_initdb(&env, "a").await;
     // `initdb` never overwrites existing data.
-    let options = initdb::Options::default();
+    let options = Default::default();
     let (binaries, user, credentials) = (&env.binaries, &env.user, &env.credentials);
     let again = initdb::create(binaries, user, &a.layout, credentials, &options, &a.settings);
     assert!(matches!(again.await, Err(initdb::Error::Occupied { .. })));
