@@ -37,6 +37,8 @@ pub struct InProcessClient {
     peer: PeerInfo,
     token: Option<http::HeaderValue>,
     node: Option<http::HeaderValue>,
+    /// Whether every call is safe to send twice.
+    is_repeatable: bool,
 }
 
 impl InProcessClient {
@@ -46,7 +48,7 @@ impl InProcessClient {
             .max_decoding_message_size(REQUEST_BYTES_MAX);
         let gate = AuthLayer::new(source.clone(), api);
         let peer = PeerInfo { address: None, transport: PeerTransport::Socket { user } };
-        Self { source, auth: gate, peer, token: None, node: None }
+        Self { source, auth: gate, peer, token: None, node: None, is_repeatable: false }
     }
 
     /// Returns a client that calls with this API token, as if from `address` over an encrypted
@@ -60,6 +62,13 @@ impl InProcessClient {
         key.set_sensitive(true);
         let peer = PeerInfo { address, transport: PeerTransport::Encrypted { node: None } };
         Ok(Self { peer, token: Some(key), ..self.clone() })
+    }
+
+    /// Returns a client for calls that are safe to send twice. It also tries the next controller
+    /// when one is unreachable, although that one may have received the call.
+    #[must_use]
+    pub fn repeatable(self) -> Self {
+        Self { is_repeatable: true, ..self }
     }
 
     /// Returns the name and role of an API token.
@@ -80,8 +89,8 @@ impl InProcessClient {
         self.source.wall()
     }
 
-    /// Makes a call at the leader, wherever it is. The call is retried only after a refusal that
-    /// changed nothing.
+    /// Makes a call at the leader, wherever it is. Unless the client is
+    /// [repeatable](Self::repeatable), the call is retried only after a refusal that changed nothing.
     ///
     /// # Errors
     /// The call was refused, or there is no leader.
@@ -103,9 +112,12 @@ impl InProcessClient {
             let target = Self { node: node.clone(), ..self.clone() };
             let refused = match call(target.local_client(), request.clone()).await {
                 Ok(response) => return Ok(response),
-                Err(status) if tries == 0 || !is_not_leader(&status) => return Err(status),
                 Err(status) => status,
             };
+            let may_repeat = self.is_repeatable && refused.code() == Code::Unavailable;
+            if tries == 0 || !(may_repeat || is_not_leader(&refused)) {
+                return Err(refused);
+            }
             tries -= 1;
             let leader = refused.metadata().get(LEADER_HEADER).and_then(|at| at.to_str().ok());
             let next = leader.or_else(|| others.next().map(String::as_str));

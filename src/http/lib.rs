@@ -1,9 +1,9 @@
 //! The node's HTTP server: Patroni-compatible health checks and JSON endpoints, Prometheus metrics,
 //! and the web UI.
 //!
-//! Except for the web UI, every response is a pure function of a [`NodeSnapshot`], a snapshot that
-//! the node provides. Those handlers never query PostgreSQL, wait for a controller or change any
-//! state.
+//! Except for the web UI and [`patroni_write`], every response is a pure function of a
+//! [`NodeSnapshot`] that the node provides. Those handlers never query PostgreSQL, wait for a
+//! controller or change any state.
 
 // Uses real sockets and real time, because the simulator has no HTTP clients.
 #![allow(clippy::disallowed_methods)]
@@ -12,6 +12,7 @@ mod health;
 pub mod metrics;
 mod patroni;
 mod patroni_json;
+pub mod patroni_write;
 mod request;
 mod routes;
 mod server;

@@ -7,7 +7,7 @@ use quorate_domain::spec::{REDACTED, redacted_value, without_auth_options};
 use quorate_domain::state::event::EventKind;
 use quorate_domain::state::observation::{MemberCondition, StandbyView};
 use quorate_domain::state::operation::ScheduledAction;
-use quorate_domain::state::{ClusterState, OperationKind, SynchronousMode};
+use quorate_domain::state::{ClusterSpec, ClusterState, OperationKind, SynchronousMode};
 use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{Lsn, MemberName, WallMillis};
 use serde_json::{Map, Value, json};
@@ -81,6 +81,9 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
         }
         if state.paused.is_some() {
             put("pause", json!(true));
+        }
+        if let Some(at) = scheduled_restart(state, &local.name) {
+            put("scheduled_restart", json!({ "schedule": iso_timestamp(at) }));
         }
         if state.active_primary().is_none() && patroni::standby_cluster_replay(local).is_none() {
             put("cluster_unlocked", json!(true));
@@ -200,6 +203,15 @@ fn scheduled_switchover(state: &ClusterState) -> Option<Value> {
     })
 }
 
+fn scheduled_restart(state: &ClusterState, name: &MemberName) -> Option<WallMillis> {
+    state.scheduled.values().find_map(|operation| match &operation.kind {
+        OperationKind::Later { at, what: ScheduledAction::Restart { member, .. } } => {
+            (member.as_ref() == Some(name)).then_some(*at)
+        }
+        _ => None,
+    })
+}
+
 fn iso_timestamp(at: WallMillis) -> String {
     patroni::format_timestamp(i64::try_from(at.0.saturating_mul(1000)).unwrap_or(i64::MAX), 'T')
 }
@@ -300,7 +312,19 @@ pub(crate) fn history_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Valu
 
 /// The cluster configuration without its secrets: this endpoint has no authentication.
 pub(crate) fn config_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Option<Value> {
-    let spec = &snapshot.clusters.get(&local.cluster)?.state.spec;
+    let state = &snapshot.clusters.get(&local.cluster)?.state;
+    Some(spec_json(&state.spec, state.paused.is_some()))
+}
+
+/// Returns a `pg_hba.conf` rule without its authentication options, which may hold passwords.
+pub(crate) fn masked_hba_rule(line: &str) -> String {
+    match line.contains('=') {
+        true => format!("{} {REDACTED}", without_auth_options(line)),
+        false => line.to_owned(),
+    }
+}
+
+pub(crate) fn spec_json(spec: &ClusterSpec, is_paused: bool) -> Value {
     let synchronous = match spec.synchronous {
         SynchronousMode::Quorum => json!("quorum"),
         SynchronousMode::Priority => json!(true),
@@ -310,12 +334,8 @@ pub(crate) fn config_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Optio
     let parameters: Map<String, Value> = parameters
         .map(|(name, value)| (name.clone(), json!(redacted_value(name, value))))
         .collect();
-    let masked_rule = |line: &String| match line.contains('=') {
-        true => format!("{} {REDACTED}", without_auth_options(line)),
-        false => line.clone(),
-    };
-    let hba: Vec<String> = spec.hba.iter().map(masked_rule).collect();
-    Some(json!({
+    let hba: Vec<String> = spec.hba.iter().map(|line| masked_hba_rule(line)).collect();
+    let mut out = json!({
         "ttl": spec.timing.ttl_ms.div_ceil(1000),
         "loop_wait": spec.timing.renew_ms.div_ceil(1000),
         "retry_timeout": spec.timing.suspect_ms.div_ceil(1000),
@@ -323,6 +343,8 @@ pub(crate) fn config_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Optio
         "synchronous_mode": synchronous,
         "synchronous_mode_strict": spec.write_quorum_min >= spec.write_quorum && spec.write_quorum > 0,
         "synchronous_node_count": spec.write_quorum,
+        "maximum_lag_on_syncnode": spec.sync_lag_bytes_max,
+        "member_slots_ttl": spec.slot_ttl_ms.div_ceil(1000),
         "failsafe_mode": spec.failsafe,
         "postgresql": {
             "use_pg_rewind": true,
@@ -331,7 +353,11 @@ pub(crate) fn config_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Optio
             "pg_hba": hba,
             "pg_ident": spec.ident,
         },
-    }))
+    });
+    if is_paused {
+        out["pause"] = json!(true);
+    }
+    out
 }
 
 #[cfg(test)]

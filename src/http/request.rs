@@ -31,6 +31,8 @@ pub struct HttpRequest<'a> {
     pub accept: Option<&'a str>,
     /// The `Authorization` header.
     pub authorization: Option<&'a str>,
+    /// Whether that header holds a valid API token.
+    pub is_authenticated: bool,
 }
 
 impl<'a> HttpRequest<'a> {
@@ -44,6 +46,7 @@ impl<'a> HttpRequest<'a> {
             origin: header(ORIGIN),
             accept: header(ACCEPT),
             authorization: header(AUTHORIZATION),
+            is_authenticated: false,
         }
     }
 }

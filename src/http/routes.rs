@@ -11,7 +11,7 @@ use crate::request::HttpRequest;
 use crate::snapshot::NodeSnapshot;
 
 const JSON_CONTENT_TYPE: &str = "application/json";
-const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+pub(crate) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 /// Content type of the Prometheus text format. Prometheus rejects a scrape without it.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -68,7 +68,7 @@ impl HttpResponse {
         Self { status, content_type: TEXT_CONTENT_TYPE, body }
     }
 
-    fn json(status: u16, value: &Value) -> Self {
+    pub(crate) fn json(status: u16, value: &Value) -> Self {
         Self { status, content_type: JSON_CONTENT_TYPE, body: value.to_string() }
     }
 }
@@ -115,6 +115,7 @@ pub fn handle_request(
     };
     let origin_error = request.host_or_origin_error(&port.host_names);
     let may_read = !snapshot.api_closed
+        || request.is_authenticated
         || port.public_reads
         || port.patroni_reads.unwrap_or(snapshot.closed_initially);
     let Some(check) = check else {
@@ -138,21 +139,26 @@ fn port_member<'a>(
     snapshot: &'a NodeSnapshot,
 ) -> Result<&'a LocalMember, HttpResponse> {
     let Some((cluster, name)) = &port.member else {
-        return Err(match port.member_ports.is_empty() {
-            true => HttpResponse::text(
-                503,
-                "this node has no member: it runs only a controller, not PostgreSQL",
-            ),
-            false => {
-                let text = "this node has several members; use the HTTP port of one of them";
-                HttpResponse::text(409, format!("{text}: {}", port.member_ports.join("; ")))
-            }
-        });
+        return Err(no_member(port));
     };
     let local = snapshot.member(cluster, name);
     local.ok_or_else(|| {
         HttpResponse::text(503, format!("the status of member {name} is not known yet"))
     })
+}
+
+/// Builds the response of a port that serves no member.
+pub(crate) fn no_member(port: &HttpPort) -> HttpResponse {
+    match port.member_ports.is_empty() {
+        true => HttpResponse::text(
+            503,
+            "this node has no member: it runs only a controller, not PostgreSQL",
+        ),
+        false => {
+            let text = "this node has several members; use the HTTP port of one of them";
+            HttpResponse::text(409, format!("{text}: {}", port.member_ports.join("; ")))
+        }
+    }
 }
 
 fn json_endpoint(
@@ -202,8 +208,11 @@ fn json_endpoint(
 fn reject_write(path: &str) -> HttpResponse {
     let command = WRITE_ENDPOINTS.iter().find(|(change, _)| *change == path);
     let text = match command {
-        Some((_, command)) => format!("changes are not supported over HTTP: run `{command}`"),
-        None => "changes are not supported over HTTP: see `hactl --help`".to_owned(),
+        Some((_, command)) => format!(
+            "this request is not supported: send Patroni's method and JSON body with an API \
+ token, or run `{command}`"
+        ),
+        None => "this request is not supported: see `hactl --help`".to_owned(),
     };
     HttpResponse::text(501, text)
 }

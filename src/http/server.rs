@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::debug;
 
+use crate::patroni_write::{self, WriteApi};
 use crate::request::{HttpCaller, HttpRequest};
 use crate::routes::HttpResponse;
 use crate::web_ui::WebUi;
@@ -44,18 +46,19 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// A response body, which may be streamed.
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Serves HTTP on these connections until `shutdown` completes, including the web UI if one is
-/// given.
+/// Serves HTTP on these connections until `shutdown` completes, including the web UI and
+/// Patroni's write endpoints if they are given.
 pub async fn serve<S>(
     connections: impl Stream<Item = io::Result<(HttpCaller, S)>>,
     handler: impl Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
     web_ui: Option<WebUi>,
+    writes: Option<WriteApi>,
     shutdown: impl Future<Output = ()>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let limiter = Arc::new(ConnectionLimiter::default());
-    let handlers = Arc::new(Handlers { handler, web_ui });
+    let handlers = Arc::new(Handlers { handler, web_ui, writes });
     let (mut connections, mut shutdown) = (pin!(connections), pin!(shutdown));
     loop {
         let connection = tokio::select! {
@@ -113,10 +116,11 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// The request handler and the optional web UI.
+/// The request handler, and the optional web UI and write endpoints.
 struct Handlers<A> {
     handler: A,
     web_ui: Option<WebUi>,
+    writes: Option<WriteApi>,
 }
 
 async fn serve_connection<S, A>(stream: S, caller: HttpCaller, handlers: Arc<Handlers<A>>)
@@ -125,9 +129,12 @@ where
     A: Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
 {
     let deadline = Instant::now() + CONNECTION_TTL;
+    let is_writing = Arc::new(AtomicBool::new(false));
+    let writing = is_writing.clone();
     let service = service_fn(move |request| {
         let (handlers, time_left) = (handlers.clone(), deadline - Instant::now());
-        async move { Ok::<_, Infallible>(handlers.respond(request, caller, time_left).await) }
+        let writing = writing.clone();
+        async move { Ok::<_, Infallible>(handlers.respond(request, caller, time_left, &writing).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -141,7 +148,12 @@ where
         Ok(result) => result,
         Err(_) => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
+            // The response to a restart waits for it, which can take minutes.
+            let grace = match is_writing.load(Ordering::Relaxed) {
+                true => patroni_write::WAIT_MAX + SHUTDOWN_GRACE,
+                false => SHUTDOWN_GRACE,
+            };
+            tokio::time::timeout(grace, connection).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = result {
@@ -156,14 +168,24 @@ impl<A: Fn(&HttpRequest) -> HttpResponse> Handlers<A> {
         request: Request<Incoming>,
         caller: HttpCaller,
         time_left: Duration,
+        is_writing: &AtomicBool,
     ) -> Response<Body> {
         if let Some(web_ui) =
             self.web_ui.as_ref().filter(|web_ui| web_ui.handles_path(request.uri().path()))
         {
             return web_ui.handle(request, caller, time_left).await;
         }
-        let (head, _) = request.into_parts();
-        let request_info = HttpRequest::from_parts(&head);
+        let (head, body) = request.into_parts();
+        let mut request_info = HttpRequest::from_parts(&head);
+        if let Some(writes) = &self.writes {
+            if let Some(endpoint) = WriteApi::endpoint(&request_info, &body) {
+                is_writing.store(true, Ordering::Relaxed);
+                let response = writes.handle(endpoint, (&head, body), caller).await;
+                is_writing.store(false, Ordering::Relaxed);
+                return response;
+            }
+            request_info.is_authenticated = writes.is_authenticated(&request_info, caller);
+        }
         let response = (self.handler)(&request_info);
         if let Some(web_ui) = self
             .web_ui
@@ -211,7 +233,7 @@ mod tests {
             HttpCaller::default(),
             server,
         ))]);
-        serve(one, answer, None, std::future::pending()).await;
+        serve(one, answer, None, None, std::future::pending()).await;
         client.write_all(bytes.as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
         let mut out = String::new();
@@ -246,7 +268,8 @@ mod tests {
             (client, Ok::<_, io::Error>((from(u8::from(n == CONNECTIONS_MAX)), server)))
         });
         let (mut clients, connections): (Vec<_>, Vec<_>) = connections.unzip();
-        serve(futures_util::stream::iter(connections), answer, None, std::future::pending()).await;
+        serve(futures_util::stream::iter(connections), answer, None, None, std::future::pending())
+            .await;
         let mut last = clients.pop().unwrap();
         last.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
         let mut out = String::new();

@@ -2,6 +2,7 @@
 //! served from.
 
 mod activity;
+mod patroni_write;
 pub mod web_ui;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use quorate_domain::state::observation::MemberCondition;
 use quorate_domain::status::view::{AgentView, ClusterView, NodeView};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::systemd::{ServiceManager, StoredFds};
+use quorate_http::patroni_write::WriteApi;
 use quorate_http::web_ui::WebUi;
 use quorate_http::{
     ClusterSnapshot, FailoverCounter, HttpCaller, HttpPort, LeaderClusterStatus, MemberSnapshot,
@@ -201,7 +203,10 @@ async fn serve(
     if port.is_node_port {
         tokio::spawn(web_ui_backend.clone().record_activity());
     }
-    let web_ui = port.is_node_port.then(|| WebUi::new(Arc::new(web_ui_backend), port.clone()));
+    let executor = patroni_write::executor(web_ui_backend.api.clone(), view.clone());
+    let backend = Arc::new(web_ui_backend);
+    let writes = WriteApi::new(backend.clone(), executor, port.clone());
+    let web_ui = port.is_node_port.then(|| WebUi::new(backend, port.clone()));
     let handler = move |request: &quorate_http::HttpRequest| {
         let (view, now) = (view.get(), clock.now());
         let proxy_metrics = match view.leadership.is_leader && request.path.starts_with("/metrics")
@@ -218,7 +223,7 @@ async fn serve(
         let encrypted = matches!(peer.transport, PeerTransport::Encrypted { .. });
         (HttpCaller { address: peer.address, encrypted }, stream)
     });
-    quorate_http::serve(connections, handler, web_ui, std::future::pending()).await;
+    quorate_http::serve(connections, handler, web_ui, Some(writes), std::future::pending()).await;
 }
 
 async fn bind_with_retry(endpoint: &ListenerConfig, alarms: &NodeAlarms) -> Listener {

@@ -72,7 +72,8 @@ impl WebUiServer {
             let connections = TcpListenerStream::new(listener).map_ok(|stream| {
                 (HttpCaller { address: stream.peer_addr().ok(), encrypted: false }, stream)
             });
-            quorate_http::serve(connections, answer, Some(page), std::future::pending()).await;
+            quorate_http::serve(connections, answer, Some(page), None, std::future::pending())
+                .await;
         });
         WebUiServer(Some(runtime))
     }

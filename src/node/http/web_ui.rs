@@ -46,7 +46,7 @@ const EVENTS_MAX: u32 = 100;
 /// runs only while there are subscribers.
 #[derive(Clone)]
 pub struct NodeWebUi {
-    api: InProcessClient,
+    pub(super) api: InProcessClient,
     view: quorate_host::watch::Receiver<Arc<NodeView>>,
     /// Whether the web UI can be viewed without an API token even when the API requires one.
     public_reads: bool,
@@ -326,7 +326,7 @@ fn ui_error(status: u16, message: impl Into<String>, hint: impl Into<String>) ->
 }
 
 /// Converts a gRPC error to a web UI error.
-fn ui_error_from_status(status: &Status) -> WebUiError {
+pub(super) fn ui_error_from_status(status: &Status) -> WebUiError {
     let code = match status.code() {
         Code::InvalidArgument => 400,
         Code::Unauthenticated => 401,
