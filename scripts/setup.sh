@@ -53,7 +53,7 @@ packages=()
 [ -z "$run" ] || packages+=(iproute2)
 # Tests adopt a server created by pg_createcluster (postgresql-common), route through HAProxy and PgBouncer, back up
 # with pgBackRest, and open the web UI in Chromium, whose headless build is half the size.
-[ -z "$test" ] || packages+=(iptables xz-utils python3 python3-venv postgresql-common haproxy pgbouncer
+[ -z "$test" ] || packages+=(curl iptables xz-utils python3 python3-venv postgresql-common haproxy pgbouncer
   chromium-headless-shell libfaketime pgbackrest)
 # Tests freeze an ext4 file system, and the package test counts processes.
 [ -z "$test" ] || packages+=(e2fsprogs procps)

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod access;
+mod addresses;
 mod adoption;
 mod archive;
 mod backup;
@@ -38,6 +39,7 @@ mod minio;
 mod nodes;
 mod operations;
 mod partitions;
+mod patroni_writes;
 mod pitr;
 mod postgres_features;
 mod quorum_loss;
