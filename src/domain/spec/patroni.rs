@@ -25,7 +25,7 @@ pub fn patroni_equivalent(name: &str) -> Option<String> {
         "member_slots_ttl" => "set slot_ttl_ms",
         "slots" => "create slots with SQL, and set failover_slots for logical ones",
         _ => match name.split_once('.')?.0 {
-            "postgresql" | "bootstrap" | "standby_cluster" | "slots" | "tags" | "restapi" => {
+            "postgresql" | "bootstrap" | "standby_cluster" | "tags" | "restapi" => {
                 "omit it; `hactl config show` lists the options of a cluster"
             }
             _ => return None,

@@ -134,18 +134,6 @@ pub fn validate_entries(spec: &ClusterSpec, members: usize) -> Vec<ConfigProblem
             "remove parameters.ssl to keep TLS enabled",
         ));
     }
-    // PostgreSQL accepts any unambiguous prefix of a Boolean.
-    let lacks_feedback = |(name, value): (&String, &String)| {
-        let value = value.trim().to_ascii_lowercase();
-        name.eq_ignore_ascii_case("hot_standby_feedback")
-            && (value.starts_with(['f', 'n', '0']) || value.starts_with("of"))
-    };
-    if spec.failover_slots && spec.parameters.iter().any(lacks_feedback) {
-        let problem = "cannot be combined with parameters.hot_standby_feedback = \"off\", because \
-                       the primary would remove catalog rows that the standbys' slots need";
-        let hint = "remove parameters.hot_standby_feedback, or set failover_slots = false";
-        all.push(ConfigProblem::new("failover_slots", true, problem, hint));
-    }
     settings::check_parameters(spec, members, &mut all);
     objects::check_objects(spec, &mut all);
     super::initdb::check_initdb(spec, &mut all);

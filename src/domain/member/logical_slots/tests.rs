@@ -221,8 +221,9 @@ fn a_failover_skips_what_the_old_primary_may_have_sent() {
 fn the_option_needs_feedback_and_upgraded_nodes() {
     let mut spec = cluster("a b c").0.state().spec.clone();
     assert_eq!(spec.required_level(), FeatureLevel::THIRD);
-    let is_refused =
-        |spec: &ClusterSpec| validate_spec(spec, 3).iter().any(|p| p.key == "failover_slots");
+    let is_refused = |spec: &ClusterSpec| {
+        validate_spec(spec, 3).iter().any(|p| p.problem.contains("failover_slots"))
+    };
     assert!(!is_refused(&spec));
     spec.parameters.insert("hot_standby_feedback".to_owned(), "OFF".to_owned());
     assert!(is_refused(&spec));
