@@ -100,6 +100,7 @@ test-simulated: ## run only the model checker and the simulator of `make test`
 		$(SIM) run --seeds 8 --verify --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
 	$(SIM) run --seeds 6 --fast --profile timing --out $(CARGO_TARGET_DIR)/sim-plans
+	$(SIM) run --seeds 8 --fast --profile maintenance --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
 	for profile in settings data rude operator failsafe early witnesses; do \
 		$(SIM) run --seeds 8 --fast --profile $$profile \

@@ -2,6 +2,7 @@
 
 pub(crate) mod candidate_property;
 pub(crate) mod disk_space;
+mod drain;
 pub(crate) mod early;
 pub(crate) mod failsafe_peers;
 pub(crate) mod failsafe_walk;

@@ -5,6 +5,7 @@
 
 mod admin;
 mod direct_clients;
+mod drain;
 mod logical_slots;
 mod partition;
 

@@ -69,6 +69,10 @@ pub enum OperatorRequest {
     Permit { member: MemberName },
     /// Checks whether a member has been removed. Refused if it still belongs to the cluster.
     CheckRemoved { member: MemberName },
+    /// Drains a node, without the API's checks of the leader's observations.
+    Drain { name: NodeName },
+    /// Ends a drain. Succeeds if the node is not drained afterward.
+    Undrain { name: NodeName },
     /// Transfers the Raft leadership.
     TransferLeadership {
         /// Raft ID of the new leader.
@@ -164,6 +168,16 @@ pub async fn execute(
                 Err(outcome) => outcome,
             }
         }
+        OperatorRequest::Drain { name } => {
+            propose_nodes(controller, clock, NodesAction::Drain { name }).await
+        }
+        OperatorRequest::Undrain { name } => match read_as_leader(controller).await {
+            Ok(state) if !state.is_node_drained(name.as_str()) => {
+                OperatorOutcome::Accepted { text: "the node is not drained".to_owned() }
+            }
+            Ok(_) => propose_nodes(controller, clock, NodesAction::Undrain { name }).await,
+            Err(outcome) => outcome,
+        },
         OperatorRequest::TransferLeadership { to } => {
             match controller.raft.transfer_leadership(to, TRANSFER_TIMEOUT).await {
                 Ok(()) => OperatorOutcome::Accepted { text: format!("controller {to} is leader") },

@@ -11,6 +11,7 @@ mod fault;
 mod fault_target;
 mod generate;
 mod json;
+mod maintenance;
 mod operation;
 mod plan;
 mod random_faults;

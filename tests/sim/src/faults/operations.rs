@@ -75,6 +75,21 @@ impl FaultInjector {
             OperatorAction::Set(setting) => {
                 self.send_to_leader(OperatorRequest::UpdateSpec(setting)).await
             }
+            OperatorAction::Drain { node, length_ms } => {
+                let name = Topology::node_name(node.resolve(&roles));
+                let outcome =
+                    self.send_to_leader(OperatorRequest::Drain { name: name.clone() }).await;
+                exec::sleep(Duration::from_millis(length_ms)).await;
+                // A node that is still drained at the horizon stays so, and the cluster must heal.
+                if exec::now() < self.horizon() {
+                    self.retry_until_accepted(OperatorRequest::Undrain { name }).await;
+                }
+                outcome
+            }
+            OperatorAction::ShutDown { node } => {
+                self.0.nodes[node.resolve(&roles)].signal(Signal::HandOver);
+                OperatorOutcome::Accepted { text: "shutting the node down".to_owned() }
+            }
             OperatorAction::RestartDaemon { node } => {
                 self.0.nodes[node.resolve(&roles)].signal(Signal::LeaveRunning);
                 OperatorOutcome::Accepted { text: "restarting the daemon".to_owned() }

@@ -30,8 +30,10 @@ const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Signal {
     /// PostgreSQL keeps running under its guard (SIGTERM).
     LeaveRunning,
-    /// Everything stops (SIGINT).
+    /// Everything stops at once (SIGINT twice).
     StopAll,
+    /// Everything stops after the members' roles have moved to other nodes (SIGINT).
+    HandOver,
 }
 
 /// Reason why a daemon exited without a signal.
@@ -82,9 +84,9 @@ impl Daemon {
     /// The agent or the controller failed.
     pub async fn run(mut self) -> Result<(), DaemonError> {
         let (stop, stopping) = watch::channel(false);
-        let (mut agent, runs_primary) = match self.start_agent(stopping).await? {
-            Some((handle, runs_primary)) => (Some(handle), runs_primary),
-            None => (None, Arc::new(|| false) as quorate_agent::LeadsFn),
+        let (mut agent, runs_primary, handover) = match self.start_agent(stopping).await? {
+            Some((handle, runs_primary, handover)) => (Some(handle), runs_primary, Some(handover)),
+            None => (None, Arc::new(|| false) as quorate_agent::LeadsFn, None),
         };
         let controller = self.controller.take();
         let mut controller = controller.map(|controller| {
@@ -101,7 +103,8 @@ impl Daemon {
                 result
             })
         });
-        let (outcome, controller_exited) = self.supervise(&mut controller, &mut agent, stop).await;
+        let (outcome, controller_exited) =
+            self.supervise(&mut controller, &mut agent, handover, stop).await;
         self.shutdown.send_replace(true);
         if let Some(controller) = controller
             && !controller_exited
@@ -117,6 +120,7 @@ impl Daemon {
         &mut self,
         controller: &mut Option<Task<Result<(), controller::Error>>>,
         agent: &mut Option<Task<()>>,
+        handover: Option<Boxed<'static, ()>>,
         stop: watch::Sender<bool>,
     ) -> (Result<(), DaemonError>, bool) {
         enum ExitCause {
@@ -159,7 +163,10 @@ impl Daemon {
             ExitCause::Controller(result) => (result, true),
             ExitCause::Agent => (Err(DaemonError::Agent), false),
             ExitCause::Signaled(signal) => {
-                if signal == Signal::StopAll
+                if let Some(handover) = handover.filter(|_| signal == Signal::HandOver) {
+                    handover.await;
+                }
+                if signal != Signal::LeaveRunning
                     && let Some(handle) = agent.take()
                 {
                     // The controller keeps running so that the members' shutdowns are recorded.
@@ -176,7 +183,7 @@ impl Daemon {
     async fn start_agent(
         &self,
         stopping: watch::Receiver<bool>,
-    ) -> Result<Option<(Task<()>, quorate_agent::LeadsFn)>, DaemonError> {
+    ) -> Result<Option<(Task<()>, quorate_agent::LeadsFn, Boxed<'static, ()>)>, DaemonError> {
         if self.members.is_empty() {
             return Ok(None);
         }
@@ -200,8 +207,9 @@ impl Daemon {
         };
         let agent = quorate_agent::Agent::new(options, members, self.clock.clone());
         let runs_primary = agent.leads();
+        let handover = agent.handover::<Rt>();
         self.services.register_promises(agent.failsafe_handler());
         let running = quorate_agent::run::<Rt, _, _, _>(agent, client, stopping);
-        Ok(Some((Rt::spawn(running), runs_primary)))
+        Ok(Some((Rt::spawn(running), runs_primary, handover)))
     }
 }

@@ -229,6 +229,10 @@ impl fmt::Display for OperatorAction {
             OperatorAction::Set(setting) => {
                 write!(f, "change the cluster configuration: {setting:?}")
             }
+            OperatorAction::Drain { node, length_ms } => {
+                write!(f, "drain {node} for {length_ms} ms")
+            }
+            OperatorAction::ShutDown { node } => write!(f, "shut down {node}"),
             OperatorAction::RestartDaemon { node } => write!(f, "restart hanode on {node}"),
             OperatorAction::TransferLeadership { to } => {
                 write!(f, "transfer Raft leadership to {to}")

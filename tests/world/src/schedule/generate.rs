@@ -71,6 +71,8 @@ pub enum Profile {
     Witnesses,
     /// Slow replies, a broken link, blocked replication, short outages or a reverted controller.
     Degraded,
+    /// Nodes are drained and shut down while others fail.
+    Maintenance,
     /// The lease timing changes while primaries are lost.
     Timing,
 }
@@ -101,6 +103,7 @@ impl Profile {
         ("early", Profile::Early),
         ("witnesses", Profile::Witnesses),
         ("degraded", Profile::Degraded),
+        ("maintenance", Profile::Maintenance),
         ("timing", Profile::Timing),
     ];
 
@@ -134,7 +137,7 @@ impl Profile {
                 Scenarios,
             ],
             Profile::Calm => &[Operator],
-            Profile::Degraded => &[],
+            Profile::Degraded | Profile::Maintenance => &[],
             Profile::Witnesses | Profile::Timing => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
@@ -183,6 +186,9 @@ const HEAL_MS: u64 = 120_000;
 /// Generates the plan of a seed deterministically. Changing this function changes what each seed
 /// means, so failing plans are saved as text.
 pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
+    if profile == Profile::Maintenance {
+        return super::maintenance::plan(seed);
+    }
     if profile == Profile::Timing {
         return super::timing::plan(seed);
     }

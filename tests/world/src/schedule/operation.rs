@@ -118,6 +118,10 @@ pub enum OperatorAction {
     Set(SpecChange),
     /// Restarts a `hanode` cleanly.
     RestartDaemon { node: NodeSelector },
+    /// Drains a node for a limited time.
+    Drain { node: NodeSelector, length_ms: u64 },
+    /// Stops a node after a handover, as when its host reboots, and starts it again.
+    ShutDown { node: NodeSelector },
     /// Transfers Raft leadership.
     TransferLeadership { to: NodeSelector },
     /// Makes a node's controller a voter, under an identity that was never used.
