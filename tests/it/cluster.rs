@@ -28,6 +28,7 @@ mod history_checker;
 mod hooks;
 mod http;
 mod hung;
+mod initdb_options;
 mod kills;
 mod links;
 mod logs;

@@ -74,11 +74,11 @@ async fn get_with_timeout(
     tokio::time::timeout(timeout, exchange).await.ok()?
 }
 
-async fn status(node: &Node, path: &str) -> u16 {
+pub(super) async fn status(node: &Node, path: &str) -> u16 {
     get(&node.host, PORT, path).await.unwrap_or_else(|| panic!("{} did not respond", node.name)).0
 }
 
-async fn get_json(node: &Node, path: &str) -> Value {
+pub(super) async fn get_json(node: &Node, path: &str) -> Value {
     let (_, body) = get(&node.host, PORT, path).await.expect("an HTTP response");
     serde_json::from_str(&body).unwrap_or_else(|e| panic!("{path}: {e}: {body}"))
 }
