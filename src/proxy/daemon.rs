@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, Holder, SOCKET};
 use quorate_config::{Config, ProxyHostConfig, TlsFiles};
+use quorate_types::ZoneName;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -88,6 +89,8 @@ pub struct ProxyProcessConfig {
     /// PID file of the proxy process that currently listens on the ports, if one is used to hand
     /// them over to a new process.
     pid_file: Option<PathBuf>,
+    /// Zone of this host, whose servers are preferred for reads.
+    zone: Option<ZoneName>,
 }
 
 impl ProxyProcessConfig {
@@ -104,7 +107,8 @@ impl ProxyProcessConfig {
         let authority = host.key.as_ref().map(|key| CaSource::Text(key.authority.clone()));
         let settings = build_settings(&host.proxy, |_| None);
         let name = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file: None })
+        let (pid_file, zone) = (None, host.proxy.zone.clone());
+        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file, zone })
     }
 
     /// Builds the configuration for a node's proxy. It uses the node's Unix socket, which needs no
@@ -141,7 +145,8 @@ impl ProxyProcessConfig {
         let pid_file = Some(config.node.run_dir.join(PID_FILE));
         let authority = Some(CaSource::File(config.node.data_dir.join(CA_FILE)));
         let name = config.node.name.to_string();
-        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file })
+        let zone = proxy.zone.clone();
+        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file, zone })
     }
 }
 
@@ -195,6 +200,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         certificate,
         authority,
         pid_file,
+        zone,
     } = config;
     let mut terminate = signal(SignalKind::terminate()).map_err(Error::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;
@@ -205,7 +211,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     open_files::raise_limit(&settings);
     let (routes, mut routes_rx) = watch::channel(Arc::default());
     let (leader_found, leader_changes) = watch::channel(());
-    tokio::spawn(watch_routes::run(client.clone(), routes, leader_found));
+    tokio::spawn(watch_routes::run(client.clone(), zone, routes, leader_found));
     let shared = pid_file.is_some() || reload::is_successor();
     if shared {
         // The current owner of the ports has routes, so take over only once this process has them

@@ -161,9 +161,12 @@ pub(crate) fn control_plane_line(status: &v1::Status) -> String {
     let controllers: Vec<String> = raft
         .controllers
         .iter()
-        .map(|c| match c.last_contact_ms {
-            Some(ms) if ms >= 2000 => format!("{} (unreachable for {})", c.name, age(ms)),
-            _ => c.name.clone(),
+        .map(|c| {
+            let zone = if c.zone.is_empty() { String::new() } else { format!(" in {}", c.zone) };
+            match c.last_contact_ms {
+                Some(ms) if ms >= 2000 => format!("{}{zone} (unreachable for {})", c.name, age(ms)),
+                _ => format!("{}{zone}", c.name),
+            }
         })
         .collect();
     let generation = match raft.generation {
@@ -215,6 +218,7 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         out.push_str(&tenure_line(t, cluster));
     }
     out.push_str(&format!("  replication: {}\n", sync_text(cluster)));
+    out.extend(zones_line(cluster));
     if let Some(change) = cluster.timing.as_ref().and_then(|timing| timing.change.as_ref()) {
         out.push_str(&format!("  {}\n", crate::config::timing::describe(change)));
     }
@@ -235,6 +239,22 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         out.push_str(&format!("  {}, requested by {}\n", format_operation(o), o.requested_by));
     }
     out
+}
+
+/// Says whether commits leave the primary's zone. Returns `None` for a cluster without zones.
+fn zones_line(cluster: &v1::Cluster) -> Option<String> {
+    let policy = cluster.sync_policy.as_ref()?;
+    cluster.members.iter().find(|member| !member.zone.is_empty())?;
+    let primary = cluster.members.iter().find(|member| member.name == cluster.primary)?;
+    let commits = match policy.commits_leave_zone {
+        true => format!("commits wait for a standby outside {}", primary.zone),
+        false => "commits may exist in only one zone".to_owned(),
+    };
+    let preferred = match policy.preferred_zone.as_str() {
+        "" => String::new(),
+        zone => format!(", failover prefers {zone}"),
+    };
+    Some(format!("  zones: {commits}{preferred}\n"))
 }
 
 /// Describes for `hactl status` the state of failsafe mode, which keeps a primary running while no
@@ -309,7 +329,7 @@ fn sync_text(cluster: &v1::Cluster) -> String {
     }
 }
 
-const COLUMNS: [Column; 13] = [
+const COLUMNS: [Column; 14] = [
     Column::new("MEMBER"),
     Column::new("ROLE"),
     Column::new("STATE").shrinkable(),
@@ -319,6 +339,7 @@ const COLUMNS: [Column; 13] = [
     Column::new("TL").right().optional(5),
     Column::new("LSN").right().optional(6),
     Column::new("NODE").optional(2),
+    Column::new("ZONE").optional(1),
     Column::new("ADDRESS").optional(4),
     Column::new("FENCING").optional(7),
     Column::new("DISK FREE").right().optional(3),
@@ -330,7 +351,10 @@ pub(crate) fn members_table(cluster: &v1::Cluster, layout: MemberLayout, screen:
         true => replication_tree(cluster),
         false => cluster.members.iter().map(|m| (0, m)).collect(),
     };
-    let is_shown = |column: &Column| layout.wide || is_informative(column, &cluster.members);
+    let is_shown = |column: &Column| match column.title() {
+        "ZONE" => cluster.members.iter().any(|member| !member.zone.is_empty()),
+        _ => layout.wide || is_informative(column, &cluster.members),
+    };
     let row = |(depth, m): (usize, &v1::Member)| -> Vec<CellText> {
         let cells = member_row(cluster, m, tree_label(depth, &m.name));
         cells
@@ -376,6 +400,7 @@ fn member_row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<C
         or_dash((member.epoch > 0).then(|| member.epoch.to_string())).into(),
         dash_if_empty(&member.flush_lsn).into(),
         member.node.clone().into(),
+        dash_if_empty(&member.zone).into(),
         member.address.clone().into(),
         fencing_cell(member.fencing()),
         free_space_cell(member),

@@ -97,7 +97,8 @@ export function members({ canAct }, cluster) {
     const canRestart = member.role === 'standby' && !member.following;
     // The numbers of an unreachable member are from its last report.
     return h(member.reachability === 'reporting' ? 'tr' : 'tr.outdated', null,
-      h('th', { scope: 'row' }, member.name, member.node !== member.name && [' ', h('small', null, `on ${member.node}`)]),
+      h('th', { scope: 'row' }, member.name, member.node !== member.name && [' ', h('small', null, `on ${member.node}`)],
+        member.zone ? [' ', h('small', null, `zone ${member.zone}`)] : null),
       h('td.role', null, h(role === 'Primary' ? 'span.primary' : 'span', null, role)),
       h('td.state', null, h(`span.${tone}`, null, mark(tone), state), tags(member)),
       h('td.address', { 'data-label': 'Address' }, breakable(member.address)),

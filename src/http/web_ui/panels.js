@@ -74,7 +74,8 @@ export function controlPlane(view) {
     if (!isReachable(controller)) return h('span.bad', null, mark('bad'), 'Unreachable');
     return [mark('good'), controller.leader ? 'Raft leader' : 'Raft follower'];
   };
-  const row = (controller) => h('tr', null, h('th', { scope: 'row' }, controller.name), h('td.state', null, state(controller)), h('td', null, controller.address));
+  const row = (controller) => h('tr', null, h('th', { scope: 'row' }, controller.name, controller.zone ? [' ', h('small', null, `zone ${controller.zone}`)] : null),
+    h('td.state', null, state(controller)), h('td', null, controller.address));
   const note = spare == null ? null : spare ? `tolerates ${plural(spare, 'controller failure')}` : h('span.warn', null, 'tolerates no controller failure');
   return card('control-plane', 'Control plane', note,
     table(['Controller', 'State', 'Address'], (status.raft?.controllers ?? []).map(row)),

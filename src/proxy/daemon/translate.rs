@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_pb::v1::{self, MemberRole, OperationKind, OperationState, Reachability, TenureStage};
+use quorate_types::ZoneName;
 
 use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, parse_lsn};
 
@@ -19,9 +20,15 @@ pub(super) struct RouteBuilder {
     /// Lease duration of each cluster whose primary has only best-effort fencing, and so may keep
     /// running after its lease expires.
     unfenced: BTreeMap<String, Duration>,
+    /// Zone of the proxy.
+    zone: Option<ZoneName>,
 }
 
 impl RouteBuilder {
+    pub(super) fn new(zone: Option<ZoneName>) -> Self {
+        Self { zone, ..Self::default() }
+    }
+
     /// Converts the leader's status to proxy routes. `now_ms` is the current time on any monotonic
     /// clock.
     pub(super) fn routes(&mut self, status: &v1::Status, now_ms: u64) -> Routes {
@@ -65,6 +72,7 @@ impl RouteBuilder {
                 noloadbalance: tags.noloadbalance || tags.delay_ms > 0,
             }
         };
+        let is_local = |m: &&v1::Member| self.zone.as_ref().is_some_and(|z| z.as_str() == m.zone);
         let stops = |operation| stops_primary(operation, tenure.epoch);
         let is_checkpointing = holder
             .is_some_and(|m| m.problems.iter().any(|p| p.starts_with(PRE_CHECKPOINT_MESSAGE)));
@@ -80,6 +88,7 @@ impl RouteBuilder {
             failover_slots: cluster.sync_policy.as_ref().is_some_and(|p| p.failover_slots),
             standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
             departing: departing.map(|m| m.address.clone()).collect(),
+            same_zone: cluster.members.iter().filter(is_local).map(|m| m.name.clone()).collect(),
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
         }
@@ -239,6 +248,19 @@ mod tests {
         let tags = v1::Tags { delay_ms: 60_000, ..Default::default() };
         let delayed = translated(|c| c.members[1].tags = Some(tags));
         assert!(delayed.standbys[0].noloadbalance);
+    }
+
+    #[test]
+    fn only_a_named_zone_is_shared_with_the_proxy() {
+        let mut status = status(TenureStage::Active);
+        status.clusters[0].members[0].zone = "east".into();
+        status.clusters[0].members[1].zone = "west".into();
+        let local = |zone: Option<&str>| {
+            let mut builder = RouteBuilder::new(zone.map(|zone| zone.parse().unwrap()));
+            builder.routes(&status, 0).clusters["main"].same_zone.clone()
+        };
+        assert_eq!(local(Some("west")), ["b"]);
+        assert!(local(Some("north")).is_empty() && local(None).is_empty());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_pb::v1;
+use quorate_types::ZoneName;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -26,13 +27,14 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// no receivers. Signals `found` whenever a leader is found.
 pub(super) async fn run(
     mut client: Client,
+    zone: Option<ZoneName>,
     routes: watch::Sender<Arc<Routes>>,
     found: watch::Sender<()>,
 ) {
     let mut watcher = RouteWatcher {
         started: Instant::now(),
         last_message_at: Instant::now(),
-        translator: RouteBuilder::default(),
+        translator: RouteBuilder::new(zone),
         routes,
         leader_found: found,
     };

@@ -36,6 +36,8 @@ pub struct ClusterRoutes {
     /// Addresses of the servers whose node is drained or shutting down. They serve reads only if no
     /// other server can.
     pub departing: Vec<String>,
+    /// Names of the members in the proxy's own zone.
+    pub same_zone: Vec<String>,
     /// One-sentence cluster status, reported to clients when there is no primary.
     pub summary: String,
     /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None`
@@ -92,8 +94,8 @@ impl ClusterRoutes {
     }
 
     /// Chooses the server for a read-only client: of the standbys within the lag limits, the one
-    /// with the fewest sessions. `session_count` returns that number, and `tried` lists addresses
-    /// that just failed.
+    /// with the fewest sessions, in the proxy's zone if possible. `session_count` returns that
+    /// number, and `tried` lists addresses that just failed.
     pub(crate) fn choose_read_server<'a>(
         &'a self,
         settings: &ClusterSettings,
@@ -124,7 +126,8 @@ impl ClusterRoutes {
         let standbys = self.standbys.iter().filter(is_eligible).map(|s| &s.server);
         let mut primary = self.primary.iter().filter(|_| !self.ended);
         let is_untried = |s: &&ServerEndpoint| !tried.contains(&s.address);
-        let load = |s: &&ServerEndpoint| session_count(&s.address);
+        let load =
+            |s: &&ServerEndpoint| (!self.same_zone.contains(&s.name), session_count(&s.address));
         match settings.primary_reads {
             PrimaryReads::Always => standbys.chain(primary).filter(is_untried).min_by_key(load),
             PrimaryReads::Never => standbys.filter(is_untried).min_by_key(load),
@@ -199,6 +202,21 @@ mod tests {
         assert_eq!(chosen(&cluster, &fallback, "", "abc"), "");
         assert_eq!(chosen(&cluster, &settings(PrimaryReads::Never), "", "bc"), "");
         assert_eq!(chosen(&cluster, &settings(PrimaryReads::Always), "bc", ""), "a");
+    }
+
+    #[test]
+    fn reads_prefer_the_proxys_zone_and_fall_back_to_others() {
+        let in_zone = |names: &str| ClusterRoutes {
+            same_zone: names.chars().map(String::from).collect(),
+            ..cluster()
+        };
+        let fallback = settings(PrimaryReads::Fallback);
+        assert_eq!(chosen(&in_zone("c"), &fallback, "ccc", ""), "c");
+        assert_eq!(chosen(&in_zone("bc"), &fallback, "b", ""), "c");
+        assert_eq!(chosen(&in_zone("c"), &fallback, "", "c"), "b", "c is down or behind");
+        assert_eq!(chosen(&in_zone("d"), &fallback, "", ""), "b", "d exceeds the lag limit");
+        assert_eq!(chosen(&in_zone("a"), &fallback, "", ""), "b", "the primary is the last resort");
+        assert_eq!(chosen(&in_zone("a"), &settings(PrimaryReads::Always), "aaa", ""), "a");
     }
 
     #[test]
