@@ -22,6 +22,7 @@ mod seal;
 mod settings;
 mod shutdown;
 mod step_driver;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,7 +50,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::DataDirState;
 use quorate_host::watch;
 use quorate_types::lock::MutexExt;
-use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, ZoneName};
 use quorate_world::exec;
 use quorate_world::pg::{Settings, SurvivingTail};
 use quorate_world::schedule::{self, NodeIndex, Topology};
@@ -130,6 +131,7 @@ impl SimDatabase {
 pub struct SimMachines {
     registry: registry::Registry,
     machines: Arc<BTreeMap<NodeIndex, Machine>>,
+    zones: Arc<[Option<ZoneName>]>,
 }
 
 impl SimMachines {
@@ -141,7 +143,7 @@ impl SimMachines {
             (node, Machine::new(&places[node], observer.clone(), registry.clone()))
         };
         let machines = Arc::new(topology.members().into_iter().map(machine).collect());
-        Self { registry, machines }
+        Self { registry, machines, zones: topology.zones.clone().into() }
     }
 
     /// Returns the machine of a node, if it has a member.

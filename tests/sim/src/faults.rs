@@ -166,8 +166,16 @@ impl FaultInjector {
             if let Some(rules) = self.link_rule(&kind) {
                 state.links.begin(index, rules);
             }
-            if let Some(node) = at {
-                state.machines.begin(index, node, &kind);
+            match (&kind, at) {
+                (FaultKind::LoseZone { power: true, .. }, Some(node)) => {
+                    for lost in self.0.plan.topology.nodes_in_zone_of(node) {
+                        let node = NodeSelector::Node(lost);
+                        let crash = FaultKind::CrashMachine { node, torn: false };
+                        state.machines.begin(self.zone_fault_key(index, lost), lost, &crash);
+                    }
+                }
+                (FaultKind::LoseZone { .. }, _) | (_, None) => {}
+                (_, Some(node)) => state.machines.begin(index, node, &kind),
             }
             if fault.what.lasts() {
                 state.active.insert(index, at.unwrap_or_default());
@@ -201,6 +209,12 @@ impl FaultInjector {
         self.0.observer.log_fault(index, None, || format!("ends: {kind}"));
         state.links.end(index);
         state.machines.end(index);
+        (0..self.0.nodes.len()).for_each(|n| state.machines.end(self.zone_fault_key(index, n)));
+    }
+
+    /// Returns the key of one node's part in the loss of a zone. It is above every plan index.
+    fn zone_fault_key(&self, index: usize, node: schedule::NodeIndex) -> usize {
+        index + self.0.plan.faults.len() * (node + 1)
     }
 
     fn end_all(&self) {
@@ -269,6 +283,12 @@ impl FaultInjector {
                 cut_both_ways(
                     pairs.filter(|(l, r)| l != r).map(|(l, r)| (machine(l), machine(r))).collect(),
                 )
+            }
+            FaultKind::LoseZone { node, power: false } => {
+                let inside = self.0.plan.topology.nodes_in_zone_of(resolved_node(*node)?);
+                let outside = all.iter().filter(|n| !inside.contains(n));
+                let pairs = outside.flat_map(|o| inside.iter().map(move |i| (*o, *i)));
+                cut_both_ways(pairs.map(|(o, i)| (machine(o), machine(i))).collect())
             }
             FaultKind::Ring => {
                 let count = all.len();

@@ -23,6 +23,8 @@ pub enum ExpectedChecker {
     Calm,
     /// The faults cause as many failovers as the plan states.
     Failovers,
+    /// Every acknowledged write exists outside its primary's zone.
+    OutsideZone,
 }
 
 /// The fastest kind of run that can expose a mutant.
@@ -75,6 +77,8 @@ pub enum Precondition {
     Degraded,
     /// Changes of the lease timing.
     TimingChanges,
+    /// Members in three zones.
+    Zones,
     /// Timing too precise for generated plans. The plan named after the mutant in `directed/` runs
     /// with successive seeds.
     Directed,
@@ -688,6 +692,29 @@ pub const CASES: &[MutantCase] = &[
          completes the read quorum without them.",
     )
     .with(Precondition::Witnesses),
+    // ---- zones ----
+    case(
+        Mutant::SameZoneAcknowledges,
+        ExpectedChecker::OutsideZone,
+        RunKind::Fast,
+        "The standby in the primary's zone is the first to flush a commit.",
+    )
+    .with(Precondition::Zones),
+    case(
+        Mutant::ZoneOfOldPrimary,
+        ExpectedChecker::OutsideZone,
+        RunKind::Fast,
+        "The primary moves to another zone, and a standby there acknowledges one of the first \
+         commits.",
+    )
+    .with(Precondition::Zones),
+    case(
+        Mutant::UnknownZoneIsOutside,
+        ExpectedChecker::OutsideZone,
+        RunKind::Fast,
+        "The member without a zone is the first to flush a commit.",
+    )
+    .with(Precondition::Zones),
     // ---- changes of the lease timing ----
     case(
         Mutant::TimingShortenedAtOnce,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use quorate_agent::ManagedMember;
 use quorate_host::watch;
 use quorate_types::lock::MutexExt;
-use quorate_types::{NodeName, Tags};
+use quorate_types::{NodeName, Tags, ZoneName};
 use quorate_world::exec::{self, MachineClock, MachineId, ScopeId};
 use quorate_world::{net, schedule};
 
@@ -45,6 +45,7 @@ pub struct NodeLocation {
 pub struct NodeSetup {
     pub location: NodeLocation,
     pub name: NodeName,
+    pub zone: Option<ZoneName>,
     /// Raft settings, if the node is a controller. Reconfiguration may change the Raft members.
     pub raft: Option<raft::Options>,
     /// The consensus model that replaces Raft in a fast run.
@@ -289,6 +290,7 @@ impl SimNode {
         // other.
         controllers.sort_by_key(|address| *address != own_address);
         let daemon = Daemon {
+            zone: setup.zone.clone(),
             node: setup.name.clone(),
             controller,
             members: member.into_iter().collect(),

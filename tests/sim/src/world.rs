@@ -288,6 +288,7 @@ impl Sim {
             let setup = NodeSetup {
                 location: locations[index].clone(),
                 name: name.clone(),
+                zone: plan.topology.zone(index).cloned(),
                 raft,
                 fast_consensus: fast_consensus.clone(),
                 member,

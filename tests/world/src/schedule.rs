@@ -20,6 +20,7 @@ mod scenarios;
 mod targeted_scenarios;
 mod timing;
 mod witnesses;
+mod zones;
 
 pub use fault::{Fault, FaultKind};
 pub use fault_target::{

@@ -90,11 +90,17 @@ pub struct Bounds {
     pub fresh: bool,
     /// Whether every grant is an early failover, based only on sealed standbys.
     pub early: bool,
+    /// The zone of each member as one letter, or `-` for none. Empty for a cluster without zones.
+    pub zones: &'static str,
     /// Disabled member rule, if any.
     pub member_mutant: Option<MemberMutant>,
 }
 
 impl Bounds {
+    pub fn zone(&self, member: usize) -> Option<char> {
+        self.zones.chars().nth(member).filter(|zone| *zone != '-')
+    }
+
     /// Checks whether this mutant is active.
     pub fn without(&self, member_mutant: MemberMutant) -> bool {
         self.member_mutant == Some(member_mutant)

@@ -36,6 +36,7 @@ const BASE: Bounds = Bounds {
     ahead: 0,
     fresh: false,
     early: false,
+    zones: "",
     member_mutant: None,
 };
 
@@ -65,6 +66,16 @@ const EARLY: Bounds = Bounds { early: true, ..CHANGES };
 
 /// One member may lack WAL that was acknowledged in its name.
 const LOST_WAL: Bounds = Bounds { faults: 1, damage: true, revert: true, clone: true, ..BASE };
+
+/// The first primary shares its zone with a standby. Every set of standbys is proposed, so `apply`
+/// alone keeps the zone rule.
+const ZONES: Bounds = Bounds { zones: "aab", ..CHANGES };
+
+/// The standbys share a zone, so a failover changes the zone that the rule excludes.
+const ZONES_MOVE: Bounds = Bounds { zones: "abb", ..ZONES };
+
+/// One standby has no zone. There is no failover, because it could become the primary.
+const ZONE_UNKNOWN: Bounds = Bounds { zones: "a-b", last_epoch: 2, ..ZONES };
 
 /// Maximum number of states per exploration. Exceeding it means that the bounds are wrong.
 const STATES_MAX: usize = 40_000_000;
@@ -124,6 +135,11 @@ fn quick() -> Vec<Case> {
             "data-early-two-members",
             Bounds { members: 2, choice: SyncChoice::WithAsync, ..EARLY },
         ),
+        safety_case("data-zones", Bounds { faults: 1, crash: true, changes: 0, ..ZONES }),
+        safety_case("data-zones-move", ZONES_MOVE),
+        safety_case("data-zones-unknown", ZONE_UNKNOWN),
+        safety_case("data-zones-early", Bounds { early: true, ..ZONES }),
+        safety_case("data-zones-operations", Bounds { operations: 1, changes: 0, ..ZONES }),
         safety_case("data-beginning", Bounds { fresh: true, ..BASE }),
         safety_case(
             "data-old-view-after-crash",
@@ -185,6 +201,7 @@ fn full() -> Vec<Case> {
             "data-full-early-two-confirm",
             Bounds { write_quorum: 2, half_open: true, faults: 1, crash: true, ..EARLY },
         ),
+        safety_case("data-full-zones", Bounds { last_epoch: 4, catch_up: true, ..ZONES }),
         safety_case("data-full-catch-up", Bounds { catch_up: true, ahead: 1, ..LONG }),
         liveness_case("data-full-heals-crashes", Bounds { last_epoch: 4, ..crash }),
         liveness_case("data-full-heals-loss", Bounds { last_epoch: 4, ..MEMBER_LOSS }),
@@ -253,6 +270,9 @@ fn mutants() -> Vec<Case> {
             Mutant::RegressedCounts,
             Bounds { faults: 1, clone: true, ..BASE },
         ),
+        mutant_case("data-zones-without-rule", Mutant::SameZoneAcknowledges, ZONES),
+        mutant_case("data-zones-without-new-primary", Mutant::ZoneOfOldPrimary, ZONES_MOVE),
+        mutant_case("data-zones-without-known-zone", Mutant::UnknownZoneIsOutside, ZONE_UNKNOWN),
         mutant_case("data-early-without-new-seal", Mutant::OldSealCounts, EARLY),
         mutant_case("data-early-without-older-configuration", Mutant::NewestIsSilenced, EARLY),
         mutant_case(

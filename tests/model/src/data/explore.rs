@@ -29,6 +29,7 @@ const ACKNOWLEDGED_WRITES_KEPT: &str = "every acknowledged write is on the activ
 const OBSERVED_WRITES_KEPT: &str = "every write read on an active primary is kept";
 const INVARIANTS_HOLD: &str = "the invariants of the replicated state hold";
 const ONE_WRITER_PER_TIMELINE: &str = "no two members write to the same timeline";
+const ZONE_LOSS_SURVIVED: &str = "every acknowledged write survives the loss of any zone";
 const RECOVERABLE: &str = "an active primary is reachable from every state without a fault";
 
 impl Model for DataModel {
@@ -62,6 +63,9 @@ impl Model for DataModel {
             }),
             Property::always(ONE_WRITER_PER_TIMELINE, |_, s: &DataState| {
                 s.violation != Violation::Fork
+            }),
+            Property::always(ZONE_LOSS_SURVIVED, |_, s: &DataState| {
+                s.violation != Violation::OneZone
             }),
         ]
     }

@@ -26,7 +26,20 @@ pub fn normalize_and_check(bounds: &Bounds, tables: &mut InternTables, s: &mut D
     drop_senders(bounds, s);
     acknowledge(bounds, tables, s);
     clear_irrelevant(tables, s);
-    s.violation = find_violation(tables, s);
+    s.violation = match depends_on_one_zone(bounds, s) {
+        true => Violation::OneZone,
+        false => find_violation(tables, s),
+    };
+}
+
+/// Checks whether some acknowledged write is not known to exist outside one zone. Cases with zones
+/// have no faults that destroy WAL.
+fn depends_on_one_zone(bounds: &Bounds, s: &DataState) -> bool {
+    (0..bounds.members).filter_map(|i| bounds.zone(i)).any(|lost| {
+        let others = (0..bounds.members).filter(|i| bounds.zone(*i).is_some_and(|z| z != lost));
+        let kept = others.fold(0, |writes, i| writes | s.members[i].wal.writes());
+        s.acknowledged & !kept != 0
+    })
 }
 
 fn drop_senders(bounds: &Bounds, s: &mut DataState) {

@@ -12,7 +12,7 @@ use quorate_domain::state::{
     CloseReason, ClusterSpec, ControlState, OperationOutcome, SynchronousMode, Tags, Tenure,
     TenureStage, invariants,
 };
-use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
+use quorate_types::{Epoch, MemberName, NodeName, WallMillis, ZoneName};
 
 use super::bounds::{MEMBERS_MAX, SyncChoice};
 use super::state::Id;
@@ -83,6 +83,10 @@ impl InternTables {
             priority: 0,
             tags: Tags::default(),
             system_id: None,
+        }));
+        changes.extend(self.names.iter().enumerate().filter_map(|(i, member)| {
+            let zone = ZoneName::new(self.bounds.zone(i)?).ok();
+            Some(Change::SetZone { member: member.clone(), zone })
         }));
         changes.push(Change::BeginBootstrap { member: first.clone() });
         changes.push(Change::FinishBootstrap { member: first, system_id: SYSTEM, epoch: Epoch(1) });

@@ -112,6 +112,8 @@ pub enum Violation {
     Invariant,
     /// Two members wrote one timeline.
     Fork,
+    /// The loss of one zone would lose an acknowledged write.
+    OneZone,
 }
 
 /// One state of the model.

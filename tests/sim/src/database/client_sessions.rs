@@ -85,7 +85,12 @@ impl Servers for SimMachines {
             (done, u64::from(timeline))
         });
         match done.await {
-            Ok(RequestOutcome::Acknowledged) => Ok(CommitResult::Acknowledged(timeline)),
+            Ok(RequestOutcome::Acknowledged) => {
+                if self.is_only_in_zone_of(node, value) {
+                    self.registry.record_single_zone_commit(node, value);
+                }
+                Ok(CommitResult::Acknowledged(timeline))
+            }
             Ok(RequestOutcome::AckedWithWarning) => Ok(CommitResult::Unconfirmed),
             Ok(RequestOutcome::Refused(pg::ServerError::NoSession)) => Err(SessionError::Gone),
             Ok(RequestOutcome::Refused(reason)) => Ok(CommitResult::Refused(reason.to_string())),

@@ -11,6 +11,7 @@ use quorate_types::lock::MutexExt;
 use quorate_world::exec::MachineId;
 use quorate_world::pg::ConnId;
 use quorate_world::pg::replication_protocol::{ReplicationHello, ReplicationMessage};
+use quorate_world::schedule::NodeIndex;
 
 type Value = Box<dyn Any + Send>;
 
@@ -31,6 +32,7 @@ struct Inner {
     values: BTreeMap<u64, Value>,
     last_id: u64,
     canceled: Vec<u64>,
+    single_zone_commits: Vec<(NodeIndex, u64)>,
 }
 
 /// State shared by all machines. Clones are handles to the same registry.
@@ -76,6 +78,15 @@ impl Registry {
     /// Returns the rows recorded as canceled since the last call.
     pub fn take_canceled(&self) -> Vec<u64> {
         std::mem::take(&mut self.lock().canceled)
+    }
+
+    /// Records a row that `primary` acknowledged although no other zone had it.
+    pub fn record_single_zone_commit(&self, primary: NodeIndex, row: u64) {
+        self.lock().single_zone_commits.push((primary, row));
+    }
+
+    pub fn take_single_zone_commits(&self) -> Vec<(NodeIndex, u64)> {
+        std::mem::take(&mut self.lock().single_zone_commits)
     }
 
     pub fn put_hello(&self, conn: ConnId, hello: ReplicationHello) {

@@ -72,6 +72,7 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         }
         FaultKind::Isolate { node, .. }
         | FaultKind::CutClients { node }
+        | FaultKind::LoseZone { node, .. }
         | FaultKind::CrashDaemon { node }
         | FaultKind::CrashMachine { node, .. }
         | FaultKind::KillPostmaster { node, .. }

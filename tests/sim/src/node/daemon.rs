@@ -9,7 +9,7 @@ use quorate_agent_rpc::RpcClient;
 use quorate_domain::state::alarm::Alarm;
 use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
-use quorate_types::NodeName;
+use quorate_types::{NodeName, ZoneName};
 
 use crate::database::SimMachines;
 use crate::node::NodeLocation;
@@ -53,6 +53,7 @@ pub enum DaemonError {
 /// Configuration and dependencies of a simulated daemon.
 pub struct Daemon {
     pub node: NodeName,
+    pub zone: Option<ZoneName>,
     /// The controller, if the node has one.
     pub controller: Option<SimController>,
     /// The members that the daemon runs.
@@ -198,7 +199,7 @@ impl Daemon {
         let client = RpcClient::new(Arc::new(self.transport.clone()), self.controllers.clone());
         let options = quorate_agent::Options {
             checks_readiness: false,
-            zone: None,
+            zone: self.zone.clone(),
             node: self.node.clone(),
             report_interval: self.report_interval,
             hang_timeout: HANG_TIMEOUT,

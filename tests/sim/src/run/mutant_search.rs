@@ -77,6 +77,7 @@ pub fn profiles(case: &MutantCase) -> &'static [Profile] {
         Precondition::Leavers => &[Profile::Members],
         Precondition::Hands => &[Profile::Rude, Profile::Control],
         Precondition::TimingChanges => &[Profile::Timing],
+        Precondition::Zones => &[Profile::Zones],
         Precondition::Failsafe => &[Profile::Failsafe],
         Precondition::Openings => &[Profile::Openings],
         Precondition::Early => &[Profile::Early],

@@ -330,6 +330,9 @@ fn check_step(sim: &Sim, history: &mut HistoryReader, index: &mut u64) -> Contro
     }
     let databases = sim.databases();
     databases.take_canceled().into_iter().for_each(|row| observed.checker.sync_wait_canceled(row));
+    for (node, row) in databases.take_single_zone_commits() {
+        observed.checker.acknowledged_in_one_zone(at, node, row);
+    }
     observed.checker.check_writers(at, &databases.writers());
     match observed.checker.violation() {
         Some(violation) => ControlFlow::Break(violation.to_string()),

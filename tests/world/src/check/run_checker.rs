@@ -116,6 +116,13 @@ impl RunChecker {
         }
     }
 
+    /// Records that a primary acknowledged a write that no other zone had.
+    pub fn acknowledged_in_one_zone(&mut self, at: Micros, node: NodeIndex, row: RowId) {
+        let message = format!("m{node} acknowledged row {row}, which no other zone has");
+        let violation = Violation::new(CheckRule::OutsideZone, at, &[node], message);
+        self.violations.push(violation.with_rows([row]));
+    }
+
     /// Checks the number of failovers at the plan's horizon.
     pub fn check_failover_count(&mut self, at: Micros, count: u64, expected: FailoverBounds) {
         if !(expected.min..=expected.max).contains(&count) {

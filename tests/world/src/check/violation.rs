@@ -46,6 +46,8 @@ pub enum CheckRule {
     Calm,
     /// The number of failovers is within the range that the plan states.
     Failovers,
+    /// A write is acknowledged only once it is outside the zone of its primary.
+    OutsideZone,
     /// No process panics.
     NoPanic,
 }
@@ -69,6 +71,7 @@ impl CheckRule {
         CheckRule::SameInTheEnd,
         CheckRule::Calm,
         CheckRule::Failovers,
+        CheckRule::OutsideZone,
         CheckRule::NoPanic,
     ];
 
@@ -92,6 +95,7 @@ impl CheckRule {
             CheckRule::SameInTheEnd => "same-in-the-end",
             CheckRule::Calm => "calm",
             CheckRule::Failovers => "failovers",
+            CheckRule::OutsideZone => "outside-zone",
             CheckRule::NoPanic => "no-panic",
         }
     }
@@ -133,6 +137,7 @@ impl CheckRule {
             CheckRule::SameInTheEnd => "all members have the same rows at the end of the run",
             CheckRule::Failovers => "the faults cause the expected number of failovers",
             CheckRule::Calm => "faults of a single Raft follower never cause a failover",
+            CheckRule::OutsideZone => "an acknowledged write exists outside its primary's zone",
             CheckRule::NoPanic => "no process panics",
         }
     }

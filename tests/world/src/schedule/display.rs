@@ -106,6 +106,10 @@ impl fmt::Display for FaultKind {
             FaultKind::Ring => {
                 f.write_str("ring partition: each node reaches only its two neighbors")
             }
+            FaultKind::LoseZone { node, power } => {
+                let how = if *power { "loses power" } else { "is cut off from the other zones" };
+                write!(f, "the zone of {node} {how}")
+            }
             FaultKind::CutClients { node } => write!(f, "clients cannot reach {node}"),
             FaultKind::CrashDaemon { node } => write!(f, "hanode of {node} is killed"),
             FaultKind::CrashMachine { node, torn } => {

@@ -47,7 +47,7 @@ pub(super) fn topology(rng: &mut Rng) -> Topology {
             false => member.tags.delay_ms = rng.log_uniform(200, 2000),
         }
     }
-    Topology { nodes }
+    Topology::new(nodes)
 }
 
 /// Enables failsafe, in most plans with asynchronous replication. Then any running primary

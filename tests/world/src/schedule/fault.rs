@@ -54,6 +54,13 @@ pub enum FaultKind {
     Split { left: Vec<NodeSelector>, right: Vec<NodeSelector> },
     /// Each node reaches only its two neighbors in topology order. Lasting.
     Ring,
+    /// All nodes in the zone of a node are lost at once. Lasting.
+    LoseZone {
+        node: NodeSelector,
+        /// Whether they lose power. Otherwise they are cut off from the other zones, but not from
+        /// each other or from clients.
+        power: bool,
+    },
     /// Clients cannot reach a node. Lasting.
     CutClients { node: NodeSelector },
 

@@ -75,6 +75,8 @@ pub enum Profile {
     Maintenance,
     /// The lease timing changes while primaries are lost.
     Timing,
+    /// Five members in three zones, which are lost as a whole.
+    Zones,
 }
 
 impl Profile {
@@ -105,6 +107,7 @@ impl Profile {
         ("degraded", Profile::Degraded),
         ("maintenance", Profile::Maintenance),
         ("timing", Profile::Timing),
+        ("zones", Profile::Zones),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -137,7 +140,7 @@ impl Profile {
                 Scenarios,
             ],
             Profile::Calm => &[Operator],
-            Profile::Degraded | Profile::Maintenance => &[],
+            Profile::Degraded | Profile::Maintenance | Profile::Zones => &[],
             Profile::Witnesses | Profile::Timing => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
@@ -188,6 +191,9 @@ const HEAL_MS: u64 = 120_000;
 pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
     if profile == Profile::Maintenance {
         return super::maintenance::plan(seed);
+    }
+    if profile == Profile::Zones {
+        return super::zones::plan(seed);
     }
     if profile == Profile::Timing {
         return super::timing::plan(seed);
@@ -390,7 +396,7 @@ fn random_topology(rng: &mut Rng, profile: Profile) -> Topology {
     {
         member.tags = random_tags(rng, last);
     }
-    Topology { nodes }
+    Topology::new(nodes)
 }
 
 fn random_settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> PlanSettings {

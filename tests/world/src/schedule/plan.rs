@@ -2,7 +2,7 @@
 //! must hold under them.
 
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
-use quorate_types::{MemberName, NodeName, Tags};
+use quorate_types::{MemberName, NodeName, Tags, ZoneName};
 use serde::{Deserialize, Serialize};
 
 use super::fault::{Fault, FaultKind};
@@ -45,6 +45,9 @@ pub struct NodePlan {
 #[serde(deny_unknown_fields)]
 pub struct Topology {
     pub nodes: Vec<NodePlan>,
+    /// The zone of each node, by index. Empty if no node has one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<Option<ZoneName>>,
 }
 
 impl Topology {
@@ -52,7 +55,24 @@ impl Topology {
     pub fn uniform(nodes: usize) -> Self {
         let member = Some(MemberPlan { priority: 0, tags: Tags::default() });
         let node = NodePlan { controller: ControllerRole::Voter, member, clock_ppm: 0 };
-        Self { nodes: vec![node; nodes] }
+        Self::new(vec![node; nodes])
+    }
+
+    /// Creates a topology without zones.
+    pub fn new(nodes: Vec<NodePlan>) -> Self {
+        Self { nodes, zones: Vec::new() }
+    }
+
+    pub fn zone(&self, node: NodeIndex) -> Option<&ZoneName> {
+        self.zones.get(node)?.as_ref()
+    }
+
+    /// Returns the nodes that fail together with `node`: those of its zone, or itself alone.
+    pub fn nodes_in_zone_of(&self, node: NodeIndex) -> Vec<NodeIndex> {
+        let zone = self.zone(node);
+        (0..self.nodes.len())
+            .filter(|n| *n == node || zone.is_some() && self.zone(*n) == zone)
+            .collect()
     }
 
     /// Returns the name of a node: `n0`, `n1` and so on.

@@ -22,7 +22,7 @@ pub(super) fn topology() -> Topology {
     let member = Some(MemberPlan { priority: 0, tags: Tags::default() });
     let member = NodePlan { controller: ControllerRole::No, member, clock_ppm: 0 };
     let voter = NodePlan { controller: ControllerRole::Voter, member: None, clock_ppm: 0 };
-    Topology { nodes: [vec![voter; 3], vec![member; 3]].concat() }
+    Topology::new([vec![voter; 3], vec![member; 3]].concat())
 }
 
 /// Commits wait for one of the two standbys, and a lagging standby stays synchronous.
