@@ -15,3 +15,4 @@ pub(crate) mod spec;
 pub(crate) mod sync_property;
 pub(crate) mod version;
 pub(crate) mod witnesses;
+pub(crate) mod zones;

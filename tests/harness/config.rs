@@ -48,6 +48,8 @@ pub struct Options {
     pub prepared: bool,
     /// Names of the members, one letter each.
     pub member_names: &'static str,
+    /// Zones of the nodes, one letter each; empty for none.
+    pub zones: &'static str,
     /// Whether the daemons and `hactl` run in a mount namespace that hides the directories of other
     /// clusters.
     pub isolated: bool,
@@ -70,6 +72,7 @@ impl Default for Options {
             proxies: false,
             prepared: true,
             member_names: "abcdefghijklmnopqrstuvwxyz",
+            zones: "",
             isolated: false,
         }
     }
@@ -174,6 +177,9 @@ data_dir = "{node}"
 {section}"#,
         options.control_plane
     );
+    if let Some(zone) = options.zones.chars().nth(i) {
+        out.insert_str(0, &format!("zone = \"{zone}\"\n"));
+    }
     for (j, host) in hosts.iter().enumerate().filter(|(j, _)| votes(*j)) {
         let _ = write!(
             out,

@@ -12,6 +12,7 @@ pub struct Status(pub Value);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub name: String,
+    pub zone: Option<String>,
     /// `primary`, `standby`, `sealed`, `down`, ...
     pub role: String,
     /// Whether the member streams from the current primary.
@@ -131,9 +132,12 @@ impl Status {
         }
         let syncs = self.cluster()["syncs"].as_array().map_or(0, Vec::len);
         let asynchronous = self.cluster()["sync_policy"]["mode"] == "async";
+        let leaves_zone = self.cluster()["sync_policy"]["commits_leave_zone"] == true;
+        let excluded_zone = self.member(&primary).and_then(|m| m.zone).filter(|_| leaves_zone);
         let others = members
             .iter()
             .filter(|m| m.name != primary && m.is_sync_eligible_for(&primary))
+            .filter(|m| excluded_zone.is_none() || m.zone != excluded_zone)
             .count();
         let counted = if asynchronous { 0 } else { others };
         if syncs != 1 || self.synchronous().len() != counted {
@@ -148,6 +152,7 @@ fn member(value: &Value) -> MemberStatus {
     let problems = value["problems"].as_array().cloned().unwrap_or_default();
     MemberStatus {
         name: or_empty(&value["name"]),
+        zone: text(&value["zone"]),
         role: or_empty(&value["role"]),
         streaming: value["streaming"] == true,
         counts: value["counts"] == true,

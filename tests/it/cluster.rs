@@ -62,3 +62,4 @@ mod verification;
 mod virtual_ip;
 mod web_ui;
 mod witnesses;
+mod zones;
