@@ -6,6 +6,8 @@
     reflection.py [--endpoint HOST:PORT] watch [--count N]
     reflection.py [--endpoint HOST:PORT] switchover CLUSTER [--to MEMBER]
 
+For a closed API, add --config with the file that `hactl access add` prints.
+
 The node describes its own messages (grpc.reflection.v1alpha), so this client works with every
 version. The switchover is a dry run. See stubs.py for a client with generated stubs.
 """
@@ -21,6 +23,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
 
+import connection
+
 SERVICE = "quorate.v1.ControlPlane"
 DEADLINE_S = 5
 
@@ -28,8 +32,8 @@ DEADLINE_S = 5
 class Node:
     """A connection to a node, and the API description that it serves."""
 
-    def __init__(self, endpoint):
-        self.channel = grpc.insecure_channel(endpoint)
+    def __init__(self, endpoint, config):
+        self.channel = connection.open_channel(endpoint, config)
         self.database = ProtoReflectionDescriptorDatabase(self.channel)
         self.pool = DescriptorPool(self.database)
 
@@ -49,9 +53,9 @@ class Node:
         return call(request(**fields), timeout=deadline_s)
 
 
-def connect_to_leader(endpoint):
+def connect_to_leader(args):
     """Connects to the Raft leader, following a redirect from the given node if necessary."""
-    node = Node(endpoint)
+    node = Node(args.endpoint, args.config)
     try:
         node.call("GetStatus", linearizable=True)
         return node
@@ -59,7 +63,7 @@ def connect_to_leader(endpoint):
         leader = dict(error.trailing_metadata() or ()).get("quorate-leader")
         if not leader:
             raise
-        return Node(leader)
+        return Node(leader, args.config)
 
 
 def show(message):
@@ -68,7 +72,7 @@ def show(message):
 
 
 def services(args):
-    node = Node(args.endpoint)
+    node = Node(args.endpoint, args.config)
     for name in sorted(node.database.get_services()):
         print(name)
         for method in node.pool.FindServiceByName(name).methods:
@@ -77,11 +81,11 @@ def services(args):
 
 
 def status(args):
-    show(connect_to_leader(args.endpoint).call("GetStatus", linearizable=True))
+    show(connect_to_leader(args).call("GetStatus", linearizable=True))
 
 
 def watch(args):
-    stream = connect_to_leader(args.endpoint).call("WatchStatus", deadline_s=None, from_leader=True,
+    stream = connect_to_leader(args).call("WatchStatus", deadline_s=None, from_leader=True,
                                                    heartbeat_ms=1000)
     for seen, message in enumerate(stream, start=1):
         show(message)
@@ -91,7 +95,7 @@ def watch(args):
 
 
 def switchover(args):
-    response = connect_to_leader(args.endpoint).call("Switchover", cluster=args.cluster, target=args.to,
+    response = connect_to_leader(args).call("Switchover", cluster=args.cluster, target=args.to,
                                                    dry_run=True)
     show(response)
     sys.exit(1 if response.problems else 0)
@@ -100,6 +104,7 @@ def switchover(args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--endpoint", default="127.0.0.1:7400", metavar="HOST:PORT")
+    connection.add_argument(parser)
     verbs = parser.add_subparsers(required=True)
     verbs.add_parser("services").set_defaults(run=services)
     verbs.add_parser("status").set_defaults(run=status)

@@ -5,6 +5,8 @@
     stubs.py [--endpoint HOST:PORT]... watch [--count N]
     stubs.py [--endpoint HOST:PORT]... switchover CLUSTER [--to MEMBER] [--really]
 
+For a closed API, add --config with the file that `hactl access add` prints.
+
 Every node responds, but only the Raft leader knows the members' health and accepts
 changes. On other nodes such a call fails with UNAVAILABLE and returns the Raft leader's address in
 the metadata `quorate-leader`. `call_leader` follows that redirect.
@@ -18,6 +20,8 @@ import tempfile
 
 import grpc
 from grpc_tools import protoc
+
+import connection
 
 PROTO = pathlib.Path(__file__).resolve().parents[2] / "proto"
 DEADLINE_S = 5
@@ -46,14 +50,15 @@ def leader_of(error):
     return metadata.get("quorate-leader") if error.code() == grpc.StatusCode.UNAVAILABLE else None
 
 
-def call_leader(endpoints, call):
+def call_leader(args, call):
     """Calls the first endpoint that responds, following redirects to the Raft leader."""
+    endpoints = args.endpoint
     remaining, error = list(reversed(endpoints)), None
     for _ in range(2 * len(endpoints) + 2):
         if not remaining:
             break
         endpoint = remaining.pop()
-        with grpc.insecure_channel(endpoint) as channel:
+        with connection.open_channel(endpoint, args.config) as channel:
             try:
                 return call(rpc.ControlPlaneStub(channel))
             except grpc.RpcError as e:
@@ -79,7 +84,7 @@ def show(status):
 
 def status(args):
     request = pb.GetStatusRequest(linearizable=True)
-    response = call_leader(args.endpoint, lambda c: c.GetStatus(request, timeout=DEADLINE_S))
+    response = call_leader(args, lambda c: c.GetStatus(request, timeout=DEADLINE_S))
     show(response.status)
 
 
@@ -94,13 +99,13 @@ def watch(args):
             seen += 1
             if seen == args.count:
                 break
-    call_leader(args.endpoint, follow)
+    call_leader(args, follow)
 
 
 def switchover(args):
     request = pb.SwitchoverRequest(cluster=args.cluster, target=args.to, dry_run=not args.really,
                                    wait=True, requested_by="examples/python/stubs.py")
-    response = call_leader(args.endpoint, lambda c: c.Switchover(request, timeout=90))
+    response = call_leader(args, lambda c: c.Switchover(request, timeout=90))
     for problem in response.problems:
         print(f"{problem.message} (rule {problem.rule})")
     if response.problems:
@@ -114,6 +119,7 @@ def switchover(args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--endpoint", action="append", metavar="HOST:PORT")
+    connection.add_argument(parser)
     verbs = parser.add_subparsers(required=True)
     verbs.add_parser("status").set_defaults(run=status)
     verb = verbs.add_parser("watch")

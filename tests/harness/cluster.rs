@@ -29,6 +29,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Outcomes of all client writes.
     pub journal: Arc<Journal>,
+    /// Whether `hactl` uses the nodes' Unix sockets instead of their ports, for a closed API.
+    pub uses_sockets: bool,
     name: String,
     dir: PathBuf,
     network: Network,
@@ -106,6 +108,7 @@ impl Cluster {
         Cluster {
             nodes,
             journal,
+            uses_sockets: false,
             name,
             dir,
             network,
@@ -176,7 +179,11 @@ impl Cluster {
 
     /// Builds a `hactl` command for all nodes without running it.
     pub fn hactl_command(&self, arguments: &[&str]) -> Command {
-        let endpoints: Vec<String> = self.nodes.iter().map(Node::api).collect();
+        let endpoint = |node: &Node| match self.uses_sockets {
+            true => format!("unix:{}", node.state_dir().join("run/api.sock").display()),
+            false => node.api(),
+        };
+        let endpoints: Vec<String> = self.nodes.iter().map(endpoint).collect();
         let mut command = Command::new(hactl_bin());
         command.args(["-c", CLUSTER]).args(arguments);
         command.env("HACTL_ENDPOINTS", endpoints.join(",")).env("XDG_CONFIG_HOME", "/nonexistent");

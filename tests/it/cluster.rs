@@ -15,6 +15,7 @@ mod backup;
 mod backup_keys;
 mod bootstrap;
 mod chaos;
+mod closed_api;
 mod config_input;
 mod configuration;
 mod demo;
