@@ -10,6 +10,7 @@ use quorate_agent_rpc::wire::{
     PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply,
     ReportRequest, RpcError, Transport, TransportError,
 };
+use quorate_domain::member::logical_slots;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lease::RenewalTicket;
 use quorate_domain::spec::settings_catalog::ENTRIES_MAX;
@@ -572,6 +573,7 @@ fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
 fn without_history(cluster: &ClusterState) -> ClusterState {
     let mut copy = cluster.clone();
     copy.history.clear();
+    copy.history.extend(logical_slots::last_closure(cluster).cloned());
     copy.spec_history.clear();
     copy.finished.clear();
     copy.alarms.clear();

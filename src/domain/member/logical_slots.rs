@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use quorate_types::{Epoch, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 
-use crate::state::event::EventKind;
+use crate::state::event::{Event, EventKind};
 use crate::state::{CloseReason, ClusterState};
 
 /// Requester name recorded for the restarts with which standbys load their copies.
@@ -280,6 +280,13 @@ pub struct WalGap {
     pub is_truncated: bool,
 }
 
+/// Returns the event that ended the last epoch, if [`wal_gap`] needs it. Agents get no other part
+/// of the history.
+pub fn last_closure(state: &ClusterState) -> Option<&Event> {
+    let is_closure = |event: &&Event| matches!(event.kind, EventKind::EpochClosed { .. });
+    state.spec.failover_slots.then(|| state.history.iter().rfind(is_closure)).flatten()
+}
+
 /// Returns the WAL that the holder of the current epoch must skip, if any. `last_report` gives the
 /// LSN that a member last reported.
 pub fn wal_gap(
@@ -287,7 +294,7 @@ pub fn wal_gap(
     last_report: impl Fn(&MemberName) -> Option<Lsn>,
 ) -> Option<WalGap> {
     let start = state.lineage.last().filter(|_| state.spec.failover_slots)?.start;
-    let closure = state.history.iter().rev().find_map(|event| match &event.kind {
+    let closure = last_closure(state).and_then(|event| match &event.kind {
         EventKind::EpochClosed { member, reason, .. } => Some((member, *reason)),
         _ => None,
     });

@@ -119,9 +119,12 @@ impl SqlSession {
     }
 
     /// Runs a statement that decodes WAL, which can outlast the session's `statement_timeout`. The
-    /// session must be connected to the slot's database, and keeps the new timeout.
+    /// session must be connected to the slot's database, and keeps the new settings.
     pub async fn decode(&mut self, sql: &str, timeout: Duration) -> Result<(), Error> {
-        self.query(&format!("SET statement_timeout = {}", timeout.as_millis())).await?;
+        // Each start of decoding would add six lines to the server log.
+        let millis = timeout.as_millis();
+        self.query(&format!("SET statement_timeout = {millis}; SET log_min_messages = fatal"))
+            .await?;
         self.query_with_timeout(sql, timeout).await.map(drop)
     }
 
