@@ -103,17 +103,16 @@ fn logical_consumers_miss_no_row() {
         };
         let cluster = &Cluster::start_on("logical_slots", network, &options).await;
         cluster.wait_for_feature_level().await;
-        let enabled = cluster.hactl(&["config", "set", "failover_slots=true", "--yes"]).await;
-        assert_eq!(enabled.code, 0, "{enabled:?}");
         let (first, second) = (cluster.primary().await, cluster.standbys().await[0]);
         let conn = cluster.superuser(first.index).await;
         conn.must(&format!("ALTER ROLE {APP_USER} REPLICATION")).await;
         let version: u32 = conn.must("SHOW server_version_num").await.parse().expect("a number");
         let two_phase = if version >= 140_000 { ", false, true" } else { "" };
-        for (slot, more) in [("direct", ""), ("proxied", ""), ("idle", two_phase), ("gone", "")] {
-            let arguments = format!("'{slot}', 'test_decoding'{more}");
-            conn.must(&format!("SELECT pg_create_logical_replication_slot({arguments})")).await;
-        }
+        let create = |slot: &str, more: &str| {
+            format!("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding'{more})")
+        };
+        conn.must(&create("direct", "")).await;
+        conn.must(&create("proxied", "")).await;
         // The proxy on the second primary's node stays connected to it when that is cut off.
         let mut proxies: Vec<&Node> = cluster.nodes.iter().collect();
         proxies.sort_by_key(|node| node.index != second.index);
@@ -123,12 +122,25 @@ fn logical_consumers_miss_no_row() {
         let since = Instant::now();
         let writers = vec![cluster.writer(Mode::Fresh)];
         cluster.wait_for_rows(10).await;
+        let slots = "FROM pg_replication_slots WHERE slot_type = 'logical'";
+        wait_for(first, "the consumers connect", &format!("count(*) = 2 {slots} AND active")).await;
+        let enabled = cluster.hactl(&["config", "set", "failover_slots=true", "--yes"]).await;
+        assert_eq!(enabled.code, 0, "{enabled:?}");
+        if version >= 160_000 {
+            wait_for_copies(cluster, &["direct", "proxied"]).await;
+            let is_restarted =
+                |node: &Node| node.daemon_log().contains("restarting to load copies");
+            assert!(!cluster.nodes.iter().any(is_restarted), "standbys can create these slots");
+        }
+        conn.must(&create("idle", two_phase)).await;
+        conn.must(&create("gone", "")).await;
         wait_for_copies(cluster, &["direct", "proxied", "idle", "gone"]).await;
 
         eprintln!("-- a slot is dropped, and catalog rows that the idle slot needs become dead");
         conn.must("SELECT pg_drop_replication_slot('gone')").await;
         conn.must("CREATE TABLE brief (n int); INSERT INTO brief VALUES (1)").await;
         conn.must("DROP TABLE brief").await;
+        wait_for_copies(cluster, &SLOTS).await;
 
         eprintln!("-- switchover");
         let switched = cluster.switchover(&second.member).await;
@@ -136,8 +148,8 @@ fn logical_consumers_miss_no_row() {
         let conn = cluster.superuser(second.index).await;
         conn.must("VACUUM pg_class, pg_attribute, pg_type").await;
         wait_for_copies(cluster, &SLOTS).await;
-        let slots = "FROM pg_replication_slots WHERE slot_type = 'logical'";
         wait_for(second, "the consumers resume", &format!("count(*) = 2 {slots} AND active")).await;
+        assert!(!second.daemon_log().contains("skipped the WAL"), "a switchover loses no WAL");
 
         eprintln!("-- failover, after a consumer has received rows that no standby has");
         let epoch = cluster.wait_healthy().await.epoch();
