@@ -21,7 +21,7 @@ QUICK_MUTANTS := same-zone-acknowledges zone-of-old-primary unknown-zone-is-outs
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
 	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \
 	failed-promotion-keeps-rank no-catch-up unreadable-wal-counts regressed-counts clone-counts late-reply-dropped no-forwarding \
-	unreachable-primary-kept no-damping reverted-not-resent reverted-votes
+	timing-shortened-at-once unreachable-primary-kept no-damping reverted-not-resent reverted-votes
 
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
