@@ -137,7 +137,8 @@ add=(hactl node add n3 --address 10.0.0.3:7400 --roles "controller,agent,proxy")
 shows 'add --zone' on n1 "${add[@]}"
 shows 'again with --clients 10.0.0.3/32' on n1 "${add[@]}" --zone c --out first.toml
 on n1 "${add[@]}" --zone c --clients 10.0.0.3/32 >/dev/null
-on n3 pg_createcluster "$major" other --port 5432 -o listen_addresses= --start -- --no-sync >/dev/null
+on n3 pg_createcluster "$major" other --port 5432 -- --no-sync >/dev/null
+on n3 pg_ctlcluster "$major" other start -o '-c listen_addresses='
 on n3 hanode join --file n3.join.toml --no-start >/dev/null
 for line in '^zone = "c"' '^initial_access = "closed"' '^run_dir = "/run/quorate"' '^listen = "0.0.0.0:7400"'; do
   shows "$line" on n3 cat $config

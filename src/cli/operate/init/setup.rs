@@ -120,7 +120,7 @@ mod tests {
     use super::super::{nodes, run, with_answers};
     use super::*;
 
-    const NODES: [&str; 4] = ["init", "--node=n1=10.0.0.1", "--node=n2=10.0.0.2", "--witness=w=w"];
+    const NODES: [&str; 4] = ["init", "--node=n1=10.0.0.1", "--node=n2=10.0.0.2", "--witness=w=h"];
 
     fn init(out: &Path, flags: &[&str]) -> Result<(), Failure> {
         let out = format!("--out={}", out.display());
