@@ -228,7 +228,7 @@ async fn fail_over_with_blocked_replay(cluster: &Cluster, primary: &Node) {
     .await;
     let log_offset = log_size(primary);
     primary.kill_everything().await;
-    receivers.iter().for_each(|receiver| receiver.thaw());
+    receivers.into_iter().for_each(quorate_harness::Proc::thaw);
     cluster.wait_for_new_epoch(before.epoch()).await;
     for (standby, reader) in readers {
         assert!(reader.rows("SELECT 1").await.is_err(), "the query on {} survived", standby.member);
