@@ -218,7 +218,7 @@ fn parse_version(text: &str) -> Result<u32, HttpResponse> {
     let parts: Option<Vec<u32>> =
         text.split('.').map(|part| part.parse::<u8>().ok().map(u32::from)).collect();
     match parts.as_deref() {
-        Some(&[major @ 10.., minor]) => Ok(major * 10_000 + minor),
+        Some(&[major, minor]) if major >= 10 => Ok(major * 10_000 + minor),
         Some(&[major, minor, patch]) => Ok(major * 10_000 + minor * 100 + patch),
         _ => Err(reply(
             400,

@@ -87,7 +87,8 @@ impl TestClient {
         let one = futures_util::stream::iter([Ok::<(HttpCaller, DuplexStream), io::Error>((
             caller, server,
         ))]);
-        serve(one, answer, Some(WebUi::new(Arc::new(node), port)), std::future::pending()).await;
+        serve(one, answer, Some(WebUi::new(Arc::new(node), port)), None, std::future::pending())
+            .await;
         client.write_all(text.as_bytes()).await.unwrap();
         let mut out = String::new();
         client.read_to_string(&mut out).await.unwrap();
