@@ -114,6 +114,8 @@ pub(crate) struct DedicatedSession {
     /// Whether this is a replication connection, which cannot be drained because its request never
     /// completes.
     pub(crate) is_replication: bool,
+    /// Whether the session is on a switchover's target, and counts as one of the outgoing primary.
+    pub(crate) awaits_promotion: bool,
     /// Deadline at which the proxy cancels its running query for the session's state.
     state_deadline: Option<Instant>,
 }
@@ -246,6 +248,7 @@ async fn admit_client(
                 cancel_key: key,
                 migration,
                 is_replication,
+                awaits_promotion: false,
                 state_deadline,
             };
             session.record_backend();
@@ -493,6 +496,7 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
         if signals & signals::CHECK_ROUTES != 0 {
             session.registration.control.status.needs_primary(!session.is_replication);
             let snapshot = port.cluster.snapshot();
+            reader_move::follow_promotion(&mut session, port, &snapshot);
             if session.backend.epoch.is_some_and(|epoch| snapshot.cluster.has_epoch_ended(epoch)) {
                 match Box::pin(migration::migrate_session(session, port, true)).await {
                     Some(moved) => session = moved,
@@ -520,7 +524,10 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 session.publish_mobility(port);
             }
             if session.backend.epoch.is_none() {
-                session.registration.control.status.needs_primary(false);
+                // Its standby may be the target of a switchover that is about to begin.
+                let may_follow =
+                    !snapshot.cluster.departing.is_empty() && !snapshot.holds_statements();
+                session.registration.control.status.needs_primary(may_follow);
             }
             session.relay.wants_move = reader_move::should_move(&session, port, &snapshot);
             session.relay.is_held = session.relay.wants_move

@@ -13,7 +13,7 @@ use crate::plan::{DrainStatus, check_drain, check_switchover};
 use crate::state::command::{Change, CommandReply};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::nodes::{NodesAction, NodesCommand};
-use crate::state::observation::{MemberCondition, MemberReport};
+use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 use crate::state::{OperationOutcome, drain};
 
 fn node(member: &str) -> NodeName {
@@ -168,7 +168,13 @@ fn failover_uses_a_drained_members_wal_but_promotes_it_last() {
         leader.observed.level = FeatureLevel::THIRD;
         leader.receive("c", report("c", MemberCondition::Down));
         for (name, lsn) in seals {
-            leader.receive(name, sealed_report(&sealed(name, 3, 2, *lsn)));
+            leader.receive(
+                name,
+                sealed_report(&SealedState {
+                    lineage: bench.state().lineage.clone(),
+                    ..sealed(name, 3, 2, *lsn)
+                }),
+            );
         }
         let proposal = leader.plan(&bench).proposal;
         proposal.iter().for_each(|change| bench.ok(change.clone()));

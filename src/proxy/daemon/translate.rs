@@ -53,11 +53,19 @@ impl RouteBuilder {
         if let Some(flush_lsn) = holder.and_then(|m| parse_lsn(&m.flush_lsn)) {
             lag.record(now_ms, flush_lsn);
         }
+        let departs = |m: &v1::Member| m.drained || m.shutting_down;
+        let switchover = cluster.operation.as_ref().filter(|operation| {
+            operation.kind() == OperationKind::Switchover
+                && operation.state() == OperationState::Running
+                && cluster.members.iter().any(departs)
+        });
+        let is_target = |m: &v1::Member| switchover.is_some_and(|op| op.target == m.name);
         let serves_reads = |m: &&v1::Member| {
             // A standby that is sealed for a failover still serves the data it has.
             matches!(m.role(), MemberRole::Standby | MemberRole::Sealed)
                 && m.reachability() == Reachability::Reporting
                 && !m.leaving
+                && !is_target(m)
                 && m.following.is_none_or(|following| following.serves_reads)
         };
         let standby = |m: &v1::Member| {
@@ -76,7 +84,8 @@ impl RouteBuilder {
         let stops = |operation| stops_primary(operation, tenure.epoch);
         let is_checkpointing = holder
             .is_some_and(|m| m.problems.iter().any(|p| p.starts_with(PRE_CHECKPOINT_MESSAGE)));
-        let departing = cluster.members.iter().filter(|m| m.drained || m.shutting_down);
+        let departing = cluster.members.iter().filter(|m| departs(m) || is_target(m));
+        let target = cluster.members.iter().find(|m| is_target(m));
         ClusterRoutes {
             epoch: cluster.epoch,
             ended: tenure.closed.is_some(),
@@ -89,6 +98,7 @@ impl RouteBuilder {
             standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
             departing: departing.map(|m| m.address.clone()).collect(),
             same_zone: cluster.members.iter().filter(is_local).map(|m| m.name.clone()).collect(),
+            promotion: switchover.zip(target).map(|(op, m)| (op.epoch, m.address.clone())),
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
         }

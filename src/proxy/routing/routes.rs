@@ -33,9 +33,12 @@ pub struct ClusterRoutes {
     pub failover_slots: bool,
     /// The standbys that are replicating.
     pub standbys: Vec<StandbyRoute>,
-    /// Addresses of the servers whose node is drained or shutting down. They serve reads only if no
-    /// other server can.
+    /// Addresses of the servers whose node is drained or shutting down, and of the one in
+    /// `promotion`. They serve reads only if no other server can.
     pub departing: Vec<String>,
+    /// The outgoing epoch and the target's address, during a switchover while a node is drained or
+    /// shutting down. The promotion will terminate the target's sessions.
+    pub promotion: Option<(u64, String)>,
     /// Names of the members in the proxy's own zone.
     pub same_zone: Vec<String>,
     /// One-sentence cluster status, reported to clients when there is no primary.

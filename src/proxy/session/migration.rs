@@ -167,7 +167,10 @@ fn migration_state<'a>(
 ) -> Option<&'a MigrationState> {
     let is_departing =
         || port.cluster.snapshot().cluster.departing.contains(&session.backend.address);
-    session.migration.as_deref().filter(|_| port.kind == PortKind::Rw || is_departing())
+    session
+        .migration
+        .as_deref()
+        .filter(|_| port.kind == PortKind::Rw || session.awaits_promotion || is_departing())
 }
 
 /// Returns the known reason why a session cannot migrate, if any.
@@ -259,6 +262,7 @@ async fn reconnect_to_primary(
             Ok((authenticated, messages)) => {
                 session.relay.switch_server(authenticated.server, messages, loss);
                 session.cancel_key = authenticated.key;
+                session.awaits_promotion = false;
                 let (name, address) = (server.name, server.address);
                 session.backend = ChosenBackend { name, address, epoch: Some(epoch), _load: None };
                 session.record_backend();

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use quorate_config::PrimaryReads;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::frontend;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,6 +28,35 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REPLAY_LSN_QUERY: &[u8] = b"SELECT pg_catalog.pg_last_wal_replay_lsn()\0";
+
+/// Treats a session on the target of a switchover like one on the outgoing primary, because the
+/// promotion terminates it: the switchover waits for its transaction, and it then migrates to the
+/// new primary.
+pub(super) fn follow_promotion(
+    session: &mut DedicatedSession,
+    port: &ProxyPort,
+    routes: &RouteSnapshot,
+) {
+    let promotion = routes.cluster.promotion.as_ref();
+    match (
+        promotion.filter(|(_, target)| *target == session.backend.address),
+        session.backend.epoch,
+    ) {
+        (Some((epoch, _)), None)
+            if port.cluster.settings.primary_reads != PrimaryReads::Never
+                && unmovable_reason(session, port).is_none() =>
+        {
+            (session.backend.epoch, session.awaits_promotion) = (Some(*epoch), true);
+        }
+        // The switchover was aborted.
+        (None, Some(epoch))
+            if session.awaits_promotion && !routes.cluster.has_epoch_ended(epoch) =>
+        {
+            (session.backend.epoch, session.awaits_promotion) = (None, false);
+        }
+        _ => {}
+    }
+}
 
 /// Checks whether the session is on a departing standby, and could continue on another server.
 pub(super) fn should_move(
