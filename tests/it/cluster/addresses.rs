@@ -99,7 +99,7 @@ async fn agents_and_proxies_find_the_only_controller_after_it_moves() {
     cluster.nodes[1].start();
     // The proxy on the agent's node reaches the controller through this socket too.
 
-    let socket = cluster.nodes[0].run_dir().join(quorate_net::API_SOCKET);
+    let socket = cluster.nodes[0].state_dir().join("run").join(quorate_net::API_SOCKET);
     let socket = format!("{}{}", quorate_net::SOCKET, socket.display());
     for restarts in [false, true] {
         if restarts {

@@ -166,7 +166,7 @@ async fn patroni_scripts_run_with_a_token() {
     assert_eq!(curl(other, "GET /config", &[]).await.0, 403);
 
     eprintln!("-- the audit log names the token, whichever node received the request");
-    let socket = other.run_dir().join(quorate_net::API_SOCKET);
+    let socket = other.state_dir().join("run").join(quorate_net::API_SOCKET);
     let socket = format!("{}{}", quorate_net::SOCKET, socket.display());
     let as_root = [("HACTL_ENDPOINTS", socket.as_str())];
     let audit = cluster.hactl_with(&["access", "log"], &as_root).await;
