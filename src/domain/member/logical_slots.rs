@@ -9,6 +9,10 @@
 //!   everything after its confirmed LSN. Once the standby's feedback holds the copy's
 //!   `catalog_xmin` on the primary, no further row is lost. So the copy is safe from the moment it
 //!   reaches the LSN that the primary's slot had confirmed when the feedback was first seen.
+//!
+//! PostgreSQL never lowers the `catalog_xmin` of a physical slot, so feedback does not hold a copy
+//! that is older than those that the standby already had. Until its consumer has caught up with
+//! them, only the primary's own slot protects it, and it must reach that slot in every comparison.
 
 use std::collections::BTreeMap;
 
@@ -89,6 +93,8 @@ pub struct CopyRecord {
     pub ceiling: Lsn,
     /// The LSN from which the copy's catalog rows are known to be retained.
     pub floor: Option<Lsn>,
+    /// Whether the standby's feedback held the copy's `catalog_xmin` at the last comparison.
+    pub is_held: bool,
     /// When the feedback was last known to be in effect, by the upstream's clock, in microseconds.
     pub protected_us: i64,
 }
@@ -226,10 +232,13 @@ pub fn review_copy(
     // A standby that receives no WAL loses no catalog rows.
     if let Some(now) = wal.upstream_us() {
         let retains = |held: &u32| own.catalog_xmin.is_some_and(|xmin| !xid_follows(*held, xmin));
-        let is_continuous =
-            is_same_primary && now.saturating_sub(record.protected_us) <= FEEDBACK_TTL_US;
+        let is_held = primary.feedback.iter().any(retains);
+        let is_continuous = is_same_primary
+            && record.is_held
+            && is_held
+            && now.saturating_sub(record.protected_us) <= FEEDBACK_TTL_US;
         let floor = record.floor.filter(|_| is_continuous).unwrap_or(theirs.confirmed);
-        record.floor = primary.feedback.iter().any(retains).then_some(floor);
+        (record.floor, record.is_held) = ((!primary.feedback.is_empty()).then_some(floor), is_held);
         (record.epoch, record.source, record.protected_us) = (primary.epoch, theirs.confirmed, now);
     }
     let target = theirs.confirmed.min(wal.replay);

@@ -45,10 +45,8 @@ fn a_copy_is_usable_once_it_is_protected_and_has_caught_up() {
     let mut record = CopyRecord::new(Lsn(200));
     let defect = |at, record: &CopyRecord| copy_defect(&slot(at), record, &wal(100));
     assert_eq!(defect(200, &record), Some(CopyDefect::Unprotected));
-    for feedback in [&[][..], &[701]] {
-        review_copy(&slot(200), &mut record, &primary(2, slot(200), feedback), &wal(100));
-        assert_eq!(defect(200, &record), Some(CopyDefect::Unprotected), "{feedback:?}");
-    }
+    review_copy(&slot(200), &mut record, &primary(2, slot(200), &[]), &wal(100));
+    assert_eq!(defect(200, &record), Some(CopyDefect::Unprotected));
     // The second slot is that of a cascading upstream, and its ID is from before a wraparound.
     let held = [701, u32::MAX - 5];
     let action = review_copy(&slot(200), &mut record, &primary(2, slot(300), &held), &wal(100));
@@ -58,6 +56,19 @@ fn a_copy_is_usable_once_it_is_protected_and_has_caught_up() {
     // A consumer that keeps advancing does not keep the copy unusable.
     let action = review_copy(&slot(300), &mut record, &primary(2, slot(5000), &held), &wal(105));
     assert_eq!((action, defect(300, &record)), (CopyAction::Advance(Lsn(1000)), None));
+}
+
+#[test]
+fn a_copy_that_is_older_than_the_feedback_must_be_level_with_the_primary() {
+    let mut record = CopyRecord::new(Lsn(200));
+    let mut review = |own, theirs, held| {
+        review_copy(&slot(own), &mut record, &primary(2, slot(theirs), &[held]), &wal(100));
+        copy_defect(&slot(own), &record, &wal(100))
+    };
+    assert_eq!(review(200, 200, 701), None);
+    assert_eq!(review(200, 300, 701), Some(CopyDefect::Behind));
+    assert_eq!(review(300, 400, 700), Some(CopyDefect::Behind), "the feedback begins to hold it");
+    assert_eq!(review(400, 500, 700), None);
 }
 
 #[test]
