@@ -37,7 +37,7 @@ pub(super) async fn run(mut context: CommandContext, args: &SyncConfigArgs) -> R
             "check --endpoint and --config",
         ));
     }
-    let controllers = current_controllers(&config, &super::nodes(&mut context).await?.nodes);
+    let controllers = current_controllers(&config, &super::nodes(&mut context).await?);
     let mut changes = Vec::new();
 
     let old = std::fs::read_to_string(&config.file)?;
@@ -89,15 +89,23 @@ fn uneditable(file: &Path) -> Failure {
     Failure::refused(message, "edit the file; `hactl node list` shows the controllers")
 }
 
-/// Returns the voters. An address in the file is kept, because it overrides the Raft store's.
-fn current_controllers(config: &Config, nodes: &[v1::Node]) -> Vec<KnownController> {
-    let voters = nodes.iter().filter(|node| node.roles.iter().any(|role| role == "voter"));
+/// Returns the voters. An address in the file overrides the one with which a controller joined, so
+/// it is kept unless the controller has moved since.
+fn current_controllers(config: &Config, list: &v1::ListNodesResponse) -> Vec<KnownController> {
+    let voters = list.nodes.iter().filter(|node| node.roles.iter().any(|role| role == "voter"));
     let known = |node: &v1::Node| {
         let listed = config.controllers.iter().find(|listed| listed.id == node.id);
         let address = listed.map_or_else(|| node.address.clone(), |c| c.address.to_string());
+        let address = last_move(&list.events, node.id).map_or(address, str::to_owned);
         KnownController { id: node.id, name: node.name.clone(), address }
     };
     voters.map(known).collect()
+}
+
+/// Returns the address to which a controller last moved, according to the history of nodes.
+fn last_move(events: &[v1::NodeEvent], id: u64) -> Option<&str> {
+    let moves = events.iter().filter(|e| e.node == id && e.text.starts_with("moved from "));
+    Some(moves.max_by_key(|event| event.id)?.text.rsplit_once(" to ")?.1)
 }
 
 /// Replaces the `former` controllers among `endpoints`, and keeps the operator's other entries.
@@ -114,6 +122,17 @@ fn current_endpoints(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_move_gives_the_address() {
+        use quorate_domain::state::nodes::NodeEventKind;
+        let event = |id, node, to: &str| {
+            let text = NodeEventKind::Moved { from: "a:1".into(), to: to.into() }.to_string();
+            v1::NodeEvent { id, node, text, ..Default::default() }
+        };
+        let events = [event(1, 3, "b:1"), event(2, 3, "c:1"), event(3, 2, "d:1")];
+        assert_eq!((last_move(&events, 3), last_move(&events, 1)), (Some("c:1"), None));
+    }
 
     #[test]
     fn removed_controllers_leave_the_endpoints_and_other_entries_stay() {
