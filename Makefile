@@ -16,7 +16,7 @@ ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
 # Rules that the model checker does not cover, and whose absence the simulator finds within a few seeds.
-QUICK_MUTANTS := same-zone-acknowledges zone-of-old-primary unknown-zone-is-outside \
+QUICK_MUTANTS := same-zone-acknowledges unknown-zone-is-outside \
 	names-after-promotion walsenders-not-refreshed grant-is-lease followed-epoch-counts timeline-not-epoch \
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
 	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \

@@ -115,7 +115,9 @@ impl Zoned {
             self.bench.close(CloseReason::Crashed, true);
         }
         for (name, lsn) in seals {
-            self.receive(name, sealed_report(&sealed(name, 3, 2, *lsn)));
+            let mut seal = sealed(name, 3, 2, *lsn);
+            seal.lineage = self.bench.state().lineage.clone();
+            self.receive(name, sealed_report(&seal));
         }
         self.leader.plan(&self.bench).proposal
     }

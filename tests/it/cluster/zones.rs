@@ -56,12 +56,12 @@ fn loss_of_the_primarys_zone_loses_no_commit() {
             ("write_quorum=4", "would have 3"),
             ("cross_zone_commit=maybe", "auto, required or off"),
         ] {
-            let output = cluster.hactl(&["config", "set", assignment]).await;
+            let output = cluster.hactl(&["config", "set", "--yes", assignment]).await;
             assert!(output.stderr.contains(reason), "{output:?}");
         }
         let revision = |status: &Status| status.cluster()["spec_revision"].clone();
         assert_eq!(revision(&cluster.leader_status().await), revision(&status));
-        let set = ["config", "set", "cross_zone_commit=required", "preferred_zone=z"];
+        let set = ["config", "set", "--yes", "cross_zone_commit=required", "preferred_zone=z"];
         let output = cluster.hactl(&set).await;
         assert_ne!(revision(&cluster.leader_status().await), revision(&status), "{output:?}");
 
