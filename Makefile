@@ -30,7 +30,7 @@ SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packag
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
-.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-background test-simulated test-majors test-hosts test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -117,7 +117,7 @@ test-s3: native ## test backups against a real S3 server: MinIO, which is downlo
 	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) \
 		--run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
 
-test-hosts: native ## follow the installation manual on virtual hosts, and rotate the secret there
+test-packages: native ## install, upgrade and purge the Debian package; rotate the secret on virtual hosts
 	cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) --run-ignored only --no-tests fail -E 'test(/^package::/)'
 
 test-upgrade: setup native ## build each release, and upgrade its cluster node by node under load

@@ -24,6 +24,7 @@ fn run(command: &mut Command) {
 }
 
 #[test]
+#[ignore = "builds two Debian packages: make test-packages"]
 fn installed_upgraded_and_purged_without_an_outage() {
     // SAFETY: `geteuid` takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
@@ -66,7 +67,7 @@ fn local_tools_work_after_init_and_join() {
 }
 
 #[test]
-#[ignore = "waits for two rotations of the secret: make test-hosts"]
+#[ignore = "waits for two rotations of the secret: make test-packages"]
 fn peer_authentication_does_not_hide_the_operators_password() {
     follow_the_manual(&["--rotate-secret"]);
 }
