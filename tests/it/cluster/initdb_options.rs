@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use quorate_domain::spec::initdb::{InitdbOptions, LocaleProvider};
 use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, given_bin_dir, hanode_bin, restored,
-    until, write_file,
+    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, application, config,
+    given_bin_dir, hanode_bin, restored, until, write_file,
 };
 use quorate_postgres::tools::initdb;
 
@@ -90,6 +90,7 @@ async fn run_with_segments(segment_mb: u64) {
         )],
         parameters: vec!["max_standby_streaming_delay = -1".to_owned()],
         member: vec!["tags = { dc = 'old' }".to_owned(), backup.clone()],
+        proxies: true,
         ..Options::long_lease()
     };
     let cluster = Cluster::prepare(&format!("initdb_options_{segment_mb}"), &options);
@@ -123,13 +124,20 @@ async fn run_with_segments(segment_mb: u64) {
         format!("LATIN1 {LOCALE} off {segment_mb}MB {}", if has_icu { 't' } else { 'f' });
     assert_eq!(conn.must(chosen).await, expected);
     conn.must("CREATE DATABASE \"büro\"").await;
+    for port in [config::RW_PORT, config::POOL_PORT, config::AUTO_PORT] {
+        let login = application(&[Endpoint { host: primary.host.clone(), port }], false);
+        let connect = || async { Conn::open(&login).await.ok() };
+        let client = until("the proxy accepts a client", HEAL_TIMEOUT, connect).await;
+        assert_eq!(client.must("SELECT 'ä' || octet_length('ä')").await, "ä1", "port {port}");
+    }
 
     eprintln!("-- a member that has lost the locale is neither promoted nor cloned");
     locales.remove();
     lacking.terminate_daemon().await;
     lacking.start();
     await_json(&cluster, "status", "locale-missing").await;
-    assert_fails_with(&cluster.switchover("c").await, "is not installed");
+    let switchover = cluster.hactl(&["switchover", "--to", "c", "--yes"]).await;
+    assert_fails_with(&switchover, "is not installed");
     let reinit = cluster.hactl(&["reinit", "c", "--yes", "--no-wait"]).await;
     assert_eq!(reinit.code, 0, "{reinit:?}");
     await_json(&cluster, "status", "cloning waits until this node supports").await;
