@@ -403,6 +403,20 @@ pub(super) fn target_problems(
         problems.push(OperationProblem::NotReporting(primary.clone()));
         return problems;
     };
+    // Every change of the synchronous standbys disconnects them for a moment, so reports count too.
+    let is_up = |name: &MemberName| {
+        name == primary
+            || view.standbys.get(name).is_some_and(|progress| progress.streaming)
+            || fresh_report(observed, name, now)
+                .is_some_and(|o| matches!(o.report.condition, MemberCondition::Standby(_)))
+    };
+    if state.zones.contains_key(target)
+        && state.zone_rule_is_met(primary, is_up)
+        && !state.zone_rule_is_met(target, is_up)
+    {
+        let error = "too few standbys outside its zone are up for write_quorum_min".to_owned();
+        problems.push(OperationProblem::NotReady { member: target.clone(), error });
+    }
     match view.standbys.get(target) {
         Some(progress) if progress.streaming => {
             let lag_bytes = view.flushed.0.saturating_sub(progress.flushed.0);

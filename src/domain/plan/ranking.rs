@@ -39,7 +39,8 @@ enum Handicap {
     Departing,
     /// One of the candidate's failover readiness checks fails.
     Unready,
-    /// No other standby can connect to the candidate, so none would acknowledge its commits.
+    /// No other standby can connect to the candidate, or too few are outside its zone, so its
+    /// commits would not be acknowledged.
     Unreachable,
     /// The member's promotion failed at this time. If all members fail, they are retried in turn.
     Failed(BootTime),
@@ -112,7 +113,7 @@ impl PlanPass<'_> {
         if candidate::preferred_candidate(self.state, self.wall).as_ref() == Some(member) {
             return Handicap::None;
         }
-        if self.was_unreachable(member) {
+        if self.was_unreachable(member) || self.lacks_outside_standbys(member) {
             return Handicap::Unreachable;
         }
         if is_unreachable(self.state, self.observed, member, self.now) {
@@ -127,6 +128,20 @@ impl PlanPass<'_> {
         } else {
             Handicap::Unready
         }
+    }
+
+    /// Whether too few sealed members are outside the zone of `member` for it to commit, although
+    /// another candidate has enough. If none has, the other handicaps decide.
+    fn lacks_outside_standbys(&self, member: &MemberName) -> bool {
+        let state = self.state;
+        let is_sealed = |name: &MemberName| self.current_seal(name).is_some();
+        !state.zone_rule_is_met(member, is_sealed)
+            && state.members.iter().any(|(name, other)| {
+                other.is_promotable()
+                    && is_sealed(name)
+                    && state.has_zone_rule(name)
+                    && state.zone_rule_is_met(name, is_sealed)
+            })
     }
 
     /// Returns the failover candidates, setting `no_room` (the disk-full flag) on each that is less

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_types::{MemberName, ZoneName};
+use quorate_types::{MemberName, NodeName, ZoneName};
 
 use crate::fixture::{
     Bench, TestLeader, any, cluster, grant, m, names, numbered, primary, register, report, rules,
@@ -13,11 +13,12 @@ use crate::plan::check_switchover;
 use crate::plan::tests::{grantee, healthy_cluster};
 use crate::protocol::zones::CrossZoneCommit;
 use crate::state::alarm::AlarmCode;
-use crate::state::command::Change;
+use crate::state::command::{Change, CommandReply};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::membership::MembershipChange;
+use crate::state::nodes::{NodesAction, NodesCommand};
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
-use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
+use crate::state::{CloseReason, ClusterSpec, SynchronousMode, drain};
 use crate::status::doctor::{self, DoctorInput, Voter};
 
 fn zone(letter: char) -> Option<ZoneName> {
@@ -216,6 +217,42 @@ fn the_preferred_zone_wins_without_losing_wal() {
     let Some(Change::CatchUp(order)) = behind else { panic!("{behind:?}") };
     assert_eq!((order.member, order.source.member), (m("e"), m("c")));
     assert_eq!(grantee(zoned.fail_over(&[("e", 600)])), "e");
+}
+
+#[test]
+fn failover_prefers_a_member_with_enough_standbys_outside_its_zone() {
+    let mut zoned = Zoned::new("xxyyz");
+    zoned.set(|spec| (spec.write_quorum, spec.write_quorum_min) = (2, 2));
+    zoned.run("b c d e");
+    assert_eq!(grantee(zoned.fail_over(&[("c", 500), ("d", 500), ("e", 500)])), "e");
+}
+
+#[test]
+fn a_drained_member_is_promoted_before_one_that_lacks_a_required_zone() {
+    let mut zoned = Zoned::new("xyz");
+    zoned.set(|spec| spec.cross_zone_commit = CrossZoneCommit::Required);
+    zoned.bench.ok(register("d", "node-d", None));
+    zoned.bench.control.level = FeatureLevel::THIRD;
+    for node in ["node-b", "node-c"] {
+        let act = NodesAction::Drain { name: NodeName::new(node).unwrap() };
+        let command = NodesCommand { nodes_at: zoned.bench.wall, by: "ada".to_owned(), act };
+        let reply = drain::apply(&mut zoned.bench.control, &command);
+        assert_eq!(reply, CommandReply::Applied { operation: None });
+    }
+    let promoted = grantee(zoned.fail_over(&[("b", 500), ("c", 500), ("d", 500)]));
+    assert!(promoted == "b" || promoted == "c", "{promoted}");
+}
+
+#[test]
+fn switchover_needs_enough_standbys_outside_the_targets_zone() {
+    let mut zoned = Zoned::new("xxyy");
+    zoned.set(|spec| (spec.write_quorum, spec.write_quorum_min) = (2, 2));
+    for (standbys, is_allowed) in [("c d", false), ("b c d", true)] {
+        zoned.run(standbys);
+        let (state, leader) = (zoned.bench.state(), &zoned.leader);
+        let target = check_switchover(state, &leader.observed, Some(&m("c")), leader.now);
+        assert_eq!(target.is_ok(), is_allowed, "{standbys}: {target:?}");
+    }
 }
 
 #[test]
