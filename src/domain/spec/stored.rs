@@ -119,6 +119,15 @@ impl StoredSpec {
         take!(early_takeover);
         take!(encryption_required);
         take!(failover_slots);
+        // The new nodes may have other zones or none, and would then never get a primary.
+        let (mode, preferred) = (stored.cross_zone_commit, &stored.preferred_zone);
+        if !mode.is_auto() && mode != own.cross_zone_commit {
+            let mode = mode.name();
+            merged.left_out.push(format!("cross_zone_commit = {mode}: it depends on the zones"));
+        }
+        if let Some(zone) = preferred.as_ref().filter(|_| own.preferred_zone.is_none()) {
+            merged.left_out.push(format!("preferred_zone = {zone}: it depends on the zones"));
+        }
 
         // A password file belongs to the old nodes, and the agent would read it as root. The role
         // is in the data.
@@ -196,9 +205,10 @@ fn merge_named<T: Clone + PartialEq>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::MemberName;
+    use quorate_types::{MemberName, ZoneName};
 
     use super::*;
+    use crate::protocol::zones::CrossZoneCommit;
     use crate::state::SynchronousMode;
 
     fn rule(network: u8) -> String {
@@ -225,8 +235,12 @@ mod tests {
     }
 
     fn merge(spec: &ClusterSpec, ran_before: bool) -> MergedSpec {
+        merge_stored(&stored(), spec, ran_before)
+    }
+
+    fn merge_stored(stored: &StoredSpec, spec: &ClusterSpec, ran_before: bool) -> MergedSpec {
         let members = spec.bootstrap_members.len();
-        stored().merge_into(MergeDestination {
+        stored.merge_into(MergeDestination {
             spec,
             ran_before,
             members,
@@ -258,6 +272,17 @@ mod tests {
             merge(&spec("x y z", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]), true).spec;
         assert_eq!(Vec::from_iter(merged.parameters.values()), ["off", "8GB", "4MB"]);
         assert_eq!((merged.write_quorum, merged.hba), (1, [3, 1, 2].map(rule).to_vec()));
+    }
+
+    #[test]
+    fn zone_options_are_reported_as_left_out() {
+        let (mut stored, own) = (stored(), spec("x y z", &[], &[]));
+        stored.spec.cross_zone_commit = CrossZoneCommit::Required;
+        stored.spec.preferred_zone = Some(ZoneName::new("east").unwrap());
+        let merged = merge_stored(&stored, &own, false);
+        assert!(merged.spec.cross_zone_commit.is_auto() && merged.spec.preferred_zone.is_none());
+        let options: Vec<_> = merged.left_out.iter().filter_map(|s| s.split(':').next()).collect();
+        assert_eq!(options, ["cross_zone_commit = required", "preferred_zone = east"]);
     }
 
     #[test]
