@@ -140,7 +140,10 @@ pub fn check(state: &ControlState, node: &NodeName) -> Result<(), DrainRefusal> 
 fn last_candidate_on<'a>(cluster: &'a ClusterState, node: &NodeName) -> Option<&'a MemberName> {
     cluster.tenure.as_ref()?;
     let mut candidates = cluster.members.iter().filter(|(name, member)| {
-        member.is_promotable() && !cluster.is_drained(name) && !cluster.leaving.contains_key(*name)
+        member.is_promotable()
+            && !cluster.is_drained(name)
+            && !cluster.leaving.contains_key(*name)
+            && cluster.zone_rule_is_met(name, |_| true)
     });
     let (first, _) = candidates.clone().next()?;
     candidates.all(|(_, member)| member.node == *node).then_some(first)
