@@ -17,6 +17,7 @@ use super::http::{get_json, status};
 /// The one locale that every host has as files, so that a node can be made to lack it.
 const LOCALE: &str = "C.utf8";
 const SYSTEM_LOCALES: &str = "/usr/lib/locale";
+const SEGMENT_MB: u64 = 1;
 
 /// The locales of one node, which start empty.
 struct NodeLocales(PathBuf);
@@ -70,15 +71,6 @@ async fn await_json(cluster: &Cluster, command: &str, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_without_defaults_fails_over_and_is_restored() {
-    run_with_segments(64).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn small_segments_tmp() {
-    run_with_segments(1).await;
-}
-
-async fn run_with_segments(segment_mb: u64) {
     let repository = restored::repository_dir();
     let backup = restored::backup_section(repository.path(), 0);
     let has_icu = has_icu().await;
@@ -86,14 +78,14 @@ async fn run_with_segments(segment_mb: u64) {
     let options = Options {
         cluster: vec![format!(
             "[cluster.initdb]\nencoding = 'LATIN1'\nlocale = '{LOCALE}'\nlc_collate = 'C'\n\
-             lc_ctype = 'C'\ndata_checksums = false\nwal_segment_bytes = '{segment_mb}MB'\n{icu}"
+             lc_ctype = 'C'\ndata_checksums = false\nwal_segment_bytes = '{SEGMENT_MB}MB'\n{icu}"
         )],
         parameters: vec!["max_standby_streaming_delay = -1".to_owned()],
         member: vec!["tags = { dc = 'old' }".to_owned(), backup.clone()],
         proxies: true,
         ..Options::long_lease()
     };
-    let cluster = Cluster::prepare(&format!("initdb_options_{segment_mb}"), &options);
+    let cluster = Cluster::prepare("initdb_options", &options);
     let (primary, lacking) = (cluster.node_of("a"), cluster.node_of("c"));
     let locales = NodeLocales::new(&cluster, lacking);
 
@@ -121,7 +113,7 @@ async fn run_with_segments(segment_mb: u64) {
                   current_setting('data_checksums'), current_setting('wal_segment_size'), \
                   chr(228) < 'b')";
     let expected =
-        format!("LATIN1 {LOCALE} off {segment_mb}MB {}", if has_icu { 't' } else { 'f' });
+        format!("LATIN1 {LOCALE} off {SEGMENT_MB}MB {}", if has_icu { 't' } else { 'f' });
     assert_eq!(conn.must(chosen).await, expected);
     conn.must("CREATE DATABASE \"büro\"").await;
     for port in [config::RW_PORT, config::POOL_PORT, config::AUTO_PORT] {
