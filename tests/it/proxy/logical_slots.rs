@@ -119,9 +119,6 @@ fn logical_consumers_miss_no_row() {
         let proxies: Vec<Endpoint> = proxies.into_iter().map(|node| port(node, RW)).collect();
         let direct = Consumer::start(cluster, "direct", &cluster.endpoints());
         let proxied = Consumer::start(cluster, "proxied", &proxies);
-        let since = Instant::now();
-        let writers = vec![cluster.writer(Mode::Fresh)];
-        cluster.wait_for_rows(10).await;
         let slots = "FROM pg_replication_slots WHERE slot_type = 'logical'";
         wait_for(first, "the consumers connect", &format!("count(*) = 2 {slots} AND active")).await;
         let enabled = cluster.hactl(&["config", "set", "failover_slots=true", "--yes"]).await;
@@ -134,6 +131,9 @@ fn logical_consumers_miss_no_row() {
         }
         conn.must(&create("idle", two_phase)).await;
         conn.must(&create("gone", "")).await;
+        let since = Instant::now();
+        let writers = vec![cluster.writer(Mode::Fresh)];
+        cluster.wait_for_rows(10).await;
         wait_for_copies(cluster, &["direct", "proxied", "idle", "gone"]).await;
 
         eprintln!("-- a slot is dropped, and catalog rows that the idle slot needs become dead");
