@@ -18,6 +18,7 @@ use hyper::body::{Body as _, Bytes, Incoming};
 use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
+use quorate_domain::state::access::Role;
 use quorate_types::{ClusterName, MemberName};
 
 use action::Endpoint;
@@ -62,10 +63,10 @@ impl WriteApi {
         Self { node, execute, port }
     }
 
-    /// Checks whether the request carries a valid API token over a private connection.
-    pub(crate) fn is_authenticated(&self, request: &HttpRequest, caller: HttpCaller) -> bool {
+    /// Returns the role of the request's API token, if it is valid and the connection is private.
+    pub(crate) fn token_role(&self, request: &HttpRequest, caller: HttpCaller) -> Option<Role> {
         let token = api_token(request, caller, |address| self.node.is_local_address(address));
-        token.ok().flatten().is_some_and(|token| self.node.authenticate(&token).is_ok())
+        self.node.authenticate(&token.ok()??).ok().map(|(_, role)| role)
     }
 
     /// Returns the write endpoint that a request addresses, if any.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use hyper::http::request::Parts;
+use quorate_domain::state::access::Role;
 
 /// The client of an HTTP connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,8 +32,8 @@ pub struct HttpRequest<'a> {
     pub accept: Option<&'a str>,
     /// The `Authorization` header.
     pub authorization: Option<&'a str>,
-    /// Whether that header holds a valid API token.
-    pub is_authenticated: bool,
+    /// The role of the API token in that header, if it is valid.
+    pub role: Option<Role>,
 }
 
 impl<'a> HttpRequest<'a> {
@@ -46,7 +47,7 @@ impl<'a> HttpRequest<'a> {
             origin: header(ORIGIN),
             accept: header(ACCEPT),
             authorization: header(AUTHORIZATION),
-            is_authenticated: false,
+            role: None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Routes HTTP requests to the health check, JSON and metrics handlers.
 
+use quorate_domain::state::access::Role;
 use quorate_domain::status::local_member::LocalMember;
 use quorate_types::{ClusterName, MemberName};
 use serde_json::Value;
@@ -114,8 +115,10 @@ pub fn handle_request(
         Err(response) => return response,
     };
     let origin_error = request.host_or_origin_error(&port.host_names);
+    // As in the gRPC API, a viewer may not read the cluster configuration.
+    let required = if path == "/config" { Role::Operator } else { Role::Viewer };
     let may_read = !snapshot.api_closed
-        || request.is_authenticated
+        || request.role.is_some_and(|role| role >= required)
         || port.public_reads
         || port.patroni_reads.unwrap_or(snapshot.closed_initially);
     let Some(check) = check else {
@@ -177,7 +180,7 @@ fn json_endpoint(
         return HttpResponse::json(200, &patroni_json::member_json(snapshot, local));
     }
     if !may_read {
-        let text = "the API requires a token: use hactl with an API token, or set \
+        let text = "the API requires a token: send one (role operator for /config), or set \
                     patroni_reads = true or open = true in [http]";
         return HttpResponse::text(403, text);
     }
@@ -295,6 +298,24 @@ mod tests {
                 assert_eq!(response, before, "{path}");
             }
             assert_eq!(send("GET", path, &open, &snapshot), before, "{path}");
+        }
+    }
+
+    #[test]
+    fn closed_api_hides_the_configuration_from_a_viewer() {
+        let snapshot = NodeSnapshot { api_closed: true, ..snapshot_for(MemberCase::Primary) };
+        for (role, path, status) in [
+            (Role::Viewer, "/cluster", 200),
+            (Role::Viewer, "/history", 200),
+            (Role::Viewer, "/config", 403),
+            (Role::Viewer, "/config/", 403),
+            (Role::Operator, "/config", 200),
+        ] {
+            let request =
+                HttpRequest { method: "GET", path, role: Some(role), ..HttpRequest::default() };
+            let response =
+                handle_request(&request, &port("a"), &snapshot, &FailoverCounter::default());
+            assert_eq!(response.status, status, "{role} {path}");
         }
     }
 

@@ -184,7 +184,7 @@ impl<A: Fn(&HttpRequest) -> HttpResponse> Handlers<A> {
                 is_writing.store(false, Ordering::Relaxed);
                 return response;
             }
-            request_info.is_authenticated = writes.is_authenticated(&request_info, caller);
+            request_info.role = writes.token_role(&request_info, caller);
         }
         let response = (self.handler)(&request_info);
         if let Some(web_ui) = self

@@ -162,7 +162,8 @@ async fn patroni_scripts_run_with_a_token() {
     let failed = format!("Successfully failed over to \"{}\"", primary.member);
     let body = json!({ "candidate": primary.member });
     assert_eq!(operator.promote(other, "POST /failover", body).await, (200, failed));
-    assert_eq!(viewer.get(other, "/config").await["ttl"], 20);
+    assert_eq!(operator.get(other, "/config").await["ttl"], 20);
+    assert_eq!(curl(other, "GET /config", &["-u", viewer.0.as_str()]).await.0, 403);
     assert_eq!(curl(other, "GET /config", &[]).await.0, 403);
 
     eprintln!("-- the audit log names the token, whichever node received the request");
