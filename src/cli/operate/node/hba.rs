@@ -47,8 +47,8 @@ impl HbaChanges {
                 && !admits(&spec.hba, &ip.to_string())
             {
                 changes.notes.push(format!(
-                    "Warning: no hba rule of cluster {cluster} admits the new proxy.\nHint: run \
-                     this command again with --clients {ip}/{}.",
+                    "Warning: no hba rule of cluster {cluster} admits the new proxy.\nHint: delete \
+                     the join file, and run this command again with --clients {ip}/{}.",
                     if ip.is_ipv4() { 32 } else { 128 }
                 ));
             }

@@ -147,8 +147,9 @@ impl SettingsArgs {
                     _ => "no node responded".to_owned(),
                 };
                 let notes = vec![format!(
-                    "Warning: no node's settings were copied: {reason}\nHint: run this command \
-                     again with --like NODE, or give `hanode join` the sections with --with."
+                    "Warning: no node's settings were copied: {reason}\nHint: delete the join \
+                     file and run this command again with --like NODE, or give `hanode join` the \
+                     sections with --with."
                 )];
                 Ok(NodeSettings { settings: common, notes, ..NodeSettings::default() })
             }
