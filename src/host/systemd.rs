@@ -154,6 +154,12 @@ impl ServiceManager {
         self.send(&format!("STOPPING=1\nSTATUS={status}"));
     }
 
+    /// Asks systemd to wait at least `timeout` from now before it kills the service.
+    /// [`Self::stopping`] starts the unit's `TimeoutStopSec`, even if systemd requested no stop.
+    pub fn extend_timeout(&self, timeout: Duration) {
+        self.send(&format!("EXTEND_TIMEOUT_USEC={}", timeout.as_micros()));
+    }
+
     /// Sends keep-alives to systemd's watchdog twice per watchdog interval, and never returns. Runs
     /// on the main runtime, so that the keep-alives stop if that runtime hangs. Does nothing if no
     /// watchdog is configured.
@@ -228,6 +234,13 @@ mod tests {
         let socket = UnixDatagram::bind_addr(&at).unwrap();
         ServiceManager::new(Some(format!("@{name}").into()), None).stopping("ends");
         assert_eq!(receive(&socket), "STOPPING=1\nSTATUS=ends");
+    }
+
+    #[test]
+    fn timeout_is_extended_in_microseconds() {
+        let (_dir, socket, name) = listen();
+        ServiceManager::new(Some(name), None).extend_timeout(Duration::from_secs(170));
+        assert_eq!(receive(&socket), "EXTEND_TIMEOUT_USEC=170000000");
     }
 
     #[test]

@@ -13,6 +13,9 @@ use crate::Error;
 
 /// Timeout for a clean shutdown of the controller, and likewise of the proxy.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time that systemd must allow for the handover and the shutdown checkpoints, which can exceed
+/// `TimeoutStopSec` of `quorate.service`. `quorate-members.service` waits as long.
+const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(170);
 
 /// The requested kind of shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +63,7 @@ pub(crate) async fn supervise(
         ShutdownMode::LeaveRunning => "leaving this node's members running under their guards",
     });
     if mode == ShutdownMode::StopAll {
+        manager.extend_timeout(STOP_ALL_TIMEOUT);
         if let (Some(handover), Ok((interrupt, _))) = (handover, &mut signals) {
             tokio::select! {
                 biased;
