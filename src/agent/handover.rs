@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::ShutdownAdvice;
+use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
@@ -63,6 +64,13 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(
     }
 }
 
+/// Returns how much of a lease to keep for a clean shutdown: half of it, unless a lease that is
+/// renewed on time falls that low.
+fn shutdown_reserve(timing: &LeaseTiming) -> Duration {
+    let overdue = timing.renew_interval() * 3 / 2;
+    (Duration::from_millis(timing.ttl_ms) / 2).min(timing.write_window().saturating_sub(overdue))
+}
+
 impl<D: Database, C: Clock> MemberContext<D, C> {
     /// Records the leader's reply to a report that announced the shutdown.
     pub(super) fn record_advice(&self, advice: ShutdownAdvice) {
@@ -77,15 +85,15 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
-    /// Checks whether the member is a primary that has used half of its lease. The other half is
-    /// needed for a clean shutdown.
+    /// Checks whether the member is a primary that needs the rest of its lease for a clean
+    /// shutdown.
     fn is_lease_running_out(&self) -> bool {
         let Some(state) = self.state() else { return false };
         let lease = self.lock().running_lease();
-        let half = Duration::from_millis(state.spec.timing.ttl_ms) / 2;
+        let reserve = shutdown_reserve(&state.spec.timing);
         // A switchover ends the lease itself, and its old primary may be needed as a standby.
         state.operation.is_none()
-            && lease.is_some_and(|lease| lease.stop_at.since(self.clock.now()) < half)
+            && lease.is_some_and(|lease| lease.stop_at.since(self.clock.now()) < reserve)
     }
 
     fn awaits_handover(&self) -> bool {
@@ -102,5 +110,20 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         };
         warn!(member = %self.member.name, "{problem}; stopping anyway");
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_that_is_renewed_on_time_stays_above_the_reserve() {
+        let default = LeaseTiming::default();
+        assert_eq!(shutdown_reserve(&default), Duration::from_millis(1500));
+        for (renew_ms, fence_margin_ms) in [(1000, 600), (500, 1600)] {
+            let timing = LeaseTiming { renew_ms, fence_margin_ms, ..default };
+            assert!(shutdown_reserve(&timing) + timing.renew_interval() < timing.write_window());
+        }
     }
 }
