@@ -9,6 +9,8 @@ use std::{fs, io};
 use quorate_agent_rpc::RpcFailure;
 use quorate_agent_rpc::wire::{PollRequest, TransportError};
 use quorate_config::{Config, JoinFile, JoinOptions, Secret, edit};
+use quorate_domain::spec::is_secret_name;
+use quorate_domain::state::ClusterSpec;
 use quorate_host::atomic_file;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_net::NodeIdentity;
@@ -153,8 +155,17 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
     if join.settings_in_use(paths).contains_key("node") {
         write_endpoints(&config)?;
     }
-    write(&paths.config, &text, 0o644)?;
+    let mode = if config.clusters.values().any(holds_secret) { 0o600 } else { 0o644 };
+    write(&paths.config, &text, mode)?;
     Ok(config)
+}
+
+/// Checks whether a parameter or an option of an `hba` rule, such as `ldapbindpasswd`, is a secret.
+fn holds_secret(spec: &ClusterSpec) -> bool {
+    let fields = spec.hba.iter().flat_map(|rule| rule.split_whitespace());
+    let mut options = fields.filter_map(|field| field.split_once('='));
+    options.any(|(name, _)| is_secret_name(name))
+        || spec.parameters.keys().any(|name| is_secret_name(name))
 }
 
 /// Lists the controllers in the `hactl.toml` next to the node's file, unless the operator has
@@ -241,5 +252,22 @@ async fn verify_secret(join: &JoinFile, secret: &str) -> Result<(), Error> {
             }
             Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_in_rules_and_parameters_are_secrets() {
+        let mut spec = ClusterSpec::new(Vec::new());
+        spec.hba = vec!["host all all samenet ldap ldapserver=directory".to_owned()];
+        assert!(!holds_secret(&spec));
+        spec.hba[0].push_str(" ldapbindpasswd=x");
+        assert!(holds_secret(&spec));
+        spec.hba.clear();
+        spec.parameters.insert("ai.api_key".to_owned(), "x".to_owned());
+        assert!(holds_secret(&spec));
     }
 }
