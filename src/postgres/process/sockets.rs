@@ -35,7 +35,8 @@ pub fn is_listening(dir: &Path, port: u16) -> bool {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let attempt = socket(AddressFamily::Unix, SockType::Stream, flags, None)
         .and_then(|fd| connect(fd.as_raw_fd(), &UnixAddr::new(&socket_path(dir, port))?));
-    matches!(attempt, Ok(()) | Err(Errno::EAGAIN))
+    // A socket that this user may not open can belong to a running server.
+    matches!(attempt, Ok(()) | Err(Errno::EAGAIN | Errno::EACCES))
 }
 
 /// Removes the socket and its lock file, unless a server listens there. Returns whether any file
