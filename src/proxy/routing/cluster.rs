@@ -66,6 +66,9 @@ pub(crate) struct ClusterHandle {
     pub(crate) verifiers: Option<LocalCatalog>,
     /// Limits concurrent logins at a new primary.
     pub(crate) login_permits: Semaphore,
+    /// Limits concurrent moves of read-only sessions. These can wait for a hung standby, and must
+    /// not delay the logins after a failover.
+    pub(crate) reader_move_permits: Semaphore,
     /// LSNs of the cluster's servers.
     pub(crate) lsns: LsnTracker,
     pub(crate) siblings: Siblings,
@@ -93,6 +96,7 @@ impl ClusterHandle {
             counters,
             verifiers,
             login_permits,
+            reader_move_permits: Semaphore::new(CONCURRENT_LOGINS_MAX),
             lsns,
             snapshot,
             session_counts,

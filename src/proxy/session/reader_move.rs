@@ -89,7 +89,7 @@ async fn try_move(session: &mut DedicatedSession, port: &ProxyPort) -> Option<()
         return None;
     }
     let migration = session.migration.as_deref()?;
-    let _permit = port.cluster.login_permits.acquire().await.ok()?;
+    let _permit = port.cluster.reader_move_permits.acquire().await.ok()?;
     let seen = last_replayed(port, &session.backend.address, migration).await;
     let routes = port.cluster.snapshot();
     let mut tried = routes.cluster.departing.clone();
