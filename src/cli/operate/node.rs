@@ -289,7 +289,14 @@ async fn add(mut context: CommandContext, args: &AddArgs) -> Result<(), Failure>
     };
     let text = join.text().map_err(std::io::Error::other)?;
     write_secret(&out, &text)?;
-    rules.apply(&mut context).await?;
+    if let Err(failure) = rules.apply(&mut context).await {
+        output::note(&format!(
+            "the node is added and {} is written, but the hba rules are not: add them with `hactl \
+             config edit`",
+            out.display()
+        ))?;
+        return Err(failure);
+    }
     for note in copied.notes.iter().chain(&rules.notes) {
         output::note(note)?;
     }
