@@ -313,6 +313,13 @@ pub fn wal_gap(
     (!is_clean).then(|| gap_after(start, known))
 }
 
+/// Whether the current primary, whose WAL ends at `flushed`, has yet to skip past the LSN recorded
+/// for an earlier primary. That record must stay, because a successor would have to skip it instead.
+pub fn is_skip_pending(state: &ClusterState, flushed: Lsn) -> bool {
+    state.primary_end.is_some_and(|(epoch, lsn)| epoch < state.epoch && lsn > flushed)
+        && wal_gap(state, |_| None).is_some_and(|gap| flushed < gap.until)
+}
+
 fn gap_after(start: Lsn, known: Option<Lsn>) -> WalGap {
     let wanted = known.unwrap_or(start).max(start).0.saturating_add(GAP_MARGIN_BYTES);
     let limit = start.0.saturating_add(GAP_BYTES_MAX);

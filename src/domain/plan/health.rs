@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_types::{Lsn, MemberName};
 
 use super::PlanPass;
+use crate::member::logical_slots::is_skip_pending;
 use crate::state::TenureStage;
 use crate::state::alarm::{ALARMS_MAX, Alarm, AlarmCode};
 use crate::state::command::Change;
@@ -27,6 +28,9 @@ impl PlanPass<'_> {
             return None;
         }
         let lsn = self.primary_view(tenure).map(|v| v.flushed).filter(|lsn| *lsn > Lsn(0))?;
+        if is_skip_pending(self.state, lsn) && has_logical_slots() {
+            return None;
+        }
         let recorded_at = self.state.primary_end_at;
         let due =
             self.wall.0.checked_sub(recorded_at.0).is_none_or(|age| age >= RECORD_LSN_INTERVAL_MS);

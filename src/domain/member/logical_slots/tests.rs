@@ -229,6 +229,21 @@ fn a_failover_skips_what_the_old_primary_may_have_sent() {
 }
 
 #[test]
+fn the_old_primarys_lsn_is_kept_until_it_is_passed() {
+    let (mut bench, _) = cluster("a b c");
+    bench.close(CloseReason::Crashed, true);
+    let mut state = bench.state().clone();
+    (state.epoch, state.lineage) = (Epoch(3), state.lineage.with(Epoch(3), Lsn(1000)));
+    state.primary_end = Some((Epoch(2), Lsn(300 << 20)));
+    assert!(is_skip_pending(&state, Lsn(2000)));
+    assert!(!is_skip_pending(&state, Lsn(300 << 20)));
+    state.primary_end = Some((Epoch(2), Lsn(1 << 40)));
+    assert!(!is_skip_pending(&state, Lsn(1000 + GAP_BYTES_MAX)));
+    state.spec.failover_slots = false;
+    assert!(!is_skip_pending(&state, Lsn(2000)));
+}
+
+#[test]
 fn the_option_needs_feedback_and_upgraded_nodes() {
     let mut spec = cluster("a b c").0.state().spec.clone();
     assert_eq!(spec.required_level(), FeatureLevel::THIRD);
