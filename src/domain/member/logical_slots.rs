@@ -310,7 +310,10 @@ pub fn wal_gap(
     let recorded = state.primary_end.filter(|(epoch, _)| *epoch < state.epoch).map(|(_, lsn)| lsn);
     let known = recorded.max(closure.and_then(|(member, _)| last_report(member)));
     let is_clean = matches!(closure, Some((_, CloseReason::Switchover | CloseReason::Initial)));
-    (!is_clean).then(|| gap_after(start, known))
+    // A primary that died during a switchover's shutdown may not have sent all its WAL. Its last
+    // report proves nothing, because it may already be streaming from the new primary.
+    let has_lost_wal = recorded.is_some_and(|lsn| lsn > start);
+    (!is_clean || has_lost_wal).then(|| gap_after(start, known))
 }
 
 /// Whether the current primary, whose WAL ends at `flushed`, has yet to skip past the LSN recorded

@@ -226,6 +226,10 @@ fn a_failover_skips_what_the_old_primary_may_have_sent() {
         }
     }
     assert_eq!(wal_gap(&state, |_| None), None);
+    state.primary_end = Some((Epoch(2), Lsn(1000)));
+    assert_eq!(wal_gap(&state, reported(5000)), None);
+    state.primary_end = Some((Epoch(2), Lsn(7000)));
+    assert_eq!(wal_gap(&state, |_| None), gap(7000 + GAP_MARGIN_BYTES, false));
 }
 
 #[test]
