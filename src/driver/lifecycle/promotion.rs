@@ -73,6 +73,10 @@ impl PgDatabase {
     ) -> Result<()> {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
+        if spec.failover_slots {
+            // The check before the promotion may have timed out.
+            Box::pin(self.discard_unusable_copies(&mut session)).await?;
+        }
         let mut server = PgServer::for_database(&mut session, self);
         open::open_writes::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
         self.worker_session.put(session);

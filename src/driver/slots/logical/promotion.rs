@@ -38,7 +38,7 @@ impl PgDatabase {
     }
 
     /// Drops the copies that a consumer must not use, and makes the others this member's own slots.
-    pub(super) async fn discard_unusable_copies(&self, session: &mut SqlSession) -> Result<()> {
+    pub(crate) async fn discard_unusable_copies(&self, session: &mut SqlSession) -> Result<()> {
         let records = self.load_records().await?;
         let missing = self.stop_copying().into_iter().filter(|name| !records.contains_key(name));
         self.note_lost_slots(missing);
@@ -50,9 +50,9 @@ impl PgDatabase {
         let (mut kept, mut busy) = (Records::new(), Vec::new());
         for (name, record) in &records {
             let Some(slot) = own.logical.get(name) else { continue };
-            // After the promotion, the consumer may already have continued here.
-            let is_resumed = own.primary_epoch.is_some() && slot.confirmed > record.ceiling;
-            if let Some(defect) = copy_defect(slot, record, &wal).filter(|_| !is_resumed) {
+            // A copy that a consumer advanced before this check counts as ahead, because nothing
+            // shows any more whether it was usable.
+            if let Some(defect) = copy_defect(slot, record, &wal) {
                 self.note_lost_slots([name.clone()]);
                 self.drop_copy(session, name, &defect.to_string()).await?;
                 continue;
