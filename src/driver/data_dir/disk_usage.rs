@@ -107,6 +107,13 @@ impl Drop for ScanGuard {
 }
 
 impl PgDatabase {
+    /// Whether more WAL would soon fill its file system. False if the free space is unknown.
+    pub(crate) async fn is_wal_space_short(&self) -> Result<bool> {
+        let layout = self.settings.layout.clone();
+        let found = blocking(move || disks(&layout)).await?;
+        Ok(found.wal.or(found.data).is_some_and(|disk| disk.free_bytes < 2 * disk.critical_bytes()))
+    }
+
     pub(crate) async fn scan_disks(&self) -> Result<DiskUsage> {
         let Some(guard) = ScanGuard::acquire(&self.disk_scanner, |s| &s.scanning) else {
             return Err(Error::NotReady("an earlier disk space check is still blocked".to_owned()));

@@ -84,6 +84,9 @@ impl PgDatabase {
         let own = session.slot_listing().await.map_err(error::sql)?.logical;
         if own.values().any(|slot| slot.is_kept()) {
             let shortfall = loop {
+                if self.is_wal_space_short().await? {
+                    break Some("the disk is almost full".to_owned());
+                }
                 match session.switch_wal_below(gap.until, SWITCH_TIMEOUT).await {
                     Ok(false) => {}
                     Ok(true) => {
