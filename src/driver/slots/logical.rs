@@ -179,11 +179,21 @@ impl PgDatabase {
             records = round.records;
             self.save_records(&records).await?;
             result.problems.extend(self.run_slot_jobs(round.jobs).await);
+        } else if duty.out_of_space && wal.upstream_us().is_some() {
+            // The primary refuses queries, so the copies cannot advance and retain ever more WAL.
+            let reason = Obstacle::DiskFull.to_string();
+            for name in records.keys() {
+                self.drop_copy(session, name, &reason).await?;
+            }
+            records.clear();
+            self.save_records(&records).await?;
         } else if let Some(now) = wal.upstream_us()
             && receiver == self.state.lock_unpoisoned().logical_slots.receiver
         {
             // The primary refuses queries, but feedback has flowed without a break.
-            records.values_mut().for_each(|record| record.protected_us = now);
+            for record in records.values_mut().filter(|record| record.is_held) {
+                record.protected_us = now;
+            }
             self.save_records(&records).await?;
         }
         let own = session.slot_listing().await.map_err(error::sql)?;
