@@ -18,6 +18,9 @@ use crate::state::observation::MemberCondition;
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// Minimum time between two restarts of a standby for logical slots.
 const SLOT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum flush lag of a standby that acknowledges commits while another restarts, with
+/// `failover_slots`.
+const REMAINING_LAG_BYTES_MAX: u64 = 16 << 20;
 
 impl PlanPass<'_> {
     /// Restarts one standby that needs it, if no operation is running and commits do not need the
@@ -61,7 +64,10 @@ impl PlanPass<'_> {
         let view = self.state.open_tenure().and_then(|tenure| self.primary_view(tenure));
         let (Some(view), Some(config)) = (view, self.state.current_sync()) else { return false };
         let streams = |name: &&MemberName| {
-            let connected = view.standbys.get(*name).is_some_and(|standby| standby.streaming);
+            let connected = view.standbys.get(*name).is_some_and(|standby| {
+                let lags = view.lag_bytes(standby) > REMAINING_LAG_BYTES_MAX;
+                standby.streaming && !(self.state.spec.failover_slots && lags)
+            });
             let condition = self.fresh_report(name).map(|o| &o.report.condition);
             connected
                 && matches!(condition, Some(MemberCondition::Standby(v)) if v.streaming.is_some())

@@ -166,6 +166,15 @@ fn standbys_restart_one_at_a_time_and_never_stall_commits() {
     }
     let (member, change) = restarted(&bench, &mut leader).unwrap();
     assert_eq!(member, m("b"));
+
+    // Commits would wait for c, which lags, so c restarts first.
+    let mut report = crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs));
+    if let crate::state::observation::MemberCondition::Primary(view) = &mut report.condition {
+        view.flushed = Lsn(32 << 20);
+        view.standbys.get_mut(&m("b")).unwrap().flushed = Lsn(32 << 20);
+    }
+    leader.receive("a", report);
+    assert_eq!(restarted(&bench, &mut leader).unwrap().0, m("c"));
     bench.ok(change);
     assert_eq!(restarted(&bench, &mut leader), None);
 
