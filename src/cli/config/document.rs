@@ -45,8 +45,18 @@ pub(crate) fn for_output(table: Table, format: Format) -> Table {
 
 /// Converts the cluster configuration in an API response to TOML text.
 pub(crate) fn text(response: &v1::GetSpecResponse, format: Format) -> Result<String, Failure> {
-    let table = for_output(from_response(response)?, format);
-    Ok(label_former_keys(&toml::to_string_pretty(&table).map_err(io::Error::other)?))
+    to_text(for_output(from_response(response)?, format))
+}
+
+/// The timing is written with dotted keys. A `[timing]` section would come last, and capture the
+/// lines that existing scripts append to the document.
+fn to_text(mut table: Table) -> Result<String, Failure> {
+    let mut lines = Vec::new();
+    if let Some(Value::Table(timing)) = table.remove("timing") {
+        lines.extend(timing.iter().map(|(name, value)| format!("timing.{name} = {value}")));
+    }
+    lines.push(toml::to_string_pretty(&table).map_err(io::Error::other)?);
+    Ok(label_former_keys(&lines.join("\n")))
 }
 
 /// Adds a comment with the standard name above each option that has its former name.
@@ -229,6 +239,15 @@ mod tests {
         assert!(message.contains("omit"), "{message}");
         assert!(set(&mut t, "write_quorum").is_err());
         assert!(set(&mut t, "role.app=1").is_err());
+    }
+
+    #[test]
+    fn an_appended_line_is_a_parameter() {
+        let mut t = table();
+        set(&mut t, "timing.ttl_ms=5000").unwrap();
+        let appended: Table = (to_text(t.clone()).unwrap() + "jit = \"off\"").parse().unwrap();
+        assert_eq!(appended["timing"], t["timing"]);
+        assert_eq!(appended["parameters"]["jit"].as_str(), Some("off"));
     }
 
     #[test]
