@@ -8,10 +8,10 @@ set -Eeuo pipefail
 
 here=$(cd "$(dirname "$0")" && pwd)
 if [ $$ != 1 ]; then
-  work=$(mktemp -d)
-  trap 'rmdir "$work"' EXIT
+  scratch=$(mktemp -d)
+  trap 'rmdir "$scratch"' EXIT
   # If this process exits, --kill-child kills the namespace's init process and everything in it.
-  WORK=$work unshare --mount --net --pid --fork --mount-proc --kill-child --propagation private bash "$0" "$@"
+  WORK=$scratch unshare --mount --net --pid --fork --mount-proc --kill-child --propagation private bash "$0" "$@"
   exit
 fi
 
