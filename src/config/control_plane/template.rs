@@ -8,24 +8,15 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
+use crate::member::custom_tags::BUILT_IN_TAGS;
 use crate::options::{FileKind, SECTIONS};
 use crate::{Address, Config, Error};
 
 /// Top-level options that the join file supplies.
 const IDENTITY: [&str; 6] =
     ["control_plane", "secret_file", "zone", "raft", "timing", "controller"];
-/// Member options that give one member a special duty.
-const MEMBER_TAGS: [&str; 9] = [
-    "adopt",
-    "clonefrom",
-    "delay_ms",
-    "failover_priority",
-    "nofailover",
-    "noloadbalance",
-    "nosync",
-    "replicatefrom",
-    "tags",
-];
+/// Member options besides the built-in tags that apply to one member only.
+const INDIVIDUAL_OPTIONS: [&str; 2] = ["adopt", "tags"];
 /// Options with a directory that only one node may use.
 const OWN_DIRS: [(&str, &str); 5] = [
     ("node", "data_dir"),
@@ -66,7 +57,7 @@ pub struct NodeTemplate {
     pub config: Config,
 }
 
-/// What distinguishes a new node from its template.
+/// The values in which a new node differs from its template.
 #[derive(Debug, Clone)]
 pub struct NewNode {
     pub name: String,
@@ -129,7 +120,9 @@ impl NodeTemplate {
         }
         for member in sections_mut(&mut table, "member") {
             if !is_same_node {
-                member.retain(|key, _| !MEMBER_TAGS.contains(&key));
+                member.retain(|key, _| {
+                    !BUILT_IN_TAGS.contains(&key) && !INDIVIDUAL_OPTIONS.contains(&key)
+                });
             }
             if new.member.is_some() || !is_same_node {
                 member.insert("name".to_owned(), text(new.member.as_ref().unwrap_or(&new.name)));

@@ -15,7 +15,7 @@ const NAME_BYTES_MAX: usize = 63;
 const VALUE_BYTES_MAX: usize = 255;
 
 /// Tags that are options of `[[member]]`. As custom tags they would look effective without being so.
-const BUILT_IN_TAGS: [&str; 7] = [
+pub(crate) const BUILT_IN_TAGS: [&str; 7] = [
     "clonefrom",
     "delay_ms",
     "failover_priority",
