@@ -22,7 +22,7 @@ const SOCKET_SETTING: &str = "unix_socket_directories";
 /// Interval between checks whether PostgreSQL has switched to another log file.
 const LOG_LINK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What differs between the configured local access and that of the running server.
+/// Differences between the configured local access and that of the running server.
 #[derive(Default)]
 pub(crate) struct LocalAccessState {
     /// The socket directory of a server that was started with another `socket_dir`.

@@ -16,7 +16,7 @@ const CONFIG_VARIABLE: &str = "HACTL_NODE_CONFIG";
 const USUAL_SOCKETS: [&str; 2] = ["/run/quorate/api.sock", "/var/lib/quorate/run/api.sock"];
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What this host's files say about its node.
+/// The local node, as described by this host's configuration files.
 #[derive(Debug, Default)]
 pub(crate) struct LocalNode {
     /// Paths at which the node's API socket may be.

@@ -78,7 +78,7 @@ fn is_table_sync_slot(name: &str) -> bool {
     matches!(parts[..], ["pg", a, "sync", b, c] if [a, b, c].iter().all(|n| n.parse::<u64>().is_ok()))
 }
 
-/// What a member records durably about a logical slot that Quorate manages.
+/// A member's durable record of a logical slot that Quorate manages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyRecord {
@@ -195,7 +195,7 @@ pub enum DropReason {
     Defect(CopyDefect),
 }
 
-/// What a standby does with a copy.
+/// A standby's next action on its copy of a logical slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyAction {
     Keep,

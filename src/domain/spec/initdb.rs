@@ -87,7 +87,7 @@ impl Default for InitdbOptions {
 pub struct InitdbSupport {
     /// The options that were checked.
     pub options: InitdbOptions,
-    /// What the host lacks, with a hint; `None` if it supports the options.
+    /// The missing locale or feature, with a hint; `None` if the host supports the options.
     #[serde(default)]
     pub problem: Option<String>,
 }

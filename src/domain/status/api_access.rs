@@ -3,7 +3,7 @@
 
 use crate::status::view::NodeView;
 
-/// What a node knows about access to the API without the replicated state.
+/// The API access setting that a node knows locally, without the replicated state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalAccess {
     /// Whether the node's file has `initial_access = "closed"`.

@@ -27,7 +27,7 @@ pub(crate) enum Endpoint {
     PutConfig,
 }
 
-/// What a write request asks for.
+/// The operation that a REST write requests.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WriteAction {
     Switchover {

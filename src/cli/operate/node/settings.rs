@@ -52,7 +52,7 @@ pub(super) struct NodeSettings {
     pub(super) files: BTreeMap<String, JoinedFile>,
     /// The clusters in which the node has a member or for which it runs the proxy.
     pub(super) clusters: Vec<String>,
-    /// What the operator has to know or do.
+    /// Warnings and remaining steps for the operator.
     pub(super) notes: Vec<String>,
 }
 

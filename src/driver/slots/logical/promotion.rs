@@ -1,4 +1,4 @@
-//! What a new primary does for logical consumers before they can miss a row.
+//! Checks the copies of logical slots at promotion, and skips WAL that consumers may have received.
 
 use std::time::{Duration, Instant};
 

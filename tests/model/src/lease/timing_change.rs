@@ -66,7 +66,7 @@ impl Version {
     }
 }
 
-/// What the holder's agent knows of the committed state.
+/// The holder's copy of the committed state, which may be stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct View {
     ttl: Ttl,
