@@ -169,6 +169,7 @@ impl SimulatedMember {
             held: self.held,
             lineage: self.lineage.clone(),
             no_room: false,
+            system_id: None,
         };
         MemberCondition::Standby(StandbyView {
             streaming,

@@ -11,6 +11,7 @@ mod primary;
 mod process;
 mod standby;
 mod storage;
+mod upgrade;
 
 pub use import::DataImport;
 pub use maintenance::{
@@ -21,6 +22,7 @@ pub use primary::{PendingShutdown, PrimaryRole, StillRequested};
 pub use process::{AttachedTree, ExitProof, ProcessControl, ProcessTree, StartMode, StartedTree};
 pub use standby::{CopySpace, ProgressCallback, RewindOutcome, SealedWalEnd, StandbyRole};
 pub use storage::{ControlInfo, DataStorage, DiskUsage, RunRole, RunState};
+pub use upgrade::{CheckScope, MajorUpgrade};
 
 /// Error of a database operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,7 +66,14 @@ type Result<T> = std::result::Result<T, Error>;
 /// Database` bound gives access to all methods. A caller that has a concrete type imports the
 /// traits that it uses.
 pub trait Database:
-    DataStorage + ProcessControl + PrimaryRole + StandbyRole + DataImport + Monitoring + Maintenance
+    DataStorage
+    + ProcessControl
+    + PrimaryRole
+    + StandbyRole
+    + DataImport
+    + MajorUpgrade
+    + Monitoring
+    + Maintenance
 {
 }
 
@@ -74,6 +83,7 @@ impl<D> Database for D where
         + PrimaryRole
         + StandbyRole
         + DataImport
+        + MajorUpgrade
         + Monitoring
         + Maintenance
 {

@@ -17,6 +17,7 @@
 //! - the *primary probe* connects to the primary's host if early failover is enabled;
 //! - the *connectivity check* tests the path to the primary while a standby does not stream;
 //! - the *upstream check* queries the standby that a cascaded member streams from;
+//! - the *upgrade task* runs the check before a major version upgrade, and the work after it;
 //! - the *reporter* reports to the leader, and a separate task sends the *settings catalog*;
 //! - *hooks* run the operator's programs, if any are configured.
 
@@ -40,6 +41,7 @@ mod scoped_state;
 mod shared;
 mod state_poll;
 pub mod steps;
+mod upgrade;
 mod upstream;
 mod worker;
 
@@ -221,6 +223,7 @@ where
             tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
             tasks.push(Box::pin(initdb_support::run::<RT, D, C>(shared.clone())));
         }
+        tasks.push(Box::pin(upgrade::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), state_cache.clone())));
         if shared.has_hooks() {
             tasks.push(Box::pin(hooks::run::<RT, D, C>(shared.clone())));

@@ -9,6 +9,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
     AbandonedCopy, ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData,
 };
+use quorate_domain::state::upgrade::UpgradeProgress;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn};
 
 use crate::driver::ServerStatus;
@@ -117,6 +118,8 @@ pub(super) struct EpochMemory {
     /// Status of the data that was restored from a backup to replace the member's data directory,
     /// for the last in-place restore.
     pub restored: Option<RestoredData>,
+    /// The member's progress in a major version upgrade.
+    pub upgrade: Option<UpgradeProgress>,
     /// ID of the failover operation in which the operator accepted data loss, and when the agent
     /// learned of it.
     pub accepted_loss: Option<(u64, BootTime)>,

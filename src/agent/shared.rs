@@ -381,6 +381,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             copied_for: inner.record.copied_for,
             reloaded: inner.epoch_memory.reloaded.clone(),
             restored: inner.restored(),
+            upgrade: inner.epoch_memory.upgrade.clone(),
+            old_data: inner.record.old_data,
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
                 postgresql: self.database.version(),

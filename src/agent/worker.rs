@@ -25,6 +25,7 @@ mod retire;
 mod settings;
 mod shutdown;
 mod standby;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -210,6 +211,8 @@ struct DesiredKey {
     tenure: Option<(Epoch, bool, TenureStage)>,
     /// Revision of the cluster configuration. A new revision may fix the cause of a failed action.
     revision: Option<u64>,
+    /// The running operation, whose steps may give the member another task.
+    operation: Option<quorate_domain::state::Operation>,
     desired: Option<DesiredState>,
 }
 
@@ -220,6 +223,7 @@ impl DesiredKey {
             generation: snapshot.generation,
             tenure: tenure_of(state),
             revision: state.map(|s| s.spec_revision),
+            operation: state.and_then(|s| s.operation.clone()),
             desired: state.map(|s| desired_on(s, &member.name, node)),
         }
     }
@@ -362,8 +366,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Some(delay) = self.poll_standby_cluster(state).await {
             return delay;
         }
-        self.poll_data(desired).await;
-        self.reset_stale_record(state).await;
+        // An interrupted exchange of the data directory must not be mistaken for lost data.
+        if self.shared.lock().record.swap.is_none() {
+            self.poll_data(desired).await;
+            self.reset_stale_record(state).await;
+        }
+        if let Some(delay) = self.handle_upgrade(state, desired).await {
+            return delay;
+        }
         if let Some(delay) = self.enter_incarnation(state).await {
             return delay;
         }
@@ -701,10 +711,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 }
 
 /// Returns an error message if the data directory belongs to another cluster. Such data must not be
-/// modified.
+/// modified. Data from before an upgrade is handled by [`Worker::handle_upgrade`].
 fn system_id_mismatch(state: &ClusterState, data: &DataDirState) -> Option<String> {
     match (state.system_id, data) {
-        (Some(expected), DataDirState::Present { system_id }) if expected != *system_id => {
+        (Some(expected), DataDirState::Present { system_id })
+            if expected != *system_id && !state.is_former_system(*system_id) =>
+        {
             Some(format!(
                 "the data directory has system identifier {system_id}, but the cluster has \
                  {expected}; move the directory away, or add this member to the cluster that it \

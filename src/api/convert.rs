@@ -15,6 +15,7 @@ mod spec;
 mod status;
 mod summary;
 mod timing;
+mod upgrade;
 
 use std::time::Duration;
 

@@ -369,6 +369,7 @@ fn change_name(change: &Change) -> &'static str {
         Change::StartReload { .. } => "start reload",
         Change::StartReinitialise { .. } => "start re-clone",
         Change::StartRestore { .. } => "start restore",
+        Change::Upgrade(_) => "take the next step of an upgrade",
         Change::StepOperation { .. } => "take the next step of a rolling restart",
         Change::Schedule { .. } => "schedule an operation",
         Change::StartScheduled { .. } => "start a scheduled operation",

@@ -12,6 +12,7 @@ mod operation;
 mod recovery;
 mod spec;
 mod timing;
+mod upgrade;
 mod verify;
 mod zones;
 
@@ -35,6 +36,7 @@ use crate::state::{
 
 pub use recovery::recover;
 pub use spec::check_spec;
+pub(crate) use upgrade::{check_ready, check_revert_start, check_upgrade_start, package_problem};
 
 /// Maximum number of synchronous configurations (values of `synchronous_standby_names`) whose
 /// acknowledged commits a failover may have to preserve at once.
@@ -153,6 +155,7 @@ fn apply_to_cluster(
         }
         Change::FinishTimingChange { revision } => Ok(timing::finish_change(state, at, *revision)),
         Change::Adopt(adoption) => adopt::begin_adoption(state, at, adoption),
+        Change::Upgrade(change) => upgrade::change(state, at, change),
         Change::Membership(change) => members::change(state, at, change),
         Change::StartSwitchover { .. }
         | Change::StartFailover { .. }
@@ -376,7 +379,7 @@ fn register_member(
         });
     }
     match (state.system_id, *system_id) {
-        (Some(expected), Some(found)) if expected != found => {
+        (Some(expected), Some(found)) if expected != found && !state.is_former_system(found) => {
             return Err(Rejection::ForeignData { member: member.clone(), found, expected });
         }
         (None, Some(found))
@@ -747,6 +750,9 @@ fn activate(
     state.verify = None;
     if let Some(tenure) = &mut state.tenure {
         tenure.stage = TenureStage::Active { postmaster_start_us };
+    }
+    if let Some(upgrade) = state.upgrade.as_mut().filter(|u| u.reverted_after.is_none()) {
+        upgrade.first_active.get_or_insert(epoch);
     }
     record_event(state, at, EventKind::Activated { member: member.clone() });
     if let Some(op) = &state.operation

@@ -91,6 +91,7 @@ pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedStat
         held: Epoch(0),
         lineage: Lineage::root(Epoch(1)),
         no_room: false,
+        system_id: None,
     }
 }
 
@@ -121,6 +122,8 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         oldest: None,
         connectivity: Default::default(),
         abandoned_copy: None,
+        upgrade: None,
+        old_data: None,
         unlogged_tables: Vec::new(),
         load: None,
         backups: None,

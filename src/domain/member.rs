@@ -10,3 +10,4 @@ pub mod readiness;
 pub mod reconcile;
 pub mod restore;
 pub mod standby_cluster;
+pub mod upgrade;

@@ -218,6 +218,19 @@ pub enum Mutant {
     /// timing change.
     AbstainsByNewTiming,
 
+    // ---- major version upgrades ----
+    /// Injected fault: a member links its files although it did not stop at the old primary's last
+    /// checkpoint.
+    InexactIsLinked,
+    /// Injected fault: an upgrade is committed before the primary and enough standbys are linked.
+    UpgradeCommitsEarly,
+    /// Injected fault: data with a former system identifier is sealed and counts in quorums.
+    OldDataCounts,
+    /// Injected fault: a member installs its new data before the upgrade is committed.
+    SwapsBeforeCommit,
+    /// Injected fault: old data that shares its files with the new data stays startable.
+    LinkedDataIsWayBack,
+
     // ---- behind the agent's interface to the database ----
     /// Injected fault: the timer that kills PostgreSQL before its lease expires uses
     /// CLOCK_MONOTONIC, which stops while a machine is suspended.

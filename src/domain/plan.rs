@@ -28,6 +28,7 @@ mod spec_rollback;
 mod successors;
 mod sync;
 mod timing;
+mod upgrade;
 mod version;
 mod zones;
 
@@ -56,6 +57,7 @@ pub use restart::{check_restart, settings_are_known};
 pub use restore::check_restore;
 pub use slots::slots_missing_on;
 pub use successors::{Successor, successors};
+pub use upgrade::{check_revert, check_upgrade, way_back_members};
 
 /// How long to wait for an epoch's initial synchronous standbys before choosing others.
 pub const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,6 +73,8 @@ pub const FAILED_PROMOTION_TTL: Duration = Duration::from_secs(10);
 pub const TARGET_SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failover waits for a primary that restarts in place.
 pub const PRIMARY_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the first grant after an upgrade waits for the former primary to start.
+pub const UPGRADED_PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a switchover waits for the primary to stop.
 pub const SWITCHOVER_DEADLINE: Duration = Duration::from_secs(20);
 /// Maximum time for the promotion of a member that was granted an epoch, even if it renews its
@@ -136,6 +140,7 @@ pub fn plan(
         .or_else(|| pass.start_scheduled(&mut findings))
         .or_else(|| pass.roll_back_spec(&mut findings))
         .or_else(|| pass.finish_timing_change())
+        .or_else(|| pass.record_finalization())
         .or_else(|| pass.record_primary_lsn())
         .or_else(|| pass.record_health())
         .or_else(|| pass.restart_automatically());

@@ -63,6 +63,10 @@ rules! {
     // Requests and routing
     "request.valid" => Invalid "correct the value named in the message and try again";
     "request.id-unused" => Refused "";
+    "upgrade.newer-version" | "upgrade.keep-back" => Invalid "";
+    "upgrade.standbys" =>
+        Refused "bring the missing standbys back, or omit --keep-back; `hactl status` shows them";
+    "upgrade.finished" | "upgrade.exists" | "upgrade.way-back" | "upgrade.step" => Refused "";
     "schedule.valid" => Invalid "choose another time; `hactl operation list` shows what is already scheduled";
     "leader.here" => Unavailable "send the request to the Raft leader; hactl does this automatically";
     "leader.available" =>

@@ -27,6 +27,7 @@ pub mod operation;
 pub mod recovery;
 pub mod request_token;
 pub mod stored_text;
+pub mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -52,6 +53,7 @@ use crate::state::observation::ReportSequence;
 use crate::state::operation::ScheduledAction;
 use crate::state::recovery::Verification;
 use crate::state::request_token::CompletedRequest;
+use crate::state::upgrade::{Assessment, CommittedUpgrade, Revert, Upgrade};
 pub use quorate_types::Tags;
 use quorate_types::{
     ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis, ZoneName,
@@ -130,10 +132,19 @@ pub struct ClusterState {
     /// directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted: Option<AdoptedData>,
-    /// PostgreSQL system identifier of the cluster. Set once by `initdb` (or from adopted existing
-    /// data), and checked whenever a member joins.
+    /// PostgreSQL system identifier of the cluster. Set by `initdb` or from adopted data, changed
+    /// only by a major version upgrade, and checked whenever a member joins.
     #[serde(default)]
     pub system_id: Option<SystemId>,
+    /// The system identifiers that upgrades and their reversals have replaced, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_system_ids: Vec<SystemId>,
+    /// The last committed major version upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<CommittedUpgrade>,
+    /// Result of the last check before an upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade_check: Option<Assessment>,
     /// Registered members by name.
     #[serde(default)]
     pub members: BTreeMap<MemberName, Member>,
@@ -231,6 +242,9 @@ impl ClusterState {
             phase: ClusterPhase::AwaitingMembers,
             adopted: None,
             system_id: None,
+            former_system_ids: Vec::new(),
+            upgrade: None,
+            upgrade_check: None,
             members: BTreeMap::new(),
             zones: BTreeMap::new(),
             leaving: BTreeMap::new(),
@@ -274,9 +288,10 @@ impl ClusterState {
     }
 
     /// Checks whether commits of `primary` may wait for `member`: it is eligible, not being
-    /// removed, and allowed by the zone rule.
+    /// removed or kept back from an upgrade, and allowed by the zone rule.
     pub fn may_acknowledge(&self, member: &MemberName, primary: &MemberName) -> bool {
         !self.leaving.contains_key(member)
+            && !self.is_kept_back(member)
             && self.members.get(member).is_some_and(|m| m.may_acknowledge(primary))
             && self.zone_may_acknowledge(member, primary)
     }
@@ -582,8 +597,8 @@ pub struct EpochClosure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CloseReason {
-    /// The epoch is the first of a new or adopted data directory, and is closed from the start
-    /// because it never has a primary.
+    /// The epoch is the first of a new, adopted or upgraded data directory, and is closed from the
+    /// start because it never has a primary.
     Initial,
     /// The primary's epoch ended because PostgreSQL crashed, and its agent proved that it had
     /// stopped.
@@ -677,6 +692,10 @@ pub enum OperationKind {
     /// Make this member primary with data restored from a backup. Requires
     /// [`FeatureLevel::SECOND`]. See [`crate::member::restore`].
     Restore { member: MemberName },
+    /// Upgrade PostgreSQL to another major version. Requires [`FeatureLevel::THIRD`].
+    Upgrade(Box<Upgrade>),
+    /// Return to the data from before the last upgrade. Requires [`FeatureLevel::THIRD`].
+    RevertUpgrade(Revert),
     /// Start an operation at a later time.
     Later {
         /// When the scheduled operation starts, by the Raft leader's wall clock.

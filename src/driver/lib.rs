@@ -593,6 +593,8 @@ impl StandbyRole for PgDatabase {
     }
 }
 
+impl quorate_agent::driver::MajorUpgrade for PgDatabase {}
+
 impl DataImport for PgDatabase {
     async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
         self.inspect_for_adoption().await

@@ -205,6 +205,8 @@ fn report(condition: MemberCondition) -> MemberReport {
         oldest: None,
         connectivity: Default::default(),
         abandoned_copy: None,
+        upgrade: None,
+        old_data: None,
         unlogged_tables: Vec::new(),
         load: None,
         backups: None,

@@ -182,7 +182,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let Some(id) = record.system_id.filter(|_| !self.shared.member.adopt) else { return false };
         let snapshot = self.snapshots.borrow();
         let cluster = &self.shared.member.cluster;
-        match snapshot.clusters.get(cluster).map(|state| state.system_id) {
+        let state = snapshot.clusters.get(cluster);
+        match state.map(|state| state.system_id) {
+            _ if state.is_some_and(|state| state.is_former_system(id)) => false,
             Some(Some(own)) => own != id,
             Some(None) => snapshot.former.get(cluster).is_some_and(|ids| ids.contains(&id)),
             None => false,

@@ -146,8 +146,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let snapshot = self.shared.state_cache.get();
         let presence = snapshot.presence.get(&member.cluster).and_then(|p| p.get(&member.name));
         let own = self.shared.lock().findings.flushed;
-        let marks = [own, presence.and_then(|p| p.flushed)];
-        marks.into_iter().flatten().find(|mark| has_regressed(*mark, wal_epoch, lsn))
+        let upgrade = snapshot.clusters.get(&member.cluster).and_then(|s| s.upgrade.as_ref());
+        let is_valid = |mark: &DurableLsn| !upgrade.is_some_and(|u| u.is_discarded(mark.epoch));
+        let marks = [own, presence.and_then(|p| p.flushed)].into_iter().flatten();
+        marks.filter(is_valid).find(|mark| has_regressed(*mark, wal_epoch, lsn))
     }
 
     /// Checks whether a standby that has stopped receiving WAL (is sealed) has lost WAL, by

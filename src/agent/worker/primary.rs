@@ -123,6 +123,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         sync: &SyncConfig,
         state: &ClusterState,
     ) -> Result<(), Error> {
+        self.restore_upgraded_slots(epoch, state).await?;
         self.skip_lost_wal(state).await?;
         let lease = self.shared.lock().postmaster.lease;
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {

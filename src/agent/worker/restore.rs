@@ -105,9 +105,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(())
     }
 
-    /// Inspects the data directory after a restore has swapped it, and discards what was known
+    /// Inspects the data directory after a restore or upgrade has swapped it, and discards what was known
     /// about the previous one.
-    async fn reinspect_after_swap(&mut self) {
+    pub(super) async fn reinspect_after_swap(&mut self) {
         self.shared.lock().findings = DataFindings::default();
         let record = self.shared.lock().record.clone();
         let check = self.check_data(&record).await;

@@ -40,7 +40,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let stale = {
             let inner = self.shared.lock();
             let down = inner.process == ProcessState::Down;
-            down && inner.record.is_for_other_cluster(&inner.data, state.system_id)
+            let is_former = inner.record.system_id.is_some_and(|id| state.is_former_system(id));
+            down && !is_former && inner.record.is_for_other_cluster(&inner.data, state.system_id)
         };
         if stale && let Err(error) = self.reset_record(None, |_| ()).await {
             warn!(

@@ -117,6 +117,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Ok(());
         }
         self.update_record(|r| r.promised = r.promised.max(promise)).await?;
+        self.shared.update(|inner| inner.forget_upgrade_readiness());
         let started = self
             .with_timeout(
                 "starting PostgreSQL",
@@ -249,6 +250,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 held: inner.record.held,
                 lineage: position.lineage,
                 no_room: false,
+                system_id: match inner.data {
+                    DataDirState::Present { system_id } => Some(system_id),
+                    _ => inner.record.system_id,
+                },
             };
             inner.process = ProcessState::Sealed { promise, position: Some(sealed) };
         });

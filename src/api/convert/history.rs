@@ -194,6 +194,7 @@ fn kind(kind: &EventKind) -> Option<Kind> {
                 more: *more,
             })
         }
+        EventKind::Upgrade(event) => Kind::UpgradeStepped(super::upgrade::event(event)),
         EventKind::TimingApplied { revision } => {
             Kind::TimingApplied(v1::TimingApplied { revision: *revision })
         }
@@ -347,6 +348,7 @@ fn text(kind: &EventKind) -> String {
             let what = changes_text(changes, *more);
             format!("cluster configuration changed to revision {revision} by {by}: {what}")
         }
+        EventKind::Upgrade(event) => event.to_string(),
         EventKind::TimingApplied { revision } => {
             format!("the lease timing of revision {revision} is in effect")
         }

@@ -116,6 +116,9 @@ pub(super) fn kind(kind: &OperationKind) -> OperationDetails {
         OperationKind::Reload { member } => about(K::Reload, member),
         OperationKind::Reinitialise { member, .. } => about(K::Reinitialise, member),
         OperationKind::Restore { member } => about(K::Restore, member),
+        OperationKind::Upgrade(upgrade) if upgrade.request.check_only => of(K::UpgradeCheck),
+        OperationKind::Upgrade(_) => of(K::Upgrade),
+        OperationKind::RevertUpgrade(_) => of(K::RevertUpgrade),
         OperationKind::Later { at, what } => {
             let scheduled = OperationDetails { scheduled_unix_ms: at.0, ..of(K::Scheduled) };
             match what {

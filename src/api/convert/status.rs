@@ -106,6 +106,8 @@ pub fn cluster(
             None => super::hba::host_rules(&state.spec.hba),
         },
         standby: standby.as_ref().map(standby_cluster),
+        upgrade: super::upgrade::last_upgrade(state, live),
+        upgrade_pause_limit_ms: super::upgrade::pause_limit_ms(state),
     }
 }
 

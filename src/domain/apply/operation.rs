@@ -19,7 +19,7 @@ use crate::state::{
 };
 
 /// Requester and deadline of an operation.
-struct OperationRequest<'a> {
+pub(super) struct OperationRequest<'a> {
     by: &'a str,
     deadline_ms: u64,
     /// ID that the starting operation already has because it was scheduled earlier; `None` if it
@@ -28,7 +28,7 @@ struct OperationRequest<'a> {
 }
 
 impl<'a> OperationRequest<'a> {
-    fn immediate(by: &'a str) -> Self {
+    pub(super) fn immediate(by: &'a str) -> Self {
         Self { by, deadline_ms: 0, scheduled: None }
     }
 }
@@ -129,7 +129,7 @@ fn expect_not_drained(state: &ClusterState, member: &MemberName) -> Result<(), R
     }
 }
 
-fn expect_active(state: &ClusterState, epoch: Epoch) -> Result<&MemberName, Rejection> {
+pub(super) fn expect_active(state: &ClusterState, epoch: Epoch) -> Result<&MemberName, Rejection> {
     let tenure = expect_open(state, epoch)?;
     match tenure.stage {
         TenureStage::Active { .. } => Ok(&tenure.member),
@@ -151,7 +151,7 @@ fn expect_standby(
     }
 }
 
-fn expect_deadline(ms: u64) -> Result<(), Rejection> {
+pub(super) fn expect_deadline(ms: u64) -> Result<(), Rejection> {
     match ms {
         ms if ms > DEADLINE_MS_MAX => Err(Rejection::BadSchedule {
             why: format!("the deadline of {ms} ms exceeds the maximum of {DEADLINE_MS_MAX} ms"),
@@ -162,7 +162,7 @@ fn expect_deadline(ms: u64) -> Result<(), Rejection> {
 
 // ---- start and completion ----
 
-fn begin_operation(
+pub(super) fn begin_operation(
     state: &mut ClusterState,
     at: WallMillis,
     kind: OperationKind,
@@ -470,9 +470,12 @@ fn cancel(
 ) -> Result<CommandReply, Rejection> {
     if let Some(op) = state.operation.as_ref().filter(|op| op.id == id) {
         // A primary's shutdown cannot be reverted. A restore can be canceled until the restored
-        // data is granted an epoch: the previous data then takes over again.
+        // data is granted an epoch: the previous data then takes over again. An upgrade or its
+        // reversal can be canceled until its commit.
         let cancelable = matches!(op.kind, OperationKind::RollingRestart { target: None, .. })
-            || state.pending_restore().is_some();
+            || state.pending_restore().is_some()
+            || state.pending_upgrade().is_some()
+            || state.pending_revert().is_some();
         if !cancelable {
             return Err(Rejection::Irrevocable { id });
         }

@@ -8,8 +8,9 @@ use crate::state::ClusterState;
 use crate::state::command::{Change, CommandReply, Rejection};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::upgrade::UpgradeRefusal;
 
-/// Rejects a change of the timing while some node may run an older version, which would reject the
+/// Rejects a change of the timing or an upgrade while some node may run an older version, which would reject the
 /// same Raft log entry.
 pub(super) fn check_level(
     level: FeatureLevel,
@@ -24,6 +25,7 @@ pub(super) fn check_level(
             let why = "not all nodes are known to support that; install this version on all nodes";
             Err(Rejection::SpecFixed { key: "timing".to_owned(), why: why.to_owned() })
         }
+        Change::Upgrade(_) if level < FeatureLevel::THIRD => Err(UpgradeRefusal::OlderNodes.into()),
         _ => Ok(()),
     }
 }

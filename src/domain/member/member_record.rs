@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::data_identity::{DurableLsn, ExternalVolume, VolumeIdentity};
 use crate::member::restore::DisplacedData;
+use crate::member::upgrade::{DataSwap, OldData};
 use crate::mutant::{self, Mutant};
 use crate::state::adoption::AdoptedData;
 use crate::state::generation::Generation;
@@ -76,6 +77,12 @@ pub struct MemberRecord {
     /// in-place restore and may be put back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub displaced: Option<DisplacedData>,
+    /// Set while the data directory is being exchanged for a major version upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swap: Option<DataSwap>,
+    /// The member's data from before an upgrade, while the upgrade can be reverted to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_data: Option<OldData>,
 }
 
 /// Maximum number of past guards (fencing processes) that a member's durable record lists as proven
@@ -133,6 +140,8 @@ impl MemberRecord {
             parts: Vec::new(),
             offered: false,
             displaced: None,
+            swap: None,
+            old_data: None,
         }
     }
 

@@ -2,6 +2,7 @@
 //! the next primary.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_types::{Lsn, MemberName};
@@ -10,7 +11,7 @@ use super::operation::failover_deadline;
 use super::ranking::{CandidateSelection, catching_up};
 use super::{
     DATA_LOSS_DELAY, FAILOVER_TARGET_TIMEOUT, Finding, PRIMARY_RESTART_TIMEOUT, PlanPass,
-    TARGET_SEAL_TIMEOUT,
+    TARGET_SEAL_TIMEOUT, UPGRADED_PRIMARY_TIMEOUT,
 };
 use crate::protocol::candidate::{self, GrantProof};
 use crate::protocol::catch_up::CatchUp;
@@ -70,6 +71,9 @@ impl PlanPass<'_> {
         }
         if let Some(abort) = self.abort_failed_restore(findings) {
             return Some(abort);
+        }
+        if let ControlFlow::Break(change) = self.plan_paused_upgrade(findings) {
+            return change;
         }
         let choice = match self.choose_successor(tenure) {
             Ok(FailoverStep::Grant(choice)) => choice,
@@ -317,7 +321,7 @@ impl PlanPass<'_> {
 
     /// Returns the members that have stopped streaming for the failover and whose final LSNs count
     /// toward its read quorum.
-    fn quorum_evidence(&self) -> Vec<SealedState> {
+    pub(super) fn quorum_evidence(&self) -> Vec<SealedState> {
         self.state
             .members
             .iter()
@@ -383,6 +387,7 @@ impl PlanPass<'_> {
             };
             let timeout = match op.kind {
                 OperationKind::Failover { .. } => FAILOVER_TARGET_TIMEOUT,
+                OperationKind::Upgrade(_) => UPGRADED_PRIMARY_TIMEOUT,
                 // The restarting primary has to start first.
                 _ if *target == tenure.member => PRIMARY_RESTART_TIMEOUT,
                 _ => TARGET_SEAL_TIMEOUT,

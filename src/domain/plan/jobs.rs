@@ -223,6 +223,15 @@ pub fn describe_progress(state: &ClusterState, observed: &Observations, op: &Ope
             Some(t) => format!("promoting {}", t.member),
             None => format!("starting {member} on its restored data directory"),
         },
+        OperationKind::Upgrade(upgrade) => {
+            super::upgrade::describe_upgrade(state, observed, op, upgrade)
+        }
+        OperationKind::RevertUpgrade(revert) => match state.open_tenure() {
+            Some(t) if t.epoch == op.epoch => format!("waiting for {} to stop", t.member),
+            Some(t) => format!("promoting {}", t.member),
+            None if revert.committed => "starting the data from before the upgrade".to_owned(),
+            None => "waiting for a member with the data from before the upgrade".to_owned(),
+        },
         OperationKind::Failover { .. } => match state.open_tenure() {
             Some(t) => format!("promoting {}", t.member),
             None => "waiting for a standby that can be promoted".to_owned(),

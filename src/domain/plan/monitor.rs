@@ -271,6 +271,7 @@ impl PlanPass<'_> {
                     },
                     lineage: self.state.lineage.clone(),
                     no_room: !self.has_space(name),
+                    system_id: self.state.system_id,
                 })
             })
             .collect()

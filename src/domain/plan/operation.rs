@@ -20,6 +20,7 @@ use crate::state::command::Change;
 use crate::state::observation::{
     DataDirState, MemberCondition, Observations, PrimaryView, REPORT_TTL,
 };
+use crate::state::upgrade::UpgradeStage;
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, Tenure, operation};
 
 impl PlanPass<'_> {
@@ -36,6 +37,11 @@ impl PlanPass<'_> {
         }
         if let OperationKind::Restore { .. } = &op.kind {
             return self.begin_restore(tenure, findings);
+        }
+        if let OperationKind::Upgrade(upgrade) = &op.kind
+            && upgrade.stage == UpgradeStage::Checking
+        {
+            return self.plan_upgrade_check(op, upgrade, findings);
         }
         if let OperationKind::RollingRestart { guards, at, target: None } = &op.kind {
             return self.plan_rolling_restart(op, guards, at.as_ref(), tenure, findings);
@@ -104,6 +110,11 @@ pub(super) fn failover_deadline(op: &Operation) -> Duration {
         OperationKind::RestartPrimary { .. } | OperationKind::Restore { .. } => {
             FAILOVER_DEADLINE.max(Duration::from_millis(op.deadline_ms()))
         }
+        OperationKind::Upgrade(ref upgrade) => {
+            FAILOVER_DEADLINE.saturating_add(Duration::from_millis(upgrade.pause_limit_ms))
+        }
+        // Writes may have to wait for a standby's re-clone.
+        OperationKind::RevertUpgrade(_) => Duration::from_millis(op.deadline_ms()),
         _ => FAILOVER_DEADLINE,
     }
 }

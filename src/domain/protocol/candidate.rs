@@ -112,6 +112,16 @@ fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), 
 /// Returns the reason, if any, why the final WAL position that a member reported for a failover is
 /// invalid for the next epoch.
 pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'static str> {
+    // By its timeline history, data from before an upgrade looks like a prefix of the new data.
+    let is_current = match sealed.system_id {
+        Some(_) => sealed.system_id == state.system_id,
+        None => state.upgrade.is_none(),
+    };
+    // Before any upgrade, controllers of older versions must reach the same result.
+    let applies = state.upgrade.is_some() || state.upgrade_check.is_some();
+    if applies && !is_current && !mutant::without(Mutant::OldDataCounts) {
+        return Some("its data has another system identifier than the cluster");
+    }
     if sealed.promised < state.epoch.next() && !mutant::without(Mutant::OldSealCounts) {
         return Some("it has not stopped streaming for this failover");
     }

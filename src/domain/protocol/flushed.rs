@@ -75,6 +75,7 @@ impl FlushMarks {
         self.marks.retain(|member, mark| {
             applies
                 && mark.epoch <= state.epoch
+                && !state.upgrade.as_ref().is_some_and(|u| u.is_discarded(mark.epoch))
                 && state.members.contains_key(member)
                 && !waived.is_some_and(|(holder, epoch)| holder == member && mark.epoch < epoch)
         });

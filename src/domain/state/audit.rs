@@ -5,6 +5,7 @@ use crate::state::command::Change;
 use crate::state::membership::MembershipChange;
 use crate::state::nodes::{NodesAction, NodesCommand};
 use crate::state::operation::{Restart, ScheduledAction};
+use crate::state::upgrade::UpgradeChange;
 
 impl Change {
     /// Returns a human-readable description of the change, for the audit log.
@@ -29,6 +30,18 @@ impl Change {
                 Restart::Rolling { .. } => "restart of all, one after the other".to_owned(),
             },
             Self::StartReload { member, .. } => format!("reload of {member}"),
+            Self::Upgrade(UpgradeChange::Start { request, .. }) if request.check_only => {
+                format!("check for an upgrade to PostgreSQL {}", request.to)
+            }
+            Self::Upgrade(UpgradeChange::Start { request, .. }) => {
+                format!("upgrade to PostgreSQL {}", request.to)
+            }
+            Self::Upgrade(UpgradeChange::StartRevert { .. }) => {
+                "reversal of the upgrade".to_owned()
+            }
+            Self::Upgrade(UpgradeChange::Finish { .. }) => {
+                "release of the data from before the upgrade".to_owned()
+            }
             Self::StartRestore { member, .. } => format!("restored data of {member} takes over"),
             Self::StartReinitialise { member, .. } => format!("copied {member} anew"),
             Self::Schedule { what, .. } => match what {

@@ -24,6 +24,7 @@ use crate::state::nodes::NodesRejection;
 use crate::state::observation::{ReportSequence, SealedState};
 use crate::state::operation::{OperationStep, Restart, ScheduledAction};
 use crate::state::request_token::RequestToken;
+use crate::state::upgrade::{UpgradeChange, UpgradeRefusal};
 use crate::state::{CloseReason, ClusterSpec, OperationOutcome, Tags};
 
 /// A Raft command that changes the replicated state of one cluster.
@@ -190,6 +191,8 @@ pub enum Change {
         /// User who requested the restore.
         by: String,
     },
+    /// A step of a major version upgrade. Needs `FeatureLevel::THIRD`.
+    Upgrade(UpgradeChange),
     /// Advances an operation by one step.
     StepOperation { operation: u64, step: OperationStep },
     /// Schedules an operation for a later time.
@@ -569,6 +572,9 @@ pub enum Rejection {
     /// The creation or removal of a member or cluster was rejected.
     #[error(transparent)]
     Membership(#[from] MembershipRefusal),
+    /// A step of a major version upgrade was rejected.
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeRefusal),
     /// The change does not fit the members' zones.
     #[error(transparent)]
     Zone(#[from] ZoneRefusal),
@@ -623,6 +629,7 @@ impl Rejection {
             Rejection::Access(rejection) => rejection.rule(),
             Rejection::Adoption(refusal) => refusal.rule(),
             Rejection::Membership(refusal) => refusal.rule(),
+            Rejection::Upgrade(refusal) => refusal.rule(),
             Rejection::Zone(refusal) => refusal.rule(),
             Rejection::BadSpec { .. } => rule!("spec.valid"),
             Rejection::StaleRevision { .. } => rule!("spec.current"),

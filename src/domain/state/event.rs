@@ -141,6 +141,8 @@ pub enum EventKind {
         /// Timeline of the adopted data directory.
         epoch: Epoch,
     },
+    /// A step of a major version upgrade. Needs `FeatureLevel::THIRD`.
+    Upgrade(crate::state::upgrade::UpgradeEvent),
     /// The operator created the cluster.
     ClusterDefined {
         /// Who requested the creation of the cluster.

@@ -54,6 +54,7 @@ const CHECKS: &[(&str, Check)] = &[
         unverified_state_is_inactive,
     ),
     ("the peers of an epoch are members other than its holder", peers_are_others),
+    ("the system identifier is that of the last upgrade or its reversal", system_matches_upgrade),
     ("histories are bounded and numbered", histories_bounded),
     ("operations are numbered and stored by kind", operations_in_place),
     ("configuration revisions are numbered, and the newest is current", revisions_in_order),
@@ -91,8 +92,9 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
         if new.epoch < old.epoch {
             broken("epochs only grow", format!("{} after {}", new.epoch, old.epoch));
         }
-        if old.system_id.is_some() && new.system_id != old.system_id {
-            broken("the system identifier never changes", format!("{:?}", new.system_id));
+        let is_replaced = |id| new.system_id != Some(id) && !new.is_former_system(id);
+        if old.system_id.is_some_and(is_replaced) {
+            broken("only an upgrade changes the system identifier", format!("{:?}", new.system_id));
         }
         if old.phase == ClusterPhase::Running && new.phase != ClusterPhase::Running {
             broken("a cluster is never initialized twice", format!("{:?}", new.phase));
@@ -290,6 +292,17 @@ fn peers_are_others(s: &ClusterState) -> Result<(), String> {
     match tenure.peers.iter().find(other) {
         Some(peer) => Err(peer.to_string()),
         None => Ok(()),
+    }
+}
+
+fn system_matches_upgrade(s: &ClusterState) -> Result<(), String> {
+    let Some(upgrade) = &s.upgrade else { return Ok(()) };
+    let (old, new) = (upgrade.package.checkpoint.system_id, upgrade.package.system_id);
+    let (current, former) = if upgrade.reverted_after.is_some() { (old, new) } else { (new, old) };
+    match s.system_id == Some(current) && s.is_former_system(former) && !s.is_former_system(current)
+    {
+        true => Ok(()),
+        false => Err(format!("{:?}", s.system_id)),
     }
 }
 

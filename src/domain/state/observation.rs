@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::logical_slots::SLOT_RESTART;
 use crate::member::readiness::AUTOMATIC_RESTART;
+use crate::member::upgrade::OldData;
 use crate::mutant::{self, Mutant};
 use crate::plan::FAILED_PROMOTION_TTL;
 use crate::protocol::catch_up::CatchUp;
@@ -28,6 +29,7 @@ use crate::state::alarm::{Alarm, Notice};
 use crate::state::archive::ArchiveProgress;
 use crate::state::backup::BackupCoverage;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::upgrade::UpgradeProgress;
 use crate::state::{CloseReason, ClusterState, TenureStage};
 
 /// Maximum age at which a member's status report still counts as current.
@@ -55,6 +57,9 @@ pub struct SealedState {
     /// its promotion failed, or a readiness check fails.
     #[serde(default)]
     pub no_room: bool,
+    /// System identifier of the member's data; `None` from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_id: Option<SystemId>,
 }
 
 impl SealedState {
@@ -125,6 +130,12 @@ pub struct MemberReport {
     /// this member as the new primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredData>,
+    /// The member's progress in a major version upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<UpgradeProgress>,
+    /// The member's data from before the last upgrade, if it still has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_data: Option<OldData>,
     /// Software versions, clock and zone of the node.
     #[serde(default)]
     pub about: NodeInfo,

@@ -9,6 +9,7 @@ use quorate_types::{GuardId, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::state::event::EventKind;
+use crate::state::upgrade::{Revert, UpgradeStage};
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, stored_text};
 
 /// Maximum number of scheduled operations.
@@ -80,6 +81,10 @@ impl OperationKind {
             Self::Switchover { target } => Some(target),
             Self::RestartPrimary { member } => Some(member),
             Self::RollingRestart { target, .. } => target.as_ref(),
+            Self::Upgrade(upgrade) if upgrade.stage != UpgradeStage::Checking => {
+                Some(&upgrade.primary)
+            }
+            Self::RevertUpgrade(revert) => revert.primary.as_ref(),
             _ => None,
         }
     }
@@ -100,7 +105,8 @@ impl OperationKind {
             Self::Switchover { .. } => 15_000,
             Self::Failover { .. } | Self::RestartPrimary { .. } | Self::Reload { .. } => 60_000,
             Self::Restart { .. } | Self::Restore { .. } => 600_000,
-            Self::RollingRestart { .. } => 3_600_000,
+            Self::RollingRestart { .. } | Self::Upgrade(_) => 3_600_000,
+            Self::RevertUpgrade(_) => 600_000,
             Self::Reinitialise { .. } => 86_400_000,
             Self::Later { .. } => 0,
         }
@@ -136,6 +142,8 @@ pub fn requested_primary(operation: &Operation) -> Option<MemberName> {
     match &operation.kind {
         OperationKind::Failover { target, .. } => target.clone(),
         OperationKind::Restore { member } => Some(member.clone()),
+        // The last primary may not have the old data.
+        OperationKind::RevertUpgrade(_) => None,
         kind => kind.handover_target().cloned(),
     }
 }
@@ -147,6 +155,15 @@ pub fn requested_primary(operation: &Operation) -> Option<MemberName> {
 /// produce the same ones. The message shown to users is derived through [`parse_wrong_primary`].
 pub fn outcome(operation: &Operation, primary: &MemberName) -> OperationOutcome {
     match (&operation.kind, requested_primary(operation)) {
+        (OperationKind::Upgrade(upgrade), _) if upgrade.stage != UpgradeStage::Committed => {
+            let why = format!("{primary} became primary before the upgrade was committed");
+            OperationOutcome::Failed { why }
+        }
+        (OperationKind::RevertUpgrade(Revert { committed: false, .. }), _) => {
+            let why = format!("{primary} became primary before the upgrade was reverted");
+            OperationOutcome::Failed { why }
+        }
+        (OperationKind::Upgrade(_), _) => OperationOutcome::Done { primary: primary.clone() },
         (OperationKind::RollingRestart { .. }, None) => OperationOutcome::Failed {
             why: format!(
                 "{primary} became primary before all members were restarted; begin it anew"

@@ -135,6 +135,7 @@ pub fn sealed(input: &mut FuzzInput<'_>, state: &ClusterState, member: MemberNam
         held: Epoch(0),
         lineage: state.lineage.clone(),
         no_room: false,
+        system_id: None,
         member,
     };
     if input.below(4) == 1 {

@@ -352,6 +352,8 @@ impl StandbyRole for SimDatabase {
     }
 }
 
+impl quorate_agent::driver::MajorUpgrade for SimDatabase {}
+
 impl DataImport for SimDatabase {}
 
 impl Monitoring for SimDatabase {

@@ -140,6 +140,8 @@ impl StandbyRole for MockDatabase {
 
 impl DataImport for MockDatabase {}
 
+impl crate::driver::MajorUpgrade for MockDatabase {}
+
 impl Monitoring for MockDatabase {
     stub_health_probes!();
     failing_methods! {

@@ -175,6 +175,8 @@ impl StandbyRole for HangingDatabase {
 
 impl DataImport for HangingDatabase {}
 
+impl crate::driver::MajorUpgrade for HangingDatabase {}
+
 impl Monitoring for HangingDatabase {
     async fn observe(&self) -> Outcome<ServerStatus> {
         unexpected_call()

@@ -75,6 +75,8 @@ pub fn report(
         oldest: None,
         connectivity: Default::default(),
         abandoned_copy: None,
+        upgrade: None,
+        old_data: None,
         unlogged_tables: Vec::new(),
         load: None,
         backups: None,

@@ -169,6 +169,7 @@ pub fn describe_event(event: &Event) -> String {
         EventKind::SpecChanged { revision, by, .. } => {
             format!("{by} changed the cluster configuration to revision {revision}")
         }
+        EventKind::Upgrade(event) => event.to_string(),
         EventKind::TimingApplied { revision } => format!("timing of {revision} is in effect"),
         EventKind::SpecRolledBack { revision, refused, to, member, .. } => {
             format!("configuration rolled back to {to} as {revision}: {member} rejected {refused}")

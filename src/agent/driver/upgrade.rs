@@ -1,0 +1,115 @@
+//! Major version upgrades: converting the catalogs, and exchanging the data directory. See
+//! [`quorate_domain::state::upgrade`].
+
+use std::future::Future;
+
+use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+
+use super::{Error, Result};
+
+/// A member's part in the check before an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CheckScope {
+    /// ID of the upgrade operation, after which all files are named.
+    pub operation: u64,
+    /// Major version to upgrade to.
+    pub to: u32,
+    /// Whether this member rehearses the conversion.
+    pub rehearses: bool,
+    /// Whether this member is the primary.
+    pub is_primary: bool,
+    /// Whether no conversion follows. Otherwise the primary prepares what it can ahead of time.
+    pub check_only: bool,
+    pub accept_slot_loss: bool,
+}
+
+fn unsupported<T>() -> Result<T> {
+    Err(Error::Failed("major version upgrades are not supported".to_owned()))
+}
+
+/// Converts a member's data to another major version.
+///
+/// Only [`MajorUpgrade::swap_data`] changes the member's data directory. Every method can be called
+/// again after a crash, and terminates its child processes when its future is dropped. The defaults
+/// describe a database that cannot be upgraded.
+pub trait MajorUpgrade: Send + Sync + 'static {
+    /// Looks for obstacles to the upgrade while PostgreSQL keeps running. Runs beside the agent's
+    /// other work.
+    fn check_upgrade(
+        &self,
+        _scope: CheckScope,
+        _spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<MemberCheck>> + Send {
+        async { unsupported() }
+    }
+
+    /// Converts a copy of the catalogs of a primary that was shut down cleanly, and stores the
+    /// package durably.
+    fn convert_catalogs(
+        &self,
+        _operation: u64,
+        _to: u32,
+        _accept_slot_loss: bool,
+        _spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<Package>> + Send {
+        async { unsupported() }
+    }
+
+    /// Fetches the package from one of the agents at `sources`, unless it is already stored, and
+    /// verifies and unpacks it. PostgreSQL may still be running.
+    fn fetch_package(
+        &self,
+        _operation: u64,
+        _to: u32,
+        _package: &Package,
+        _sources: &[String],
+    ) -> impl Future<Output = Result<()>> + Send {
+        async { unsupported() }
+    }
+
+    /// Returns the latest checkpoint of the stopped data directory, or `None` if it was not shut
+    /// down cleanly.
+    fn stop_checkpoint(&self) -> impl Future<Output = Result<Option<StopCheckpoint>>> + Send {
+        async { unsupported() }
+    }
+
+    /// Completes the new data directory beside the stopped, exact one, and syncs it. Returns `true`
+    /// if the two share files through hard links, and `false` if all files were cloned.
+    fn link_data(
+        &self,
+        _operation: u64,
+        _to: u32,
+        _package: &Package,
+    ) -> impl Future<Output = Result<bool>> + Send {
+        async { unsupported() }
+    }
+
+    /// Exchanges the stopped data directory, or resumes an interrupted exchange, and switches to
+    /// the matching binaries. Old data that shares its files is first made unstartable. Returns
+    /// `false` if the data to put in place is proven not to exist.
+    fn swap_data(&self, _swap: DataSwap) -> impl Future<Output = Result<bool>> + Send {
+        async { unsupported() }
+    }
+
+    /// Creates the logical replication slots that the old primary had. Called on the first primary
+    /// of the new version, before it accepts writes.
+    fn restore_upgraded_slots(&self, _operation: u64) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Updates planner statistics and extensions on the primary, and returns remarks for the
+    /// operator. Runs beside the agent's other work.
+    fn finalize_upgrade(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
+        async { unsupported() }
+    }
+
+    /// Deletes the files of upgrades that are no longer needed. Runs beside the agent's other work.
+    fn remove_upgrade_files(
+        &self,
+        _retained: &RetainedFiles,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+}

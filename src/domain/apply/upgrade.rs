@@ -1,0 +1,365 @@
+//! Applies the steps of a major version upgrade and of its reversal. See [`crate::state::upgrade`].
+
+use std::collections::BTreeSet;
+
+use quorate_types::{Epoch, GuardId, MemberName, SystemId, WallMillis};
+
+use super::operation::{OperationRequest, begin_operation, expect_active, expect_deadline, finish};
+use super::verify::expect_verified;
+use super::{
+    APPLIED, bounded, close_epoch, expect_closed, expect_epoch, expect_member, expect_no_operation,
+    expect_not_paused, expect_promotable, push_sync, record_event,
+};
+use crate::mutant::{self, Mutant};
+use crate::protocol::sync_config::SyncConfig;
+use crate::state::command::{CommandReply, Rejection};
+use crate::state::event::EventKind;
+use crate::state::upgrade::{
+    Assessment, CommittedUpgrade, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX, PAUSE_LIMIT_MS_DEFAULT,
+    Package, Readiness, Revert, Upgrade, UpgradeChange, UpgradeEvent, UpgradeRefusal,
+    UpgradeRequest, UpgradeStage,
+};
+use crate::state::{
+    CloseReason, ClusterState, EpochClosure, OperationKind, OperationOutcome, Tenure, TenureStage,
+};
+
+/// Length of a SHA-256 digest in hexadecimal.
+const DIGEST_LEN: usize = 64;
+
+type Reply = Result<CommandReply, Rejection>;
+
+pub(super) fn change(state: &mut ClusterState, at: WallMillis, change: &UpgradeChange) -> Reply {
+    match change {
+        UpgradeChange::Start { expect_epoch, request, from, rehearser, by } => {
+            let primary = check_upgrade_start(state, *expect_epoch, request, *from)?.clone();
+            expect_member(state, rehearser)?;
+            let kind = OperationKind::Upgrade(Box::new(Upgrade {
+                request: request.clone(),
+                from: *from,
+                primary,
+                rehearser: rehearser.clone(),
+                spec_revision: state.spec_revision,
+                pause_limit_ms: 0,
+                stage: UpgradeStage::Checking,
+            }));
+            Ok(begin_operation(state, at, kind, &OperationRequest::immediate(by)))
+        }
+        UpgradeChange::Assess(assessment) => assess(state, at, assessment),
+        UpgradeChange::Package { operation, package } => {
+            record_package(state, at, *operation, package)
+        }
+        UpgradeChange::Commit { operation, ready } => commit(state, at, *operation, ready),
+        UpgradeChange::Finalize { operation, remarks } => finalize(state, at, *operation, remarks),
+        UpgradeChange::Finish { by } => release_old_data(state, at, by),
+        UpgradeChange::StartRevert { expect_epoch, by } => {
+            start_revert(state, at, *expect_epoch, by)
+        }
+        UpgradeChange::CommitRevert { operation, holder } => {
+            commit_revert(state, at, *operation, holder)
+        }
+    }
+}
+
+fn bad_step(why: impl Into<String>) -> Rejection {
+    UpgradeRefusal::BadStep { why: why.into() }.into()
+}
+
+fn bounded_list(texts: &[String]) -> Vec<String> {
+    texts.iter().take(FINDINGS_MAX).map(|text| bounded(text)).collect()
+}
+
+/// Checks the preconditions of an upgrade in the replicated state, and returns the primary.
+pub(crate) fn check_upgrade_start<'a>(
+    state: &'a ClusterState,
+    epoch: Epoch,
+    request: &UpgradeRequest,
+    from: u32,
+) -> Result<&'a MemberName, Rejection> {
+    expect_no_operation(state)?;
+    expect_not_paused(state)?;
+    expect_deadline(request.max_pause_ms)?;
+    let primary = expect_active(state, epoch)?;
+    if let Some((member, job)) = state.jobs.iter().next() {
+        return Err(Rejection::MemberBusy { member: member.clone(), id: job.id });
+    }
+    if request.to <= from {
+        return Err(UpgradeRefusal::NotNewer { from, to: request.to }.into());
+    }
+    if let Some(member) = state.upgrade.as_ref().and_then(|last| last.keep_back.clone()) {
+        return Err(UpgradeRefusal::Unfinished { member }.into());
+    }
+    if let Some(member) = &request.keep_back {
+        expect_promotable(state, member)?;
+        if member == primary {
+            let why = "it is the primary; choose a standby".to_owned();
+            return Err(UpgradeRefusal::KeepBack { member: member.clone(), why }.into());
+        }
+    }
+    let need = state.upgrade_quorum(primary, request);
+    match state.upgrade_standbys(primary, request).count() as u32 {
+        have if have < need => Err(UpgradeRefusal::TooFewStandbys { need, have }.into()),
+        _ => Ok(primary),
+    }
+}
+
+/// Returns the upgrade with this operation ID, if no epoch was granted since it started.
+fn expect_pending(state: &ClusterState, id: u64) -> Result<&Upgrade, Rejection> {
+    let pending = state.pending_upgrade().filter(|(op, _)| op.id == id);
+    pending.map(|(_, upgrade)| upgrade).ok_or(Rejection::NoSuchOperation { id })
+}
+
+fn update_running(state: &mut ClusterState, change: impl FnOnce(&mut Upgrade)) {
+    if let Some(OperationKind::Upgrade(upgrade)) = state.operation.as_mut().map(|op| &mut op.kind) {
+        change(upgrade);
+    }
+}
+
+fn assess(state: &mut ClusterState, at: WallMillis, assessment: &Assessment) -> Reply {
+    let upgrade = expect_pending(state, assessment.operation)?.clone();
+    if upgrade.stage != UpgradeStage::Checking {
+        return Ok(CommandReply::Nothing);
+    }
+    expect_active(state, state.epoch)?;
+    let registered = |members: &[MemberName]| {
+        state.members.keys().filter(|member| members.contains(member)).cloned().collect()
+    };
+    state.upgrade_check = Some(Assessment {
+        obstacles: bounded_list(&assessment.obstacles),
+        warnings: bounded_list(&assessment.warnings),
+        ending_sessions: bounded_list(&assessment.ending_sessions),
+        recloned: registered(&assessment.recloned),
+        way_back: registered(&assessment.way_back),
+        ..assessment.clone()
+    });
+    if let Some(first) = assessment.obstacles.first() {
+        let why = match assessment.obstacles.len() {
+            1 => format!("the check found an obstacle: {first}"),
+            count => format!("the check found {count} obstacles, the first: {first}"),
+        };
+        finish(state, at, OperationOutcome::Failed { why });
+    } else if upgrade.request.check_only {
+        finish(state, at, OperationOutcome::Completed);
+    } else {
+        let limit = match upgrade.request.max_pause_ms {
+            0 => PAUSE_LIMIT_MS_DEFAULT.max(assessment.pause_ms.saturating_mul(3)),
+            limit => limit,
+        };
+        update_running(state, |u| (u.stage, u.pause_limit_ms) = (UpgradeStage::Converting, limit));
+    }
+    Ok(APPLIED)
+}
+
+/// Checks that the primary has provably stopped, so that its last checkpoint is the end of the WAL.
+fn expect_stopped(state: &ClusterState) -> Result<(), Rejection> {
+    expect_verified(state)?;
+    match expect_closed(state, state.epoch)?.stopped {
+        true => Ok(()),
+        false => Err(Rejection::NotStopped { epoch: state.epoch }),
+    }
+}
+
+/// Returns why `package` does not continue the cluster's data, if it does not.
+pub(crate) fn package_problem(state: &ClusterState, package: &Package) -> Option<&'static str> {
+    let old = package.checkpoint;
+    let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    if Some(old.system_id) != state.system_id || old.epoch != state.epoch {
+        Some("the converted catalogs are not from the primary's last timeline")
+    } else if package.system_id == old.system_id || state.is_former_system(package.system_id) {
+        Some("the system identifier of the converted catalogs was used before")
+    } else if package.start <= old.lsn
+        || package.epoch().next().0 >= u64::from(u32::MAX)
+        || state.lineage.with(package.epoch(), package.start).problem().is_some()
+    {
+        Some("the WAL of the converted catalogs does not start after the old WAL")
+    } else if package.digest.len() != DIGEST_LEN || !package.digest.bytes().all(is_hex) {
+        Some("the digest of the converted catalogs is malformed")
+    } else {
+        None
+    }
+}
+
+fn record_package(state: &mut ClusterState, at: WallMillis, id: u64, package: &Package) -> Reply {
+    if expect_pending(state, id)?.stage != UpgradeStage::Converting {
+        return Err(bad_step("it is not converting the catalogs"));
+    }
+    expect_stopped(state)?;
+    if let Some(problem) = package_problem(state, package) {
+        return Err(bad_step(problem));
+    }
+    update_running(state, |upgrade| upgrade.stage = UpgradeStage::Linking(package.clone()));
+    let event =
+        UpgradeEvent::Converted { checkpoint: package.checkpoint.lsn, bytes: package.bytes };
+    record_event(state, at, EventKind::Upgrade(event));
+    Ok(APPLIED)
+}
+
+/// Checks that `ready` are exact members, and enough of them for the commit.
+pub(crate) fn check_ready(
+    state: &ClusterState,
+    upgrade: &Upgrade,
+    package: &Package,
+    ready: &[Readiness],
+) -> Result<(), Rejection> {
+    for evidence in ready {
+        expect_member(state, &evidence.member)?;
+        let is_exact =
+            evidence.checkpoint == package.checkpoint || mutant::without(Mutant::InexactIsLinked);
+        if !is_exact || evidence.digest != package.digest {
+            return Err(bad_step(format!("{} does not match the package", evidence.member)));
+        }
+    }
+    if mutant::without(Mutant::UpgradeCommitsEarly) {
+        return Ok(());
+    }
+    let has = |member: &MemberName| ready.iter().any(|evidence| evidence.member == *member);
+    let mut required = [&upgrade.primary].into_iter().chain(&upgrade.request.keep_back);
+    if let Some(member) = required.find(|member| !has(member)) {
+        return Err(bad_step(format!("{member} is not ready")));
+    }
+    let need = state.upgrade_quorum(&upgrade.primary, &upgrade.request);
+    let standbys = state.upgrade_standbys(&upgrade.primary, &upgrade.request);
+    match standbys.filter(|member| has(member)).count() as u32 {
+        have if have < need => Err(UpgradeRefusal::TooFewStandbys { need, have }.into()),
+        _ => Ok(()),
+    }
+}
+
+fn switch_system(state: &mut ClusterState, system_id: SystemId) {
+    state.former_system_ids.retain(|former| *former != system_id);
+    state.former_system_ids.extend(state.system_id.replace(system_id));
+    let excess = state.former_system_ids.len().saturating_sub(FORMER_SYSTEM_IDS_MAX);
+    state.former_system_ids.drain(..excess);
+    (state.catch_up, state.primary_end) = (None, None);
+}
+
+fn commit(state: &mut ClusterState, at: WallMillis, id: u64, ready: &[Readiness]) -> Reply {
+    let upgrade = expect_pending(state, id)?.clone();
+    let UpgradeStage::Linking(package) = &upgrade.stage else {
+        return Err(bad_step("its catalogs are not converted"));
+    };
+    expect_stopped(state)?;
+    if upgrade.spec_revision != state.spec_revision {
+        let (expected, actual) = (upgrade.spec_revision, state.spec_revision);
+        return Err(Rejection::StaleRevision { expected, actual });
+    }
+    check_ready(state, &upgrade, package, ready)?;
+    let epoch = package.epoch();
+    switch_system(state, package.system_id);
+    state.epoch = epoch;
+    state.lineage = state.lineage.with(epoch, package.start);
+    // The synchronous configurations stay. Any linked member covers them, because it has a WAL
+    // record of a later epoch.
+    state.tenure = Some(Tenure {
+        epoch,
+        member: upgrade.primary.clone(),
+        guard: GuardId::from_bytes([0; 16]),
+        stage: TenureStage::Promoted,
+        closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
+        stopped: true,
+        failsafe: false,
+        peers: BTreeSet::new(),
+        waived: false,
+    });
+    let (from, to) = (upgrade.from, upgrade.request.to);
+    state.upgrade = Some(CommittedUpgrade {
+        operation: id,
+        from,
+        to,
+        at,
+        package: package.clone(),
+        keep_back: upgrade.request.keep_back.clone(),
+        first_active: None,
+        finalized: None,
+        finished: false,
+        reverted_after: None,
+    });
+    update_running(state, |upgrade| upgrade.stage = UpgradeStage::Committed);
+    let is_ready = |member: &&MemberName| ready.iter().any(|evidence| evidence.member == **member);
+    let ready = state.members.keys().filter(is_ready).cloned().collect();
+    let event = UpgradeEvent::Committed { from, to, system_id: package.system_id, ready };
+    record_event(state, at, EventKind::Upgrade(event));
+    Ok(APPLIED)
+}
+
+fn finalize(state: &mut ClusterState, at: WallMillis, id: u64, remarks: &[String]) -> Reply {
+    let upgrade = state.upgrade.as_mut().filter(|upgrade| upgrade.operation == id);
+    let upgrade = upgrade.ok_or(Rejection::NoSuchOperation { id })?;
+    if upgrade.finalized.is_some() || upgrade.reverted_after.is_some() {
+        return Ok(CommandReply::Nothing);
+    }
+    upgrade.finalized = Some(bounded_list(remarks));
+    let event = UpgradeEvent::Finalized { to: upgrade.to };
+    record_event(state, at, EventKind::Upgrade(event));
+    Ok(APPLIED)
+}
+
+fn release_old_data(state: &mut ClusterState, at: WallMillis, by: &str) -> Reply {
+    expect_no_operation(state)?;
+    if state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?.finished {
+        return Ok(CommandReply::Nothing);
+    }
+    // Without a working primary, the old data may be the only way to get one.
+    expect_active(state, state.epoch)?;
+    if let Some(upgrade) = &mut state.upgrade {
+        (upgrade.finished, upgrade.keep_back) = (true, None);
+    }
+    record_event(state, at, EventKind::Upgrade(UpgradeEvent::Finished { by: bounded(by) }));
+    Ok(APPLIED)
+}
+
+/// Checks the preconditions for reverting the last upgrade in the replicated state, and returns it.
+pub(crate) fn check_revert_start(state: &ClusterState) -> Result<&CommittedUpgrade, Rejection> {
+    expect_no_operation(state)?;
+    expect_not_paused(state)?;
+    expect_verified(state)?;
+    let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
+    if upgrade.finished {
+        let why = "`hactl upgrade --finish` has released the old data".to_owned();
+        return Err(UpgradeRefusal::NoWayBack { why }.into());
+    }
+    Ok(upgrade)
+}
+
+fn start_revert(state: &mut ClusterState, at: WallMillis, epoch: Epoch, by: &str) -> Reply {
+    expect_epoch(state, epoch)?;
+    check_revert_start(state)?;
+    let primary = state.active_primary().cloned();
+    // A promotion that has not finished may be the reason for reverting, so do not wait for it.
+    let is_promoting = primary.is_none() && state.open_tenure().is_some();
+    let kind = OperationKind::RevertUpgrade(Revert { primary, committed: false });
+    let reply = begin_operation(state, at, kind, &OperationRequest::immediate(by));
+    if is_promoting {
+        close_epoch(state, at, CloseReason::Failover, false);
+    }
+    Ok(reply)
+}
+
+/// Makes the old data current again. The tenure stays, so that the next grant still waits until the
+/// last primary has stopped.
+fn commit_revert(state: &mut ClusterState, at: WallMillis, id: u64, holder: &MemberName) -> Reply {
+    state.pending_revert().filter(|op| op.id == id).ok_or(Rejection::NoSuchOperation { id })?;
+    expect_verified(state)?;
+    expect_closed(state, state.epoch)?;
+    expect_promotable(state, holder)?;
+    let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
+    let (old, to, last) = (upgrade.package.checkpoint, upgrade.from, state.epoch);
+    switch_system(state, old.system_id);
+    state.lineage.0.retain(|entry| entry.epoch <= old.epoch);
+    if state.lineage.0.is_empty() {
+        state.lineage = crate::protocol::lineage::Lineage::root(old.epoch);
+    }
+    // Only a member that has all WAL of the old data's last epoch covers this configuration.
+    state.syncs.clear();
+    push_sync(state, SyncConfig::asynchronous(old.epoch, state.next_sync));
+    if let Some(upgrade) = &mut state.upgrade {
+        (upgrade.reverted_after, upgrade.keep_back) = (Some(last), None);
+    }
+    if let Some(OperationKind::RevertUpgrade(revert)) =
+        state.operation.as_mut().map(|op| &mut op.kind)
+    {
+        revert.committed = true;
+    }
+    let event = UpgradeEvent::Reverted { to, system_id: old.system_id, checkpoint: old.lsn };
+    record_event(state, at, EventKind::Upgrade(event));
+    Ok(APPLIED)
+}
