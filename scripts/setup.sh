@@ -114,3 +114,5 @@ fi
 [ -z "$test" ] || "$root/scripts/run-python.sh"
 [ -z "$test" ] || "$root/scripts/run-nodejs.sh"
 [ -z "$test" ] || "$root/scripts/get-prometheus.sh" >/dev/null
+# The target of the major upgrade tests, which skip themselves if it is unavailable (exit code 3).
+[ -z "$test" ] || "$root/scripts/get-majors.sh" "${QUORATE_UPGRADE_TO:-18}" >/dev/null || [ $? -eq 3 ]

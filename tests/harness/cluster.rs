@@ -161,6 +161,11 @@ impl Cluster {
         conn.must(&sql).await;
     }
 
+    /// Installs another PostgreSQL major version for every member; see [`Options::major`].
+    pub fn install_postgres(&self, major: u32) {
+        self.member_nodes().iter().for_each(|node| node.install_postgres(major));
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }

@@ -3,7 +3,9 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use quorate_testkit::majors;
 
 use crate::address::{API_PORT, SQL_PORT};
 
@@ -53,6 +55,10 @@ pub struct Options {
     /// Whether the daemons and `hactl` run in a mount namespace that hides the directories of other
     /// clusters.
     pub isolated: bool,
+    /// PostgreSQL major version to start on, for tests of major upgrades. Each member's `bin_dir`
+    /// then contains `{major}`, and [`Cluster::install_postgres`](crate::Cluster::install_postgres)
+    /// adds further versions.
+    pub major: Option<u32>,
 }
 
 impl Default for Options {
@@ -74,6 +80,7 @@ impl Default for Options {
             member_names: "abcdefghijklmnopqrstuvwxyz",
             zones: "",
             isolated: false,
+            major: None,
         }
     }
 }
@@ -113,8 +120,19 @@ pub fn write(dir: &Path, hosts: &[String], options: &Options) {
     write_file(&dir.join("secret"), &secret, 0o600);
     write_file(&dir.join("superuser"), SUPERUSER_PASSWORD, 0o600);
     for i in 0..hosts.len() {
-        write_file(&dir.join(format!("{}.toml", node_name(i))), &text(i, hosts, options), 0o644);
+        let mut options = options.clone();
+        if let Some(major) = options.major {
+            let root = install_root(dir, &node_name(i));
+            majors::install(&root, major);
+            options.member.insert(0, format!("bin_dir = \"{}\"", majors::template_in(&root)));
+        }
+        write_file(&dir.join(format!("{}.toml", node_name(i))), &text(i, hosts, &options), 0o644);
     }
+}
+
+/// Returns the directory with a node's PostgreSQL versions; see [`Options::major`].
+pub(crate) fn install_root(dir: &Path, node: &str) -> PathBuf {
+    dir.join(format!("{node}.postgresql"))
 }
 
 /// Writes a file and sets its mode.
@@ -212,7 +230,8 @@ log_line_prefix = "%m [%p] "
         options.parameters.join("\n"),
     );
     if i < count {
-        let bin_dir = crate::given_bin_dir().map(|dir| format!("bin_dir = \"{}\"", dir.display()));
+        let bin_dir = crate::given_bin_dir().filter(|_| options.major.is_none());
+        let bin_dir = bin_dir.map(|dir| format!("bin_dir = \"{}\"", dir.display()));
         let _ = write!(
             out,
             r#"

@@ -147,6 +147,16 @@ impl Node {
         paths.iter().map(text).collect()
     }
 
+    /// Installs another PostgreSQL major version on this node; see [`config::Options::major`].
+    pub fn install_postgres(&self, major: u32) {
+        quorate_testkit::majors::install(&config::install_root(&self.root, &self.name), major);
+    }
+
+    /// Returns the major version of the data directory, or `None` if there is no data.
+    pub fn data_major(&self) -> Option<u32> {
+        std::fs::read_to_string(self.data_dir().join("PG_VERSION")).ok()?.trim().parse().ok()
+    }
+
     // ---- clock ----
 
     fn clock(&self) -> PathBuf {

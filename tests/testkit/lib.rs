@@ -4,6 +4,7 @@
 //! [`NO_SKIP`], which turns a skip into a failure unless the reason is the PostgreSQL version.
 
 pub mod initdb;
+pub mod majors;
 pub mod port;
 pub mod scratch;
 
