@@ -36,6 +36,7 @@ mod security;
 pub mod server;
 mod settings;
 mod slots;
+mod upgrade;
 mod virtual_ip;
 
 use std::collections::VecDeque;
@@ -592,8 +593,6 @@ impl StandbyRole for PgDatabase {
         self.space_for_copy(duty).await
     }
 }
-
-impl quorate_agent::driver::MajorUpgrade for PgDatabase {}
 
 impl DataImport for PgDatabase {
     async fn inspect_for_adoption(&self) -> Result<AdoptableData> {

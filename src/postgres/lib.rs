@@ -17,4 +17,5 @@ pub mod files;
 pub mod process;
 pub mod sql;
 pub mod tools;
+pub mod upgrade;
 pub mod wal;

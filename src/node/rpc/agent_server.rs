@@ -68,7 +68,7 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
                 self.agent_client.get()?.add_controllers(addresses);
                 return Ok(Response::new(pb::AgentReply::default()));
             }
-            pb::AgentMethod::Unspecified => {
+            pb::AgentMethod::Package | pb::AgentMethod::Unspecified => {
                 return Err(Status::invalid_argument("method: not set"));
             }
         };

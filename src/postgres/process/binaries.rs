@@ -1,5 +1,5 @@
 //! Locates the PostgreSQL binaries on this host and checks their version. Each member uses one
-//! installation.
+//! installation at a time, and a second one during a major version upgrade.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,9 @@ const REQUIRED_PROGRAMS: [&str; 5] =
 
 /// Debian's installation root, with one directory per major version.
 const DEBIAN_INSTALL_ROOT: &str = "/usr/lib/postgresql";
+
+/// Placeholder for the major version in a configured directory of binaries.
+const MAJOR_PLACEHOLDER: &str = "{major}";
 
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -68,6 +71,19 @@ pub enum Error {
         /// The PostgreSQL major version of the data directory.
         wanted: u32,
     },
+    /// A second major version is needed, but the configured directory holds only one.
+    #[error(
+        "bin_dir is {}, which holds PostgreSQL {found}, but PostgreSQL {wanted} is needed; put \
+         {{major}} in place of the version, as in bin_dir = \"/usr/lib/postgresql/{{major}}/bin\", \
+         and restart hanode",
+        dir.display()
+    )]
+    FixedDir { dir: PathBuf, found: u32, wanted: u32 },
+    #[error(
+        "could not find PostgreSQL {wanted} in bin_dir {}; install it there, or change bin_dir",
+        dir.display()
+    )]
+    NotInTemplate { dir: PathBuf, wanted: String },
     #[error(transparent)]
     Run(#[from] os_user::Error),
 }
@@ -97,15 +113,24 @@ impl Version {
     }
 }
 
-/// A validated PostgreSQL installation. If no directory of binaries is configured, it switches to
+/// A validated PostgreSQL installation. Unless one fixed directory is configured, it switches to
 /// the data directory's major version once the data exists ([`Binaries::match_data_version`]). All
 /// clones of this value switch together.
 #[derive(Debug, Clone)]
 pub struct Binaries {
     selected: Arc<RwLock<SelectedBinaries>>,
-    /// Parent directory of the PostgreSQL versions installed side by side; `None` if a directory of
-    /// binaries is configured.
-    install_root: Option<PathBuf>,
+    search: SearchPath,
+}
+
+/// The directories in which other major versions are looked for.
+#[derive(Debug, Clone)]
+enum SearchPath {
+    /// Only the selected directory.
+    Fixed,
+    /// A configured directory with [`MAJOR_PLACEHOLDER`].
+    Template(String),
+    /// `<root>/<major>/bin`, and then `PATH`.
+    InstallRoot(PathBuf),
 }
 
 #[derive(Debug, Clone)]
@@ -116,16 +141,48 @@ struct SelectedBinaries {
 
 impl Binaries {
     /// Finds PostgreSQL's programs: in `configured`, or else the newest supported version (or the
-    /// one of `major`) in `/usr/lib/postgresql/*/bin`, or else in `PATH`.
+    /// one of `major`) in `/usr/lib/postgresql/*/bin`, or else in `PATH`. `{major}` in `configured`
+    /// stands for the version.
     pub async fn find(
         configured: Option<&Path>,
         major: Option<u32>,
         user: &OsUser,
     ) -> Result<Self, Error> {
         match configured {
-            Some(dir) => Self::check(dir, major, user).await,
+            Some(dir) => match dir.to_str().filter(|dir| dir.contains(MAJOR_PLACEHOLDER)) {
+                Some(template) => Self::find_by_template(template, major, user).await,
+                None => Self::check(dir, major, user).await,
+            },
             None => Self::find_in(Path::new(DEBIAN_INSTALL_ROOT), major, user).await,
         }
+    }
+
+    async fn find_by_template(
+        template: &str,
+        major: Option<u32>,
+        user: &OsUser,
+    ) -> Result<Self, Error> {
+        let dir_of = |m: u32| PathBuf::from(template.replace(MAJOR_PLACEHOLDER, &m.to_string()));
+        let mut first_error = None;
+        for candidate in major.map_or(MAJOR_MIN..=MAJOR_MAX, |major| major..=major).rev() {
+            let dir = dir_of(candidate);
+            if !dir.join("postgres").is_file() {
+                continue;
+            }
+            match Self::check(&dir, Some(candidate), user).await {
+                Ok(found) => {
+                    return Ok(Self { search: SearchPath::Template(template.to_owned()), ..found });
+                }
+                Err(e) => first_error = first_error.or(Some(e)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| match major {
+            Some(major) => Error::NotInTemplate { dir: dir_of(major), wanted: major.to_string() },
+            None => Error::NotInTemplate {
+                dir: template.into(),
+                wanted: format!("{MAJOR_MIN} to {MAJOR_MAX}"),
+            },
+        }))
     }
 
     async fn find_in(
@@ -137,7 +194,8 @@ impl Binaries {
         for dir in candidates(install_root, major) {
             match Self::check(&dir, major, user).await {
                 Ok(found) => {
-                    return Ok(Self { install_root: Some(install_root.to_owned()), ..found });
+                    let search = SearchPath::InstallRoot(install_root.to_owned());
+                    return Ok(Self { search, ..found });
                 }
                 Err(e) => last = last.or(Some(e)),
             }
@@ -171,26 +229,45 @@ impl Binaries {
             return Err(Error::MajorMismatch { dir: dir.to_owned(), version, wanted });
         }
         let selected = SelectedBinaries { dir: dir.to_owned(), version };
-        Ok(Self { selected: Arc::new(RwLock::new(selected)), install_root: None })
+        Ok(Self { selected: Arc::new(RwLock::new(selected)), search: SearchPath::Fixed })
+    }
+
+    /// Finds the installation of `major` where this one was found. The result is independent of
+    /// this value, and never switches to another version.
+    pub async fn for_major(&self, major: u32, user: &OsUser) -> Result<Self, Error> {
+        let found = match &self.search {
+            SearchPath::Template(dir) => Self::find_by_template(dir, Some(major), user).await?,
+            SearchPath::InstallRoot(root) => Self::find_in(root, Some(major), user).await?,
+            SearchPath::Fixed => {
+                let dir = self.dir();
+                let found = Self::check(&dir, None, user).await?;
+                if found.major() != major {
+                    return Err(Error::FixedDir { dir, found: found.major(), wanted: major });
+                }
+                found
+            }
+        };
+        Ok(Self { search: SearchPath::Fixed, ..found })
+    }
+
+    /// Switches this value and its clones to the installation of `major`.
+    pub async fn switch_to(&self, major: u32, user: &OsUser) -> Result<(), Error> {
+        if major != self.major() {
+            let found = self.for_major(major, user).await?.selected();
+            info!(dir = %found.dir.display(), "switched to the binaries of PostgreSQL {major}");
+            *self.selected.write_unpoisoned() = found;
+        }
+        Ok(())
     }
 
     /// Switches to the installation for the major version of `pgdata`, if there is one. A volume
     /// can be mounted late, and a copy can come from a primary of an older version.
     pub async fn match_data_version(&self, pgdata: &Path, user: &OsUser) {
-        let major = data_major_version(pgdata).filter(|major| *major != self.major());
-        let (Some(major), Some(install_root)) = (major, &self.install_root) else { return };
-        match Self::find_in(install_root, Some(major), user).await {
-            Ok(found) => {
-                let found = found.selected();
-                info!(
-                    dir = %found.dir.display(),
-                    "switched to the PostgreSQL binaries that match the data directory"
-                );
-                *self.selected.write_unpoisoned() = found;
-            }
-            Err(error) => {
-                warn!(%error, "could not find PostgreSQL binaries that match the data directory")
-            }
+        let major =
+            data_major_version(pgdata).filter(|_| !matches!(self.search, SearchPath::Fixed));
+        let Some(major) = major else { return };
+        if let Err(error) = self.switch_to(major, user).await {
+            warn!(%error, "could not find PostgreSQL binaries that match the data directory");
         }
     }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_domain::state::upgrade::StopCheckpoint;
 use quorate_types::{Lsn, SystemId, Timeline};
 
 use crate::files;
@@ -131,6 +132,15 @@ impl ControlData {
     /// Returns the LSN up to which a standby is known to have replayed.
     pub fn replayed_lsn(&self) -> Lsn {
         self.checkpoint.max(self.min_recovery)
+    }
+
+    /// Returns the latest checkpoint, if the server was shut down cleanly.
+    pub fn stop_checkpoint(&self) -> Option<StopCheckpoint> {
+        (self.state.is_clean() && !self.backup_end_required).then(|| StopCheckpoint {
+            system_id: self.system_id,
+            epoch: self.timeline.epoch(),
+            lsn: self.checkpoint,
+        })
     }
 
     /// Returns the newest timeline in `pg_control`, where PostgreSQL starts its search for newer
