@@ -143,8 +143,9 @@ async fn perform<RT: Runtime, D: Database, C: Clock>(
                 obstacles: vec![format!("the check failed: {error}")],
                 ..MemberCheck::default()
             });
-            [&mut check.obstacles, &mut check.warnings, &mut check.ending_sessions]
-                .map(bound_texts);
+            bound_texts(&mut check.obstacles);
+            bound_texts(&mut check.warnings);
+            bound_texts(&mut check.ending_sessions);
             (scope.operation, MemberStep::Checked(check))
         }
         Job::Finalize { operation } => {
