@@ -55,8 +55,8 @@ packages=()
 # with pgBackRest, and open the web UI in Chromium, whose headless build is half the size.
 [ -z "$test" ] || packages+=(curl iptables xz-utils python3 python3-venv postgresql-common haproxy pgbouncer
   chromium-headless-shell libfaketime pgbackrest)
-# Tests freeze an ext4 file system, and the package test counts processes.
-[ -z "$test" ] || packages+=(e2fsprogs procps)
+# Tests freeze an ext4 file system and clone files on XFS, and the package test counts processes.
+[ -z "$test" ] || packages+=(e2fsprogs xfsprogs procps)
 [ -z "$bench" ] || packages+=(iptables haproxy pgbouncer pgpool2 pgbackrest python3-venv)
 [ -z "$compare" ] || packages+=(iproute2 iptables python3-venv)
 # Client drivers. Node.js and Java are large and may come from elsewhere, so any existing installation is used.

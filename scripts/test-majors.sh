@@ -4,6 +4,9 @@
 # The default is every supported version. --short runs a few broad tests, about two minutes per version, and defaults
 # to the newest and oldest available versions. An unavailable version is reported but is not a failure; see
 # get-majors.sh.
+#
+# Major upgrades are tested between each pair of these versions and the installed one. The slow upgrade tests run once,
+# from the installed version. --short upgrades only the oldest version to the newest.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -14,6 +17,9 @@ version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/
 
 # All tests that start a server.
 tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_disconnects|pool_logins)::/)'
+# Upgrade tests choose their own versions.
+upgrade_tests='test(/(^|::)major_upgrade::/)'
+tests+=" and not $upgrade_tests"
 conformance=yes
 if [ "${1:-}" = --short ]; then
   shift
@@ -77,5 +83,39 @@ for dir in "${found[@]}"; do
   [ -z "$conformance" ] || cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
     --workspace --test conformance -E 'test(/^real::/)' || failed+=("$version, as a twin of the simulated one")
 done
+
+# Runs upgrade tests between two versions: test_upgrade FROM TO NEXTEST_ARGUMENT...
+test_upgrade() {
+  print_line "==> upgrade from PostgreSQL $1 to $2"
+  QUORATE_UPGRADE_FROM=$1 QUORATE_UPGRADE_TO=$2 cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
+    --workspace --test it --test real --no-tests fail "${@:3}" || failed+=("upgrade from $1 to $2")
+}
+unset PGBIN
+majors=()
+for dir in "${found[@]}"; do
+  major=$("$dir/postgres" --version | sed 's/.*(PostgreSQL) \([0-9]*\).*/\1/')
+  export "PGBIN_$major=$dir"
+  majors+=("$major")
+done
+mapfile -t majors < <(printf '%s\n' "${majors[@]}" "$installed" | grep . | sort -nu)
+main_test='test(=cluster::major_upgrade::upgrade_keeps_data_sessions_and_standbys)'
+if [ ${#majors[@]} -lt 2 ]; then
+  warn "NOT TESTED, because only one version is available: major upgrades"
+elif [ -n "${short:-}" ]; then
+  test_upgrade "${majors[0]}" "${majors[-1]}" -E "$main_test"
+else
+  slow_from=${installed:-${majors[0]}}
+  [ "$slow_from" != "${majors[-1]}" ] || slow_from=${majors[0]}
+  for from in "${majors[@]}"; do
+    for to in "${majors[@]}"; do
+      if [ "$from $to" = "$slow_from ${majors[-1]}" ]; then
+        test_upgrade "$from" "$to" --run-ignored all -E "$upgrade_tests"
+      elif [ "$from" -lt "$to" ]; then
+        test_upgrade "$from" "$to" -E "$main_test"
+      fi
+    done
+  done
+fi
+
 [ ${#missing[@]} -eq 0 ] || warn "NOT TESTED, because the binaries are not available: PostgreSQL ${missing[*]}"
 [ ${#failed[@]} -eq 0 ] || die "tests failed with: $(printf '%s; ' "${failed[@]}")"

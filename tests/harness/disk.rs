@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// A size-limited tmpfs that is unmounted on drop.
+/// A size-limited file system that is unmounted on drop.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -20,6 +20,18 @@ impl SmallDisk {
         let options = format!("size={mib}m,mode=0755");
         command.args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(at);
         command.status().is_ok_and(|s| s.success()).then(|| SmallDisk(at.to_path_buf()))
+    }
+
+    /// Mounts an XFS file system of `mib` MiB, which can clone files. Its image is a sparse file
+    /// beside `at`. Returns `None` if `mkfs.xfs` is missing or mounting is not permitted.
+    pub fn mount_xfs(at: &Path, mib: u32) -> Option<SmallDisk> {
+        std::fs::create_dir_all(at).expect("create the mount point");
+        let image = format!("{}.img", at.display());
+        let file = std::fs::File::create(&image).expect("create the disk image");
+        file.set_len(u64::from(mib) << 20).expect("set the size of the disk image");
+        let is_mounted = run(Command::new("mkfs.xfs").args(["-q", "-m", "reflink=1", &image]))
+            && run(Command::new("mount").args(["-o", "loop", &image]).arg(at));
+        is_mounted.then(|| SmallDisk(at.to_path_buf()))
     }
 
     /// Returns the free space in bytes.

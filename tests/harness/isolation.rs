@@ -20,15 +20,12 @@ pub fn isolate(command: &mut Command, own: Option<&Path>) {
     };
     let hidden: Vec<CString> = entries
         .filter(|dir| is_cluster(dir) && own.is_none_or(|own| !own.starts_with(dir)))
-        .map(|dir| CString::new(dir.as_os_str().as_bytes()).expect("the path has no NUL byte"))
+        .map(|dir| c_path(&dir))
         .collect();
-    let check = |code| if code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
     // SAFETY: only system calls run between fork and exec, on strings that were allocated before.
     unsafe {
         command.pre_exec(move || {
-            check(libc::unshare(libc::CLONE_NEWNS))?;
-            let flags = libc::MS_REC | libc::MS_SLAVE;
-            check(libc::mount(null(), c"/".as_ptr(), null(), flags, null()))?;
+            enter_mount_namespace()?;
             for dir in &hidden {
                 let tmpfs = c"tmpfs".as_ptr();
                 match check(libc::mount(tmpfs, dir.as_ptr(), tmpfs, libc::MS_RDONLY, null())) {
@@ -40,4 +37,33 @@ pub fn isolate(command: &mut Command, own: Option<&Path>) {
             Ok(())
         });
     }
+}
+
+/// Makes `command` run in a mount namespace in which `source` is mounted on `target`.
+pub fn bind_privately(command: &mut Command, source: &Path, target: &Path) {
+    let (source, target) = (c_path(source), c_path(target));
+    // SAFETY: only system calls run between fork and exec, on strings that were allocated before.
+    unsafe {
+        command.pre_exec(move || {
+            enter_mount_namespace()?;
+            check(libc::mount(source.as_ptr(), target.as_ptr(), null(), libc::MS_BIND, null()))
+        });
+    }
+}
+
+fn enter_mount_namespace() -> io::Result<()> {
+    let flags = libc::MS_REC | libc::MS_SLAVE;
+    // SAFETY: the only pointer that is not null is a static string.
+    unsafe {
+        check(libc::unshare(libc::CLONE_NEWNS))?;
+        check(libc::mount(null(), c"/".as_ptr(), null(), flags, null()))
+    }
+}
+
+fn c_path(path: &Path) -> CString {
+    CString::new(path.as_os_str().as_bytes()).expect("the path has no NUL byte")
+}
+
+fn check(code: libc::c_int) -> io::Result<()> {
+    if code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

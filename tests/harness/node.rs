@@ -157,6 +157,26 @@ impl Node {
         std::fs::read_to_string(self.data_dir().join("PG_VERSION")).ok()?.trim().parse().ok()
     }
 
+    // ---- private disk ----
+
+    /// Gives the node's processes a directory of their own at [`Node::private_disk_mount_point`],
+    /// from the next start on. A tablespace has the same path on every member.
+    pub fn add_private_disk(&self) {
+        for dir in [self.private_disk(), self.private_disk_mount_point()] {
+            std::fs::create_dir_all(dir).expect("create the directories of a private disk");
+        }
+    }
+
+    /// Returns the path of the private disk as the node's processes see it, the same on all nodes.
+    pub fn private_disk_mount_point(&self) -> PathBuf {
+        self.root.join("private")
+    }
+
+    /// Returns the path of the private disk as the test sees it.
+    pub fn private_disk(&self) -> PathBuf {
+        self.root.join(format!("{}.private", self.name))
+    }
+
     // ---- clock ----
 
     fn clock(&self) -> PathBuf {
@@ -207,6 +227,10 @@ impl Node {
         }
         if self.isolated {
             crate::isolation::isolate(&mut command, Some(&self.root));
+        }
+        if self.private_disk().exists() {
+            let (disk, mount_point) = (self.private_disk(), self.private_disk_mount_point());
+            crate::isolation::bind_privately(&mut command, &disk, &mount_point);
         }
         let namespace = self.namespace;
         // SAFETY: setsid and setns are async-signal-safe, and the descriptor is open in the child.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::client::{Conn, Endpoint, application};
 use crate::journal::{Entry, Journal, Outcome};
+use crate::proxy_clients::HELD_STATEMENT_TIMEOUT;
 
 /// How a writer connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,21 +47,45 @@ pub struct Writer {
 impl Writer {
     /// Starts writing to `endpoints`.
     pub fn start(mode: Mode, endpoints: Vec<Endpoint>, journal: Arc<Journal>) -> Writer {
-        let stop = Arc::new(AtomicBool::new(false));
-        journal.writers.fetch_add(1, Ordering::SeqCst);
         let is_single_host = endpoints.len() == 1 && mode != Mode::Probe;
-        let client = Session {
+        let is_held = matches!(mode, Mode::Held | Mode::Stateful);
+        Writer::spawn(Session {
             mode,
+            interval: if is_held { WRITE_INTERVAL } else { SLOW_WRITE_INTERVAL },
+            reconnects_silently: true,
             timeouts: if is_single_host {
                 (SINGLE_HOST_TIMEOUT, SINGLE_HOST_TIMEOUT)
             } else {
                 (CONNECT_TIMEOUT, WRITE_TIMEOUT)
             },
             config: application(&endpoints, mode != Mode::Probe),
-            journal: journal.clone(),
+            journal,
             held: None,
-        };
-        let task = Some(tokio::spawn(client.run(stop.clone())));
+        })
+    }
+
+    /// Starts a [`Mode::Stateful`] writer that waits while a proxy holds it. If its session is
+    /// terminated between two rows, the next row fails.
+    pub fn start_uninterrupted(
+        endpoint: Endpoint,
+        interval: Duration,
+        journal: Arc<Journal>,
+    ) -> Writer {
+        Writer::spawn(Session {
+            mode: Mode::Stateful,
+            interval,
+            reconnects_silently: false,
+            timeouts: (HELD_STATEMENT_TIMEOUT, HELD_STATEMENT_TIMEOUT),
+            config: application(&[endpoint], false),
+            journal,
+            held: None,
+        })
+    }
+
+    fn spawn(session: Session) -> Writer {
+        let (stop, journal) = (Arc::new(AtomicBool::new(false)), session.journal.clone());
+        journal.writers.fetch_add(1, Ordering::SeqCst);
+        let task = Some(tokio::spawn(session.run(stop.clone())));
         Writer { stop, task, journal }
     }
 
@@ -84,6 +109,9 @@ impl Drop for Writer {
 
 struct Session {
     mode: Mode,
+    interval: Duration,
+    /// Whether a connection that was closed between two rows is replaced without a failed row.
+    reconnects_silently: bool,
     /// Timeouts for connecting and for writing one row.
     timeouts: (Duration, Duration),
     config: tokio_postgres::Config,
@@ -93,17 +121,12 @@ struct Session {
 
 impl Session {
     async fn run(mut self, stop: Arc<AtomicBool>) {
-        let interval = if matches!(self.mode, Mode::Held | Mode::Stateful) {
-            WRITE_INTERVAL
-        } else {
-            SLOW_WRITE_INTERVAL
-        };
         while !stop.load(Ordering::SeqCst) {
             let started = Instant::now();
             if let Some(outcome) = self.write_row(started).await {
                 self.journal.record(outcome);
             }
-            tokio::time::sleep(interval.saturating_sub(started.elapsed())).await;
+            tokio::time::sleep(self.interval.saturating_sub(started.elapsed())).await;
         }
     }
 
@@ -120,7 +143,7 @@ impl Session {
     async fn write_row(&mut self, started: Instant) -> Option<Entry> {
         let id = self.journal.next_id();
         let entry = |outcome| Some(Entry { id, started, ended: Instant::now(), outcome });
-        let conn = match self.held.take().filter(|c| !c.is_closed()) {
+        let conn = match self.held.take().filter(|c| !(self.reconnects_silently && c.is_closed())) {
             Some(conn) => conn,
             None => match tokio::time::timeout(self.timeouts.0, self.open()).await {
                 Ok(Ok(conn)) => conn,

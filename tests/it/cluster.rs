@@ -34,6 +34,7 @@ mod kills;
 mod links;
 mod logs;
 mod maintenance;
+mod major_upgrade;
 mod manual_changes;
 mod marathon;
 mod members;
