@@ -28,8 +28,7 @@ async fn two_members_and_a_witness() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: make test-majors"]
 async fn one_member() {
-    let options =
-        Options { nodes: 1, cluster: vec!["synchronous_mode = \"async\"".to_owned()], ..options() };
+    let options = Options { nodes: 1, ..options() };
     let Some(fixture) = Fixture::start("one_member", options).await else { return };
     upgrade_under_load(&fixture).await;
 }
