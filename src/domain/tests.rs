@@ -13,6 +13,7 @@ pub(crate) mod partition;
 pub(crate) mod plan_modes;
 pub(crate) mod spec;
 pub(crate) mod sync_property;
+mod upgrade;
 pub(crate) mod version;
 pub(crate) mod witnesses;
 pub(crate) mod zones;

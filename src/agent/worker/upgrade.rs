@@ -46,7 +46,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             UpgradeTask::Swap(swap) => self.swap(swap).await,
             UpgradeTask::Seal { promise } => self.seal(promise, state).await,
             UpgradeTask::Discard => self.discard_former_data().await,
-            UpgradeTask::ForgetOldData => self.forget_old_data().await,
+            UpgradeTask::ForgetOldData => match self.forget_old_data().await {
+                // A full disk must not keep a primary from its other steps.
+                Err(_) if matches!(local.process, ProcessState::Primary { .. }) => return None,
+                Err(_) if local.process == ProcessState::Exiting => return None,
+                outcome => outcome,
+            },
             UpgradeTask::StayStopped if local.process == ProcessState::Down => {
                 self.handle_outcome(Ok(()));
                 return Some(StepDelay::For(TICK_INTERVAL));

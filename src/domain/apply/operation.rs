@@ -13,6 +13,7 @@ use crate::state::event::EventKind;
 use crate::state::operation::{
     DEADLINE_MS_MAX, OperationStep, Restart, SCHEDULE_AHEAD_MS_MAX, SCHEDULED_MAX, ScheduledAction,
 };
+use crate::state::upgrade::UpgradeRefusal;
 use crate::state::{
     CloseReason, ClusterPause, ClusterState, FinishedOperation, OPERATIONS_MAX, Operation,
     OperationKind, OperationOutcome, TenureStage,
@@ -102,6 +103,9 @@ fn start(
         Change::StartReinitialise { expect_epoch, member, deadline_ms, by } => {
             expect_no_operation(state)?;
             expect_standby(state, *expect_epoch, member)?;
+            if state.is_kept_back(member) {
+                return Err(UpgradeRefusal::Unfinished { member: member.clone() }.into());
+            }
             expect_deadline(*deadline_ms)?;
             let request = OperationRequest { by, deadline_ms: *deadline_ms, scheduled };
             let kind = OperationKind::Reinitialise { member: member.clone(), begun: false };

@@ -309,7 +309,14 @@ fn release_old_data(state: &mut ClusterState, at: WallMillis, by: &str) -> Reply
 
 /// Checks the preconditions for reverting the last upgrade in the replicated state, and returns it.
 pub(crate) fn check_revert_start(state: &ClusterState) -> Result<&CommittedUpgrade, Rejection> {
-    expect_no_operation(state)?;
+    // An upgrade whose new version does not start must not delay the way back.
+    let is_starting = matches!(
+        state.operation.as_ref().map(|op| &op.kind),
+        Some(OperationKind::Upgrade(upgrade)) if upgrade.stage == UpgradeStage::Committed
+    );
+    if !is_starting {
+        expect_no_operation(state)?;
+    }
     expect_not_paused(state)?;
     expect_verified(state)?;
     let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
@@ -323,6 +330,8 @@ pub(crate) fn check_revert_start(state: &ClusterState) -> Result<&CommittedUpgra
 fn start_revert(state: &mut ClusterState, at: WallMillis, epoch: Epoch, by: &str) -> Reply {
     expect_epoch(state, epoch)?;
     check_revert_start(state)?;
+    let why = "it was reverted before the new version accepted writes".to_owned();
+    finish(state, at, OperationOutcome::Failed { why });
     let primary = state.active_primary().cloned();
     // A promotion that has not finished may be the reason for reverting, so do not wait for it.
     let is_promoting = primary.is_none() && state.open_tenure().is_some();

@@ -193,8 +193,7 @@ fn after_commit(
 ) -> Option<UpgradeTask> {
     let (operation, package) = (upgrade.operation, &upgrade.package);
     if upgrade.keep_back.as_ref() == Some(member) {
-        let is_requested = matches!(desired, DesiredState::Follow(duty) if duty.expendable);
-        return (!is_requested).then_some(UpgradeTask::StayStopped);
+        return Some(UpgradeTask::StayStopped);
     }
     let link = || UpgradeTask::Link {
         operation,
@@ -295,7 +294,7 @@ impl MemberRecord {
     /// Records that the data belongs to a former system identifier and is to be re-cloned.
     pub fn discard_former_data(&mut self) {
         (self.data, self.system_id, self.offered) = (DataMark::Replacing, None, false);
-        (self.held, self.reached) = (Epoch(0), None);
+        (self.held, self.reached, self.old_data) = (Epoch(0), None, None);
     }
 }
 
