@@ -154,6 +154,9 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
         "Reload" => (Operator, "a reload"),
         "Reinitialise" => (Operator, "re-cloning a member"),
         "Restore" => (Admin, "a point-in-time restore"),
+        // The handler requires the admin role for more than a check.
+        "StartUpgrade" | "GetUpgrade" => (Operator, "checking an upgrade"),
+        "RevertUpgrade" | "FinishUpgrade" => (Admin, "reverting or finishing an upgrade"),
         "Pause" | "Resume" => (Operator, "pausing or resuming"),
         "DrainNode" | "UndrainNode" => (Operator, "draining or undraining a node"),
         "CancelOperation" => (Operator, "canceling an operation"),

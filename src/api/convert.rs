@@ -34,6 +34,7 @@ pub use spec::{member_settings, spec, spec_change, spec_from, spec_revision};
 pub use status::{LeaderView, cluster, committed_status_text, status_text};
 pub use summary::{committed_summary, diagnosis, live_summary, sort_by_urgency};
 pub use timing::{timing_change, timing_update, timing_update_from};
+pub use upgrade::{last_upgrade, upgrade_status};
 
 /// Returns `d` in milliseconds, saturating at `u64::MAX`.
 pub fn millis(d: Duration) -> u64 {

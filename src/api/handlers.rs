@@ -14,4 +14,5 @@ pub(crate) mod operations;
 pub(crate) mod spec;
 pub(crate) mod spec_presence;
 pub(crate) mod status;
+pub(crate) mod upgrade;
 pub(crate) mod watch;

@@ -189,6 +189,34 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.restore(request.into_inner()).await?))
     }
 
+    async fn start_upgrade(
+        &self,
+        request: Request<v1::StartUpgradeRequest>,
+    ) -> Result<Response<v1::StartUpgradeResponse>, Status> {
+        Ok(Response::new(self.operations.start_upgrade(request.into_inner()).await?))
+    }
+
+    async fn get_upgrade(
+        &self,
+        request: Request<v1::GetUpgradeRequest>,
+    ) -> Result<Response<v1::GetUpgradeResponse>, Status> {
+        Ok(Response::new(self.operations.upgrade_status(request.into_inner()).await?))
+    }
+
+    async fn revert_upgrade(
+        &self,
+        request: Request<v1::RevertUpgradeRequest>,
+    ) -> Result<Response<v1::RevertUpgradeResponse>, Status> {
+        Ok(Response::new(self.operations.revert_upgrade(request.into_inner()).await?))
+    }
+
+    async fn finish_upgrade(
+        &self,
+        request: Request<v1::FinishUpgradeRequest>,
+    ) -> Result<Response<v1::FinishUpgradeResponse>, Status> {
+        Ok(Response::new(self.operations.finish_upgrade(request.into_inner()).await?))
+    }
+
     async fn pause(
         &self,
         request: Request<v1::PauseRequest>,

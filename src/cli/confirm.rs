@@ -43,6 +43,18 @@ impl Consent {
         require_yes(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"))
     }
 
+    /// Like [`Consent::ask`], for a command that has already waited for an operation. That wait
+    /// has installed a handler for SIGINT, so Ctrl-C no longer terminates the process by default.
+    pub(super) async fn ask_after_wait(self, question: String) -> Result<(), Failure> {
+        let (sender, answer) = tokio::sync::oneshot::channel();
+        // The runtime would wait for a blocking task at exit, but not for a thread.
+        std::thread::spawn(move || sender.send(self.ask(&question)).is_ok());
+        tokio::select! {
+            answer = answer => answer.unwrap_or_else(|_| require_yes(false)),
+            _ = tokio::signal::ctrl_c() => require_yes(false),
+        }
+    }
+
     /// Asks the operator to confirm data loss by typing the name of what would be lost, which rules
     /// out an accidental confirmation.
     pub(super) fn ask_for_name(&self, question: &str, name: &str) -> Result<(), Failure> {

@@ -10,7 +10,17 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Troubleshoot", &["explain", "doctor", "report", "ps", "old-data"]),
     (
         "Operate",
-        &["switchover", "failover", "restart", "reload", "reinit", "pause", "resume", "operation"],
+        &[
+            "switchover",
+            "failover",
+            "restart",
+            "reload",
+            "reinit",
+            "upgrade",
+            "pause",
+            "resume",
+            "operation",
+        ],
     ),
     ("Connect", &["psql", "dsn", "proxy"]),
     ("Set up and configure", &["init", "config", "cluster", "member", "node", "access"]),

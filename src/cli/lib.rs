@@ -82,7 +82,8 @@ struct GlobalOptions {
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
     color: ColorMode,
     /// How long to wait, such as 500ms, 10s, 2m or 1h. Default: 10s for a response, 60s for an
-    /// operation, 1h for a restart or an in-place restore, 1d for reinit and `hactl operation wait`
+    /// operation, 1h for a restart, an upgrade or an in-place restore, 1d for reinit and
+    /// `hactl operation wait`
     #[arg(long, global = true, value_parser = config::settings::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
@@ -114,6 +115,11 @@ enum Command {
     /// Re-clone a standby from the primary, keeping its old data directory
     #[command(alias = "reinitialise", alias = "reinitialize")]
     Reinit(operate::jobs::ReinitArgs),
+    /// Upgrade PostgreSQL to a new major version, with a short write pause
+    ///
+    /// Start with --to MAJOR --check. Without options, shows the last check and the last upgrade.
+    /// See docs/major-upgrade.md.
+    Upgrade(operate::upgrade::UpgradeArgs),
     /// Pause automatic failover and other automatic actions (maintenance mode)
     Pause(operate::jobs::PauseArgs),
     /// Resume automatic failover after a pause
@@ -210,6 +216,7 @@ impl Command {
             Self::Status(args) | Self::List(args) | Self::Topology(args) => &args.target,
             Self::Switchover(args) => &args.target,
             Self::Failover(args) => &args.target,
+            Self::Upgrade(args) => &args.target,
             Self::Pause(args) => &args.target,
             Self::History(args) => &args.target,
             Self::Dsn(args) => &args.target,
@@ -345,6 +352,9 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::Reload(args) => operate::jobs::reload(operating()?, &args).await,
         Command::Reinit(args) => operate::jobs::reinit(with_timeout(COPY_TIMEOUT)?, &args).await,
+        Command::Upgrade(args) => {
+            operate::upgrade::run(with_timeout(RESTART_TIMEOUT)?, &args).await
+        }
         Command::Pause(args) => operate::jobs::pause(operating()?, &args).await,
         Command::Resume(_) => operate::jobs::resume(operating()?).await,
         Command::Operation(args) => {

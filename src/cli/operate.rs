@@ -14,3 +14,4 @@ pub(crate) mod operation_wait;
 pub(crate) mod proxy;
 pub(crate) mod proxy_tables;
 pub(crate) mod switchover;
+pub(crate) mod upgrade;

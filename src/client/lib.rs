@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod node_credentials;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -39,6 +39,11 @@ use quorate_types::WallMillis;
 use crate::state::alarm::bounded;
 use crate::state::{ClusterSpec, SynchronousMode};
 
+/// Oldest supported major version of PostgreSQL: `primary_conninfo` is reloadable since 13.
+pub const MAJOR_MIN: u32 = 13;
+/// Newest supported major version of PostgreSQL.
+pub const MAJOR_MAX: u32 = 19;
+
 /// Maximum number of retained spec revisions, including the newest.
 pub const REVISIONS_MAX: usize = 10;
 /// Maximum number of cluster configuration changes listed in one history event.

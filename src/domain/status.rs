@@ -5,4 +5,5 @@ pub mod doctor;
 pub mod explain;
 pub mod local_member;
 pub mod summary;
+pub mod upgrade;
 pub mod view;

@@ -371,6 +371,10 @@ fn text(kind: &EventKind) -> String {
                 name => format!(" {word} {name}"),
             };
             let (of, to) = (given("of", &details.member), given("to", &details.target));
+            let to = match details.to_major {
+                0 => to,
+                major => format!(" to PostgreSQL {major}"),
+            };
             let loss = if details.accept_data_loss { ", data loss accepted" } else { "" };
             format!("operation {id}: {name}{later}{of}{to}{loss}, requested by {by}")
         }

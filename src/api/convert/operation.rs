@@ -91,6 +91,7 @@ pub(super) struct OperationDetails {
     pub(super) member: String,
     pub(super) accept_data_loss: bool,
     pub(super) scheduled_unix_ms: u64,
+    pub(super) to_major: u32,
 }
 
 pub(super) fn kind(kind: &OperationKind) -> OperationDetails {
@@ -116,8 +117,10 @@ pub(super) fn kind(kind: &OperationKind) -> OperationDetails {
         OperationKind::Reload { member } => about(K::Reload, member),
         OperationKind::Reinitialise { member, .. } => about(K::Reinitialise, member),
         OperationKind::Restore { member } => about(K::Restore, member),
-        OperationKind::Upgrade(upgrade) if upgrade.request.check_only => of(K::UpgradeCheck),
-        OperationKind::Upgrade(_) => of(K::Upgrade),
+        OperationKind::Upgrade(upgrade) => OperationDetails {
+            to_major: upgrade.request.to,
+            ..of(if upgrade.request.check_only { K::UpgradeCheck } else { K::Upgrade })
+        },
         OperationKind::RevertUpgrade(_) => of(K::RevertUpgrade),
         OperationKind::Later { at, what } => {
             let scheduled = OperationDetails { scheduled_unix_ms: at.0, ..of(K::Scheduled) };
@@ -178,6 +181,7 @@ fn running(cluster: &ClusterName, operation: &Operation) -> v1::Operation {
         member: details.member,
         accept_data_loss: details.accept_data_loss,
         scheduled_unix_ms: details.scheduled_unix_ms,
+        to_major: details.to_major,
         requested_by: operation.by.clone(),
         epoch: operation.epoch.0,
         started_unix_ms: operation.at.0,

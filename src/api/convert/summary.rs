@@ -78,6 +78,7 @@ fn failover(t: FailoverRecord) -> v1::Takeover {
         active_ms: t.active_ms,
         grants: t.grants,
         data_loss_accepted: t.loss_accepted,
+        upgrade: t.is_upgrade,
     }
 }
 

@@ -2,17 +2,53 @@
 
 use quorate_domain::plan::way_back_members;
 use quorate_domain::state::live_status::LiveStatus;
-use quorate_domain::state::upgrade::{UpgradeEvent, UpgradeStage};
+use quorate_domain::state::upgrade::{Assessment, UpgradeEvent, UpgradeStage};
 use quorate_domain::state::{ClusterState, OperationKind};
+use quorate_domain::status::upgrade::measured_pause;
 use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName};
+
+/// Returns a cluster's running upgrade operation, its last check and its last upgrade.
+pub fn upgrade_status(cluster: &ClusterName, live: LiveStatus<'_>) -> v1::GetUpgradeResponse {
+    let state = live.state;
+    let primary = state.active_primary().and_then(|primary| live.fresh_report(primary));
+    let running = state.operation.as_ref().filter(|op| {
+        matches!(op.kind, OperationKind::Upgrade(_) | OperationKind::RevertUpgrade(_))
+    });
+    v1::GetUpgradeResponse {
+        postgres_version: primary.map(|o| o.report.about.postgresql.clone()).unwrap_or_default(),
+        operation: running
+            .map(|op| super::operation::in_progress(cluster, state, Some(live.observations), op)),
+        check: state.upgrade_check.as_ref().map(check),
+        upgrade: last_upgrade(state, Some(live)),
+        paused_ms: measured_pause(state).map(super::millis),
+    }
+}
+
+fn check(assessment: &Assessment) -> v1::UpgradeCheck {
+    v1::UpgradeCheck {
+        operation: assessment.operation,
+        from_major: assessment.from,
+        to_major: assessment.to,
+        obstacles: assessment.obstacles.clone(),
+        warnings: assessment.warnings.clone(),
+        ending_sessions: assessment.ending_sessions.clone(),
+        pause_ms: assessment.pause_ms,
+        package_bytes: assessment.package_bytes,
+        recloned: names(&assessment.recloned),
+        way_back: names(&assessment.way_back),
+    }
+}
+
+fn names<'a>(members: impl IntoIterator<Item = &'a MemberName>) -> Vec<String> {
+    members.into_iter().map(ToString::to_string).collect()
+}
 
 /// Returns the cluster's last committed upgrade.
-pub(super) fn last_upgrade(
-    state: &ClusterState,
-    live: Option<LiveStatus<'_>>,
-) -> Option<v1::Upgrade> {
+pub fn last_upgrade(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Option<v1::Upgrade> {
     let upgrade = state.upgrade.as_ref()?;
     let (package, checkpoint) = (&upgrade.package, upgrade.package.checkpoint);
+    let late_members = names(live.iter().flat_map(LiveStatus::late_members));
     let live = live.filter(|_| upgrade.reverted_after.is_none());
     let way_back = live.map(|live| way_back_members(state, live.observations, live.now));
     Some(v1::Upgrade {
@@ -32,7 +68,9 @@ pub(super) fn last_upgrade(
         remarks: upgrade.finalized.clone().unwrap_or_default(),
         finished: upgrade.finished,
         reverted: upgrade.reverted_after.is_some(),
-        way_back: way_back.iter().flatten().map(ToString::to_string).collect(),
+        way_back: names(way_back.iter().flatten()),
+        late_members,
+        old_data_members: names(live.iter().flat_map(LiveStatus::old_data_members)),
     })
 }
 
@@ -48,6 +86,7 @@ pub(super) fn pause_limit_ms(state: &ClusterState) -> Option<u64> {
 
 pub(super) fn event(event: &UpgradeEvent) -> v1::UpgradeStepped {
     let step = match event {
+        UpgradeEvent::Checked { .. } => "checked",
         UpgradeEvent::Converted { .. } => "converted",
         UpgradeEvent::Committed { .. } => "committed",
         UpgradeEvent::Finalized { .. } => "finalized",

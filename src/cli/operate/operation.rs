@@ -37,7 +37,8 @@ enum OperationCommand {
         #[arg(value_name = "ID")]
         id: u64,
     },
-    /// Cancel a scheduled operation, a job on a standby, or a rolling restart
+    /// Cancel a scheduled operation, a job on a standby, a rolling restart, or an upgrade before
+    /// its commit
     Cancel {
         /// The operation ID
         #[arg(value_name = "ID")]
@@ -111,6 +112,9 @@ pub(crate) fn describe_operation(operation: &v1::Operation) -> String {
     }
     if !operation.target.is_empty() {
         out.push_str(&format!(" to {}", operation.target));
+    }
+    if operation.to_major != 0 {
+        out.push_str(&format!(" to PostgreSQL {}", operation.to_major));
     }
     out
 }

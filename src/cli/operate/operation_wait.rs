@@ -34,29 +34,40 @@ pub(crate) async fn await_operation(
     wait: &WaitArgs,
     done: impl FnOnce(&v1::Operation) -> String,
 ) -> Result<(), Failure> {
+    let finished = follow_operation(&mut context, started, wait).await?;
+    match finished.state() {
+        _ if !context.format.is_human_readable() => {
+            output::value(context.format, &finished, String::new)?;
+        }
+        v1::OperationState::Done => output::line(done(&finished))?,
+        v1::OperationState::Scheduled => output::line(format_operation(&finished))?,
+        _ => {}
+    }
+    check_outcome(&finished, wait)
+}
+
+/// Announces an operation and shows its progress. Returns its last known state.
+pub(crate) async fn follow_operation(
+    context: &mut CommandContext,
+    started: Option<v1::Operation>,
+    wait: &WaitArgs,
+) -> Result<v1::Operation, Failure> {
     let started = started.ok_or_else(|| {
         Failure::refused("the response contains no operation", "see `hactl history`")
     })?;
-    let human_readable = context.format.is_human_readable();
-    let scheduled = started.state() == v1::OperationState::Scheduled;
-    if human_readable && started.state() == v1::OperationState::Running {
+    if context.format.is_human_readable() && started.state() == v1::OperationState::Running {
         output::note(&format!("{} started", title(&started)))?;
     }
-    let finished = if wait.no_wait || scheduled {
-        started
-    } else {
-        follow_with_progress(&mut context, started).await?
-    };
-    if !human_readable {
-        output::value(context.format, &finished, String::new)?;
+    match wait.no_wait || started.state() == v1::OperationState::Scheduled {
+        true => Ok(started),
+        false => follow_with_progress(context, started).await,
     }
+}
+
+/// Fails if an operation failed, was canceled, or was awaited and is still running.
+pub(crate) fn check_outcome(finished: &v1::Operation, wait: &WaitArgs) -> Result<(), Failure> {
     match finished.state() {
-        v1::OperationState::Done if human_readable => output::line(done(&finished)),
-        v1::OperationState::Done => Ok(()),
-        v1::OperationState::Scheduled if human_readable => {
-            output::line(format_operation(&finished))
-        }
-        v1::OperationState::Scheduled => Ok(()),
+        v1::OperationState::Done | v1::OperationState::Scheduled => Ok(()),
         v1::OperationState::Cancelled => Err(Failure::refused(
             format!("operation {} was {}", finished.id, finished.failure),
             "see `hactl history`",

@@ -18,9 +18,10 @@ pub(crate) fn failover_phases(failover: &v1::Takeover) -> Vec<FailoverPhase> {
     };
     let mut phases: Vec<FailoverPhase> =
         failover.before_ms.map(|ms| FailoverPhase { name: before, ms }).into_iter().collect();
+    let selection = if failover.upgrade { "changing the version" } else { "choosing a candidate" };
     let mut at = 0;
     for (name, end) in [
-        ("choosing a candidate", failover.granted_ms),
+        (selection, failover.granted_ms),
         ("promotion", failover.promoted_ms),
         ("waiting for standbys", failover.active_ms),
     ] {
@@ -49,7 +50,10 @@ pub(crate) fn close_reason_text(reason: v1::CloseReason, from: &str) -> String {
 /// primary and the reason.
 pub(crate) fn failover_title(failover: &v1::Takeover) -> String {
     let from = &failover.from;
-    let reason = close_reason_text(failover.reason(), from);
+    let reason = match failover.upgrade {
+        true => "change of major version".to_owned(),
+        false => close_reason_text(failover.reason(), from),
+    };
     let by = match failover.requested_by.as_str() {
         "" => String::new(),
         by => format!(", requested by {by}"),

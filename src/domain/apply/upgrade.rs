@@ -145,6 +145,8 @@ fn assess(state: &mut ClusterState, at: WallMillis, assessment: &Assessment) -> 
             limit => limit,
         };
         update_running(state, |u| (u.stage, u.pause_limit_ms) = (UpgradeStage::Converting, limit));
+        let event = UpgradeEvent::Checked { to: upgrade.request.to, pause_ms: assessment.pause_ms };
+        record_event(state, at, EventKind::Upgrade(event));
     }
     Ok(APPLIED)
 }

@@ -248,6 +248,7 @@ pub enum UpgradeChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpgradeEvent {
+    Checked { to: u32, pause_ms: u64 },
     Converted { checkpoint: Lsn, bytes: u64 },
     Committed { from: u32, to: u32, system_id: SystemId, ready: Vec<MemberName> },
     Finalized { to: u32 },
@@ -258,6 +259,10 @@ pub enum UpgradeEvent {
 impl std::fmt::Display for UpgradeEvent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::Checked { to, pause_ms } => write!(
+                f,
+                "no obstacles to PostgreSQL {to}; stopping the primary for about {pause_ms} ms"
+            ),
             Self::Converted { checkpoint, bytes } => {
                 write!(f, "catalogs converted at checkpoint {checkpoint} ({bytes} bytes)")
             }

@@ -189,6 +189,7 @@ mod tests {
             active_ms: Some(1000),
             grants: 1,
             loss_accepted: false,
+            is_upgrade: false,
         }
     }
 

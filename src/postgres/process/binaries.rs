@@ -11,10 +11,7 @@ use tracing::{info, warn};
 
 use crate::process::os_user::{self, Command, OsUser};
 
-/// Oldest supported major version: `primary_conninfo` is reloadable since 13.
-pub const MAJOR_MIN: u32 = 13;
-/// Newest supported major version.
-pub const MAJOR_MAX: u32 = 19;
+pub use quorate_domain::spec::{MAJOR_MAX, MAJOR_MIN};
 
 /// PostgreSQL programs that must be installed on every member.
 const REQUIRED_PROGRAMS: [&str; 5] =

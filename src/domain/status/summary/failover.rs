@@ -3,6 +3,7 @@
 use quorate_types::{Epoch, MemberName, WallMillis};
 
 use crate::state::event::EventKind;
+use crate::state::upgrade::UpgradeEvent;
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
 /// Maximum number of recent failovers and switchovers that are listed, newest first.
@@ -45,12 +46,15 @@ pub struct FailoverRecord {
     pub grants: u32,
     /// Whether a new primary was chosen although it may lack acknowledged commits.
     pub loss_accepted: bool,
+    /// Whether the epoch was closed for a major version upgrade, or for the reversal of one.
+    pub is_upgrade: bool,
 }
 
 /// Returns the most recent failovers and switchovers, newest first.
 pub fn recent_failovers(state: &ClusterState) -> Vec<FailoverRecord> {
     let mut records: Vec<FailoverRecord> = Vec::new();
     let mut requested: Option<(u64, WallMillis)> = None;
+    let mut upgrade_operation = None;
     for event in &state.history {
         let since = |t: &FailoverRecord| Some(event.at.0.saturating_sub(t.started.0));
         let in_progress = records.last_mut().filter(|t| t.active_ms.is_none());
@@ -60,6 +64,14 @@ pub fn recent_failovers(state: &ClusterState) -> Vec<FailoverRecord> {
             }
             (EventKind::OperationStep { operation, target: Some(_), .. }, None) => {
                 requested = Some((*operation, event.at));
+            }
+            (
+                EventKind::Upgrade(UpgradeEvent::Checked { .. })
+                | EventKind::OperationStarted { kind: OperationKind::RevertUpgrade(_), .. },
+                None,
+            ) => {
+                upgrade_operation = event.operation;
+                requested = event.operation.map(|operation| (operation, event.at));
             }
             (EventKind::EpochClosed { reason: CloseReason::Initial, .. }, _) => {}
             (EventKind::EpochClosed { closed, member, reason, stopped }, None) => {
@@ -82,6 +94,9 @@ pub fn recent_failovers(state: &ClusterState) -> Vec<FailoverRecord> {
                     active_ms: None,
                     grants: 0,
                     loss_accepted: false,
+                    is_upgrade: *reason == CloseReason::Switchover
+                        && event.operation.is_some()
+                        && event.operation == upgrade_operation,
                 });
             }
             (EventKind::StopProven { closed, .. }, Some(t)) if *closed == t.closed => {
