@@ -108,6 +108,7 @@ pub fn cluster(
         standby: standby.as_ref().map(standby_cluster),
         upgrade: super::upgrade::last_upgrade(state, live),
         upgrade_pause_limit_ms: super::upgrade::pause_limit_ms(state),
+        upgrade_stops_standbys: super::upgrade::stops_standbys(state),
     }
 }
 
@@ -364,6 +365,10 @@ fn member(
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
+        former_data: matches!(
+            report.data,
+            DataDirState::Present { system_id } if state.is_former_system(system_id)
+        ),
         alarms: [alarms, commit_alarms.iter().flatten().map(super::alarm).collect()].concat(),
         data_space: report.disks.data.as_ref().map(space),
         wal_space: report.disks.wal.as_ref().map(space),

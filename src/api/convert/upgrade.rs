@@ -84,6 +84,12 @@ pub(super) fn pause_limit_ms(state: &ClusterState) -> Option<u64> {
     }
 }
 
+/// Checks whether an upgrade is at the stage in which the standbys stop.
+pub(super) fn stops_standbys(state: &ClusterState) -> bool {
+    let pending = state.pending_upgrade();
+    pending.is_some_and(|(_, upgrade)| matches!(upgrade.stage, UpgradeStage::Linking(_)))
+}
+
 pub(super) fn event(event: &UpgradeEvent) -> v1::UpgradeStepped {
     let step = match event {
         UpgradeEvent::Checked { .. } => "checked",
