@@ -22,6 +22,7 @@ mod seal;
 mod settings;
 mod shutdown;
 mod step_driver;
+mod upgrade;
 mod zones;
 
 use std::collections::BTreeMap;
@@ -140,7 +141,9 @@ impl SimMachines {
         let registry = registry::Registry::default();
         let machine = |node: NodeIndex| {
             registry.register_host(Topology::node_name(node).as_str(), places[node].machine);
-            (node, Machine::new(&places[node], observer.clone(), registry.clone()))
+            let machine = Machine::new(&places[node], observer.clone(), registry.clone());
+            machine.lock().can_clone_files = topology.file_clones.contains(&node);
+            (node, machine)
         };
         let machines = Arc::new(topology.members().into_iter().map(machine).collect());
         Self { registry, machines, zones: topology.zones.clone().into() }
@@ -352,11 +355,14 @@ impl StandbyRole for SimDatabase {
     }
 }
 
-impl quorate_agent::driver::MajorUpgrade for SimDatabase {}
-
 impl DataImport for SimDatabase {}
 
 impl Monitoring for SimDatabase {
+    fn version(&self) -> String {
+        let major = self.machine.lock().host.server.dir().map(|dir| dir.major);
+        major.map(|major| format!("{major}.0")).unwrap_or_default()
+    }
+
     async fn observe(&self) -> Result<ServerStatus> {
         self.observe().await
     }

@@ -25,6 +25,10 @@ pub enum ExpectedChecker {
     Failovers,
     /// Every acknowledged write exists outside its primary's zone.
     OutsideZone,
+    /// Epochs are granted only to data of the committed major version.
+    OneVersion,
+    /// No server starts on files that do not match its catalogs.
+    IntactData,
 }
 
 /// The fastest kind of run that can expose a mutant.
@@ -79,6 +83,8 @@ pub enum Precondition {
     TimingChanges,
     /// Members in three zones.
     Zones,
+    /// Major version upgrades.
+    Upgrades,
     /// Timing too precise for generated plans. The plan named after the mutant in `directed/` runs
     /// with successive seeds.
     Directed,
@@ -739,6 +745,35 @@ pub const CASES: &[MutantCase] = &[
         "As with timing-shortened-at-once, after a second change between two short leases.",
     )
     .with(Precondition::TimingChanges),
+    // ---- major version upgrades ----
+    case(
+        Mutant::InexactIsLinked,
+        ExpectedChecker::IntactData,
+        RunKind::Fast,
+        "A standby misses the last commits of the old primary, and starts on the new catalogs.",
+    )
+    .with(Precondition::Upgrades),
+    case(
+        Mutant::OldDataCounts,
+        ExpectedChecker::OneVersion,
+        RunKind::Fast,
+        "An upgrade is reverted. The discarded data has the most WAL, and gets the next epoch.",
+    )
+    .with(Precondition::Upgrades),
+    case(
+        Mutant::SwapsBeforeCommit,
+        ExpectedChecker::Heals,
+        RunKind::Fast,
+        "An upgrade is aborted after members have installed new data that the cluster never accepts.",
+    )
+    .with(Precondition::Upgrades),
+    case(
+        Mutant::LinkedDataIsWayBack,
+        ExpectedChecker::IntactData,
+        RunKind::Fast,
+        "An upgrade is reverted to old data whose files the new version has changed.",
+    )
+    .with(Precondition::Upgrades),
 ];
 
 /// Mutants of redundant rules, each with the mechanism that still protects the invariant. No
@@ -782,6 +817,7 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::PendingNotCounted, MODEL),
     (Mutant::ReplacedCounts, MODEL),
     (Mutant::RewindAtOnce, MODEL),
+    (Mutant::UpgradeCommitsEarly, MODEL),
     (Mutant::LateReplyConfirms, "the Raft group test with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
 ];

@@ -15,10 +15,12 @@ use quorate_domain::state::command::Change;
 use quorate_domain::state::invariants::spec_problem;
 use quorate_domain::state::membership::MembershipChange;
 use quorate_domain::state::nodes::{NodeChange, NodesAction, NodesCommand};
+use quorate_domain::state::upgrade::{UpgradeChange, UpgradeRequest};
 use quorate_domain::status::view::ClusterView;
 use quorate_domain::{Command, CommandReply, ControlState, plan};
 use quorate_host::clock::Clock as _;
 use quorate_types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
+use quorate_world::pg::data_dir::INITIAL_MAJOR;
 use quorate_world::schedule::SpecChange;
 
 use crate::node::services::ActiveController;
@@ -73,6 +75,14 @@ pub enum OperatorRequest {
     Drain { name: NodeName },
     /// Ends a drain. Succeeds if the node is not drained afterward.
     Undrain { name: NodeName },
+    /// Upgrades to the next major version.
+    Upgrade { keep_back: Option<MemberName>, check_only: bool },
+    /// Cancels the running operation.
+    Cancel,
+    /// Reverts the last upgrade.
+    RevertUpgrade,
+    /// Releases the data from before the last upgrade.
+    FinishUpgrade,
     /// Transfers the Raft leadership.
     TransferLeadership {
         /// Raft ID of the new leader.
@@ -178,6 +188,35 @@ pub async fn execute(
             Ok(_) => propose_nodes(controller, clock, NodesAction::Undrain { name }).await,
             Err(outcome) => outcome,
         },
+        OperatorRequest::Upgrade { keep_back, check_only } => {
+            check_and_propose(controller, clock, cluster, |committed, view, now| {
+                let to = committed.upgrade.as_ref().map_or(INITIAL_MAJOR, |last| last.to) + 1;
+                let request = UpgradeRequest { to, check_only, keep_back, ..Default::default() };
+                let (observed, level) =
+                    (&view.observations, controller.raft.applied().get().state.level);
+                plan::check_upgrade(committed, observed, &request, &actor(), level, now)
+                    .map_err(|rejection| rejection.to_string())
+            })
+            .await
+        }
+        OperatorRequest::Cancel => {
+            check_and_propose(controller, clock, cluster, |committed, _, _| {
+                let operation = committed.operation.as_ref().ok_or("no operation is running")?.id;
+                Ok(Change::CancelOperation { operation, by: actor() })
+            })
+            .await
+        }
+        OperatorRequest::RevertUpgrade => {
+            check_and_propose(controller, clock, cluster, |committed, view, now| {
+                plan::check_revert(committed, &view.observations, &actor(), now)
+                    .map_err(|rejection| rejection.to_string())
+            })
+            .await
+        }
+        OperatorRequest::FinishUpgrade => {
+            let change = Change::Upgrade(UpgradeChange::Finish { by: actor() });
+            propose(controller, clock, cluster, change).await
+        }
         OperatorRequest::TransferLeadership { to } => {
             match controller.raft.transfer_leadership(to, TRANSFER_TIMEOUT).await {
                 Ok(()) => OperatorOutcome::Accepted { text: format!("controller {to} is leader") },

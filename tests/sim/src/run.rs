@@ -7,3 +7,4 @@ pub mod history;
 pub mod mutant_search;
 pub mod outcome;
 pub mod runner;
+mod upgrade_monitor;

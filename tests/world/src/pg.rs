@@ -31,6 +31,7 @@ pub mod syncrep;
 pub mod timeline_history;
 pub mod tools;
 pub mod types;
+pub mod upgrade;
 pub mod wal;
 pub mod walreceiver;
 pub mod walsender;

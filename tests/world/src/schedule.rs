@@ -19,6 +19,7 @@ mod rng;
 mod scenarios;
 mod targeted_scenarios;
 mod timing;
+mod upgrade;
 mod witnesses;
 mod zones;
 

@@ -187,6 +187,12 @@ impl Machine {
         inner.faults.never_promotes || inner.faults.kinds.values().any(fails)
     }
 
+    /// Checks whether a fault makes the steps of an upgrade fail.
+    pub(super) fn fails_upgrade(&self) -> bool {
+        let fails = |kind: &FaultKind| matches!(kind, FaultKind::FailingUpgrade { .. });
+        self.lock().faults.kinds.values().any(fails)
+    }
+
     /// Checks whether a fault prevents changes to PostgreSQL's settings.
     pub(super) fn fails_settings_change(&self) -> bool {
         let fails = |kind: &FaultKind| matches!(kind, FaultKind::FailingSettings { .. });

@@ -4,6 +4,7 @@
 //! The module models which of them survive a crash. The record is replaced atomically and synced. A
 //! record that is written but not synced lasts until the machine loses power.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use quorate_types::{Epoch, GuardId};
 use quorate_world::exec;
 
 use super::machine::Machine;
+use super::upgrade::UpgradeFiles;
 use crate::Rt;
 use crate::raft::AsyncRuntime as _;
 
@@ -36,6 +38,8 @@ pub(super) struct MemberFiles {
     pub ran: bool,
     /// Set-aside data directories, oldest first.
     pub aside: Vec<SetAsideDir>,
+    /// Files of major version upgrades, by operation ID.
+    pub upgrades: BTreeMap<u64, UpgradeFiles>,
 }
 
 impl MemberFiles {

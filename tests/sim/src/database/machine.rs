@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_agent::driver::Error;
 use quorate_host::{runtime, watch};
 use quorate_types::lock::MutexExt;
-use quorate_types::{BootTime, MemberName};
+use quorate_types::{BootTime, GuardId, MemberName, SystemId};
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::net;
 use quorate_world::pg::guard::SimHost;
@@ -94,6 +94,10 @@ pub(super) struct MachineState {
     /// Whether PostgreSQL has left recovery.
     is_promoted: bool,
     pub faults: ActiveFaults,
+    /// Whether the file system can clone files.
+    pub can_clone_files: bool,
+    /// System identifier of the data on which each guard started PostgreSQL.
+    pub started_on: Vec<(GuardId, SystemId)>,
 }
 
 struct MachineShared {
@@ -135,6 +139,8 @@ impl Machine {
             writable_timeline: None,
             is_promoted: false,
             faults: ActiveFaults::default(),
+            can_clone_files: false,
+            started_on: Vec::new(),
         };
         let machine = Self(Arc::new(MachineShared {
             node: place.node,
@@ -204,6 +210,19 @@ impl Machine {
     /// Records a step of the member that faults may wait for.
     pub(super) fn step(&self, event: schedule::TriggerEvent, text: impl Into<String>) {
         self.note(Some(event), EventClass::Member, text.into());
+    }
+
+    /// Records for the checkers on which data `guard` has started PostgreSQL.
+    pub(super) fn record_start(&self, guard: &GuardId) {
+        let mut inner = self.lock();
+        let Some(dir) = inner.host.server.dir() else { return };
+        let (system_id, mismatch) = (dir.control.system_id, dir.mismatch.clone());
+        inner.started_on.push((guard.clone(), system_id));
+        drop(inner);
+        if let Some(reason) = mismatch {
+            let checker = &mut self.0.observer.observed().checker;
+            checker.mismatched_data_started(exec::now() / 1000, self.0.node, &reason);
+        }
     }
 
     /// Writes a line to the trace.

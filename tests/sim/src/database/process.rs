@@ -197,6 +197,7 @@ impl SimDatabase {
         match started {
             Ok(guard) => {
                 self.machine.trace(|| format!("PostgreSQL starts under {guard:?}"));
+                self.machine.record_start(&guard);
                 self.adopt(guard.clone());
                 Ok(StartedTree { guard, fencing: Fencing::PidNamespace })
             }

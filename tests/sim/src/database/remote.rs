@@ -15,6 +15,7 @@ use quorate_types::{BootTime, Lsn, SystemId, Timeline};
 use quorate_world::exec::{MachineId, ScopeId};
 use quorate_world::net::{self, RequestError};
 use quorate_world::pg::tools::{RewindSource, RunningBackup};
+use quorate_world::pg::upgrade::ConvertedCatalogs;
 use quorate_world::pg::{DataDir, ServerError};
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,8 @@ pub(super) enum RemoteRequest {
     EndBackup { backup: u64 },
     /// Gets everything that a rewind reads from its source.
     RewindSource,
+    /// Gets the package of an upgrade. PostgreSQL need not be running.
+    Package { operation: u64 },
 }
 
 /// A response from a remote server.
@@ -88,6 +91,12 @@ pub(super) fn serve(machine: &Machine, scope: ScopeId) {
 async fn handle_request(machine: &Machine, request: RemoteRequest) -> Option<RemoteResponse> {
     if request == RemoteRequest::BeginBackup {
         return begin_backup(machine).await;
+    }
+    if let RemoteRequest::Package { operation } = request {
+        return Some(match machine.stored_package(operation) {
+            Some(catalogs) => RemoteResponse::Value(machine.registry().put(catalogs)),
+            None => RemoteResponse::Refused("there is no such package".to_owned()),
+        });
     }
     let result = machine.with(|inner, now| build_response(machine, inner, now, request));
     match result {
@@ -141,7 +150,9 @@ fn build_response(
             Ok(()) | Err(ServerError::Exists) => RemoteResponse::Done,
             Err(reason) => return Err(reason),
         },
-        RemoteRequest::Send | RemoteRequest::BeginBackup => RemoteResponse::Done,
+        RemoteRequest::Send | RemoteRequest::BeginBackup | RemoteRequest::Package { .. } => {
+            RemoteResponse::Done
+        }
         RemoteRequest::EndBackup { backup } => {
             let Some(backup) = machine.registry().take::<RunningBackup>(backup) else {
                 return Ok(RemoteResponse::Refused("there is no such backup".to_owned()));
@@ -282,6 +293,18 @@ impl<'a> Remote<'a> {
     /// Fetches the data that a rewind reads from its source.
     pub async fn rewind_source(&self, deadline: Duration) -> Result<RewindSource, Error> {
         match self.send_request(RemoteRequest::RewindSource, deadline).await? {
+            RemoteResponse::Value(id) => self.take_value(id),
+            _ => Self::unexpected_response(),
+        }
+    }
+
+    /// Fetches the package of an upgrade.
+    pub async fn package(
+        &self,
+        operation: u64,
+        deadline: Duration,
+    ) -> Result<ConvertedCatalogs, Error> {
+        match self.send_request(RemoteRequest::Package { operation }, deadline).await? {
             RemoteResponse::Value(id) => self.take_value(id),
             _ => Self::unexpected_response(),
         }

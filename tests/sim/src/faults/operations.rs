@@ -21,6 +21,8 @@ use crate::{SimClock, node};
 
 /// Delay before an operator retries a request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which an operator repeats a refused step of an upgrade.
+const BRIEF_RETRY_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl FaultInjector {
     pub(super) fn start_operation(&self, index: usize) {
@@ -85,6 +87,20 @@ impl FaultInjector {
                     self.retry_until_accepted(OperatorRequest::Undrain { name }).await;
                 }
                 outcome
+            }
+            OperatorAction::Upgrade { keep_back, check_only } => {
+                let keep_back = keep_back.map(|node| Topology::member_name(node.resolve(&roles)));
+                if keep_back.is_some() {
+                    drop(exec::spawn_on(exec::ScopeId::WORLD, self.clone().release_kept_back()));
+                }
+                self.retry_briefly(OperatorRequest::Upgrade { keep_back, check_only }).await
+            }
+            OperatorAction::Cancel => self.send_to_leader(OperatorRequest::Cancel).await,
+            OperatorAction::RevertUpgrade => {
+                self.retry_briefly(OperatorRequest::RevertUpgrade).await
+            }
+            OperatorAction::FinishUpgrade => {
+                self.retry_briefly(OperatorRequest::FinishUpgrade).await
             }
             OperatorAction::ShutDown { node } => {
                 self.0.nodes[node.resolve(&roles)].signal(Signal::HandOver);
@@ -199,6 +215,34 @@ impl FaultInjector {
                     return stays();
                 }
                 _ => exec::sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Finishes any upgrade that keeps a member back after the horizon, so that the member returns.
+    async fn release_kept_back(self) {
+        exec::sleep(Duration::from_nanos(self.horizon().saturating_sub(exec::now()))).await;
+        loop {
+            let newest = self.0.observer.observed().newest.clone();
+            let upgrade = newest.state.cluster(&cluster_name()).and_then(|c| c.upgrade.as_ref());
+            if upgrade.is_some_and(|upgrade| upgrade.keep_back.is_some()) {
+                self.send_to_leader(OperatorRequest::FinishUpgrade).await;
+            }
+            exec::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Repeats a request that has certainly failed, for a few seconds of the fault phase.
+    async fn retry_briefly(&self, request: OperatorRequest) -> OperatorOutcome {
+        let end = self.horizon().min(exec::now() + BRIEF_RETRY_TIMEOUT.as_nanos() as u64);
+        loop {
+            match self.send_to_leader(request.clone()).await {
+                OperatorOutcome::NotLeader | OperatorOutcome::Refused { .. }
+                    if exec::now() < end =>
+                {
+                    exec::sleep(RETRY_INTERVAL).await;
+                }
+                outcome => return outcome,
             }
         }
     }

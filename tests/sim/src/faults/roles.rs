@@ -1,6 +1,7 @@
 //! Resolves fault targets and trigger events from the committed control state, as seen by an
 //! omniscient observer.
 
+use quorate_domain::state::upgrade::UpgradeStage;
 use quorate_domain::state::{ClusterState, TenureStage};
 use quorate_world::schedule::{FaultKind, NodeIndex, NodeSelector, Roles, Topology, TriggerEvent};
 
@@ -53,7 +54,22 @@ pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<Trigge
         Some(n) if n > syncs(after) => found.push(TriggerEvent::SyncChangeEnded),
         _ => {}
     }
+    let upgrade = upgrade_event(after);
+    found.extend(upgrade.filter(|_| upgrade != before.and_then(upgrade_event)));
     found
+}
+
+/// Returns the latest step of an upgrade that the state records.
+fn upgrade_event(cluster: &ClusterState) -> Option<TriggerEvent> {
+    match cluster.pending_upgrade() {
+        Some((_, upgrade)) if matches!(upgrade.stage, UpgradeStage::Linking(_)) => {
+            Some(TriggerEvent::Packaged)
+        }
+        _ => cluster.upgrade.as_ref().map(|upgrade| match upgrade.reverted_after {
+            None => TriggerEvent::Upgraded,
+            Some(_) => TriggerEvent::Reverted,
+        }),
+    }
 }
 
 /// Returns all node selectors in a fault.
@@ -99,6 +115,7 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         | FaultKind::Revert { node }
         | FaultKind::FailingPromotion { node, .. }
         | FaultKind::FailingSettings { node }
+        | FaultKind::FailingUpgrade { node }
         | FaultKind::StuckReplay { node } => vec![node],
     }
 }

@@ -78,6 +78,7 @@ pub fn profiles(case: &MutantCase) -> &'static [Profile] {
         Precondition::Hands => &[Profile::Rude, Profile::Control],
         Precondition::TimingChanges => &[Profile::Timing],
         Precondition::Zones => &[Profile::Zones],
+        Precondition::Upgrades => &[Profile::Upgrade],
         Precondition::Failsafe => &[Profile::Failsafe],
         Precondition::Openings => &[Profile::Openings],
         Precondition::Early => &[Profile::Early],

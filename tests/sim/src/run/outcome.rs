@@ -38,6 +38,10 @@ pub struct RunOutcome {
     pub takeovers: u64,
     /// Number of switchovers that completed as requested.
     pub switchovers: u64,
+    /// Number of committed major version upgrades.
+    pub upgrades: u64,
+    /// Number of reverted upgrades.
+    pub reverts: u64,
     /// Number of acknowledged writes.
     pub acknowledged: u64,
     /// Number of refused writes.
@@ -63,6 +67,8 @@ pub struct CampaignStats {
     simulated_ms: u64,
     primary_changes: u64,
     switchovers: u64,
+    upgrades: u64,
+    reverts: u64,
     acknowledged: u64,
     refused: u64,
     unknown: u64,
@@ -78,6 +84,8 @@ impl CampaignStats {
         self.simulated_ms += outcome.simulated_ms;
         self.primary_changes += outcome.takeovers;
         self.switchovers += outcome.switchovers;
+        self.upgrades += outcome.upgrades;
+        self.reverts += outcome.reverts;
         self.acknowledged += outcome.acknowledged;
         self.refused += outcome.refused;
         self.unknown += outcome.unknown;
@@ -93,9 +101,13 @@ impl CampaignStats {
     pub fn summary(&self, wall_s: f64) -> String {
         let hours = self.simulated_ms as f64 / 3_600_000.0;
         let mean = self.healed_ms.0.checked_div(self.healed).unwrap_or(0);
+        let upgrades = match self.upgrades {
+            0 => String::new(),
+            count => format!("{count} upgrades committed, {} reverted\n", self.reverts),
+        };
         format!(
             "{} seeds, {hours:.2} simulated hours, {} failovers and {} switchovers, writes: {} \
-             acknowledged, {} unknown, {} refused\nrecovered in {mean} ms on average, \
+             acknowledged, {} unknown, {} refused\n{upgrades}recovered in {mean} ms on average, \
              {} ms at most; {} violations\n{wall_s:.1} s of wall time, \
              {:.1} cluster-hours per minute, {} polls, hash {:016x}",
             self.runs,

@@ -17,6 +17,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::failure::LINES_MAX;
 use super::history::{HistoryReader, describe_event};
 use super::outcome::{RunOutcome, ViolationSummary};
+use super::upgrade_monitor::{UpgradeMonitor, is_upgrading};
 use crate::database::SimMachines;
 use crate::node;
 use crate::world::{Observer, Sim, cluster_name};
@@ -89,6 +90,7 @@ struct ActiveRun {
     sim: Sim,
     clients: Clients<ClientRecorder>,
     history: HistoryReader,
+    upgrades: UpgradeMonitor,
     /// Index of the newest committed state inspected so far.
     index: u64,
     healed_ms: Option<u64>,
@@ -125,8 +127,8 @@ pub fn run_plan_with<S: Servers>(
     let scope = exec::scope(sim.clients(), "clients");
     let clients = Clients::start(scope, &plan.settings.workload, &members, recorder);
     sim.start();
-    let history = HistoryReader::default();
-    let mut run = ActiveRun { sim, clients, history, index: 0, healed_ms: None };
+    let (history, upgrades) = (HistoryReader::default(), UpgradeMonitor::default());
+    let mut run = ActiveRun { sim, clients, history, upgrades, index: 0, healed_ms: None };
     if run.run_until(plan.horizon_ms).is_continue() {
         if let Some(expected) = plan.settings.failovers {
             let count = run.history.counts().failovers;
@@ -155,8 +157,8 @@ type Flow = ControlFlow<()>;
 impl ActiveRun {
     /// Runs until a time in milliseconds, and runs the checkers after each step.
     fn run_until(&mut self, at_ms: u64) -> Flow {
-        let ActiveRun { sim, history, index, .. } = self;
-        let flow = sim.run_until(at_ms, &mut |sim| check_step(sim, history, index));
+        let ActiveRun { sim, history, upgrades, index, .. } = self;
+        let flow = sim.run_until(at_ms, &mut |sim| check_step(sim, history, upgrades, index));
         match flow {
             ControlFlow::Continue(()) => ControlFlow::Continue(()),
             ControlFlow::Break(_) => ControlFlow::Break(()),
@@ -201,7 +203,8 @@ impl ActiveRun {
             }
             let Some(answers) = self.query_members() else { return ControlFlow::Break(()) };
             final_states = answers;
-            if Convergence::evaluate(&final_states) == Convergence::Healed {
+            if Convergence::evaluate(&final_states) == Convergence::Healed && !self.is_upgrading() {
+                self.upgrades.check_members(micros(), &self.sim);
                 self.healed_ms = Some(millis() - horizon);
                 break;
             }
@@ -212,6 +215,10 @@ impl ActiveRun {
         }
         if writes {
             self.sim.observer().observed().checker.check_final_states(micros(), &final_states);
+            if self.is_upgrading() {
+                let reason = format!("an upgrade did not complete: {:?}", self.sim.findings());
+                self.sim.observer().observed().checker.not_recovered(micros(), &reason);
+            }
             return if must_recover {
                 self.await_controller_change()
             } else {
@@ -236,6 +243,11 @@ impl ActiveRun {
         );
         self.sim.observer().observed().checker.not_recovered(micros(), &reason);
         ControlFlow::Continue(())
+    }
+
+    fn is_upgrading(&self) -> bool {
+        let newest = self.sim.observer().observed().newest.clone();
+        newest.state.cluster(&cluster_name()).is_some_and(is_upgrading)
     }
 
     /// Waits for a pending controller change to complete or expire.
@@ -274,6 +286,8 @@ impl ActiveRun {
             polls: self.sim.world().polls(),
             takeovers: changes.failovers,
             switchovers: changes.switchovers,
+            upgrades: self.upgrades.upgrades,
+            reverts: self.upgrades.reverts,
             acknowledged: counts.acknowledged,
             refused: counts.refused,
             unknown: counts.unknown,
@@ -303,7 +317,12 @@ impl ActiveRun {
 }
 
 /// Runs the checkers on the world's state after each step.
-fn check_step(sim: &Sim, history: &mut HistoryReader, index: &mut u64) -> ControlFlow<String> {
+fn check_step(
+    sim: &Sim,
+    history: &mut HistoryReader,
+    upgrades: &mut UpgradeMonitor,
+    index: &mut u64,
+) -> ControlFlow<String> {
     let mut observed = sim.observer().observed();
     let at = micros();
     if observed.newest.index > *index {
@@ -311,6 +330,8 @@ fn check_step(sim: &Sim, history: &mut HistoryReader, index: &mut u64) -> Contro
         let newest = observed.newest.clone();
         if let Some(cluster) = newest.state.cluster(&cluster_name()) {
             for new_event in history.new_events(cluster) {
+                let checker = &mut observed.checker;
+                upgrades.observe(at, &new_event.event, cluster, sim.databases(), checker);
                 if let Some((epoch, coverage)) = &new_event.accepted_loss {
                     observed.checker.accept_loss(*epoch, coverage);
                 }

@@ -9,6 +9,8 @@
 //! visible although no standby may have them (`SyncRepCancelWait` in `syncrep.c`), so having read
 //! them guarantees nothing.
 
+mod revert;
+
 use std::collections::BTreeMap;
 
 use super::required::RequiredRows;
@@ -96,6 +98,7 @@ pub struct HistoryChecker {
     newest: u64,
     /// Writes committed without a standby's acknowledgment.
     unconfirmed: Vec<RowId>,
+    reverts: revert::Reverts,
     violations: Vec<Violation>,
 }
 
@@ -144,6 +147,7 @@ impl HistoryChecker {
             waivers: Vec::new(),
             newest: 0,
             unconfirmed: Vec::new(),
+            reverts: revert::Reverts::default(),
             violations: Vec::new(),
         }
     }
@@ -177,7 +181,8 @@ impl HistoryChecker {
         match outcome {
             WriteOutcome::Acknowledged { epoch, .. } => {
                 self.newest = self.newest.max(epoch);
-                if !waived(&self.waivers, epoch) {
+                let is_kept = self.reverts.record_acknowledged(epoch, value);
+                if is_kept && !waived(&self.waivers, epoch) {
                     self.acknowledged.add(at, value);
                 }
             }
@@ -234,6 +239,7 @@ impl HistoryChecker {
         }
         if let Some(epoch) = read.writable_epoch {
             self.newest = self.newest.max(epoch);
+            self.check_discarded_absent(read, epoch, &rows);
             self.record_read(read.ended, epoch, &rows);
         }
         self.seen_by.insert(read.session, rows);
@@ -382,7 +388,7 @@ impl HistoryChecker {
     }
 
     fn record_read(&mut self, at: Micros, epoch: u64, rows: &RowSet) {
-        if epoch < self.accepted_loss {
+        if epoch < self.accepted_loss || self.reverts.is_discarded(epoch) {
             return;
         }
         let new = rows.difference(&self.read_rows);
@@ -392,6 +398,7 @@ impl HistoryChecker {
         for value in new.difference(&self.canceled).iter() {
             self.read.add(at, value);
         }
+        self.reverts.record_first_read(epoch, &new);
         self.read_rows = self.read_rows.union(&new);
     }
 }

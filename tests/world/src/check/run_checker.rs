@@ -1,6 +1,7 @@
 //! Facade over all checkers. It calls them in order and applies only those that the plan's
 //! guarantees allow.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use quorate_domain::state::ControlState;
@@ -121,6 +122,24 @@ impl RunChecker {
         let message = format!("m{node} acknowledged row {row}, which no other zone has");
         let violation = Violation::new(CheckRule::OutsideZone, at, &[node], message);
         self.violations.push(violation.with_rows([row]));
+    }
+
+    /// Records that the reversal of an upgrade discards all writes of these epochs.
+    pub fn discard_epochs(&mut self, epochs: RangeInclusive<u64>) {
+        self.history.discard_epochs(epochs);
+    }
+
+    /// Records that a member has data of another version than the cluster where that is forbidden.
+    pub fn wrong_version(&mut self, at: Micros, node: NodeIndex, message: String) {
+        let violation = Violation::new(CheckRule::OneVersion, at, &[node], message);
+        self.violations.extend(self.guarantees.agreed.then_some(violation));
+    }
+
+    /// Records that a server started on files that do not match its catalogs.
+    pub fn mismatched_data_started(&mut self, at: Micros, node: NodeIndex, reason: &str) {
+        let message = format!("m{node} starts on corrupt data: {reason}");
+        let violation = Violation::new(CheckRule::IntactData, at, &[node], message);
+        self.violations.extend(self.guarantees.durable.then_some(violation));
     }
 
     /// Checks the number of failovers at the plan's horizon.

@@ -48,6 +48,12 @@ pub enum CheckRule {
     Failovers,
     /// A write is acknowledged only once it is outside the zone of its primary.
     OutsideZone,
+    /// Epochs are granted only to data of the committed major version, and all members end on it.
+    OneVersion,
+    /// No server starts on relation files that do not match its catalogs.
+    IntactData,
+    /// A write that the reversal of an upgrade discards does not return.
+    DiscardedAbsent,
     /// No process panics.
     NoPanic,
 }
@@ -72,6 +78,9 @@ impl CheckRule {
         CheckRule::Calm,
         CheckRule::Failovers,
         CheckRule::OutsideZone,
+        CheckRule::OneVersion,
+        CheckRule::IntactData,
+        CheckRule::DiscardedAbsent,
         CheckRule::NoPanic,
     ];
 
@@ -96,6 +105,9 @@ impl CheckRule {
             CheckRule::Calm => "calm",
             CheckRule::Failovers => "failovers",
             CheckRule::OutsideZone => "outside-zone",
+            CheckRule::OneVersion => "one-version",
+            CheckRule::IntactData => "intact-data",
+            CheckRule::DiscardedAbsent => "discarded-absent",
             CheckRule::NoPanic => "no-panic",
         }
     }
@@ -138,6 +150,9 @@ impl CheckRule {
             CheckRule::Failovers => "the faults cause the expected number of failovers",
             CheckRule::Calm => "faults of a single Raft follower never cause a failover",
             CheckRule::OutsideZone => "an acknowledged write exists outside its primary's zone",
+            CheckRule::OneVersion => "the cluster runs only on data of its committed major version",
+            CheckRule::IntactData => "no server starts on files that do not match its catalogs",
+            CheckRule::DiscardedAbsent => "writes that a reverted upgrade discards do not return",
             CheckRule::NoPanic => "no process panics",
         }
     }

@@ -9,6 +9,8 @@ use super::timeline_history::{HistoryFiles, TimelineHistory};
 use super::wal::{RecordKind, Wal, WalRecord, Xid};
 use crate::check::RowSet;
 
+/// Major version that `initdb` creates.
+pub const INITIAL_MAJOR: u32 = 15;
 /// First LSN of a freshly initialized data directory.
 const FIRST_LSN: Lsn = Lsn(SEGMENT_ONE + 40);
 const SEGMENT_ONE: u64 = super::wal::SEGMENT_SIZE;
@@ -169,6 +171,11 @@ pub struct DataDir {
     /// Reason why the directory is corrupt, after an interrupted copy or rewind. Nothing prevents a
     /// server from starting on it, and the result is undefined.
     pub corruption: Option<String>,
+    /// Reason why the relation files do not match the catalogs and the WAL. A server starts on them
+    /// without an error, and copies inherit the mismatch.
+    pub mismatch: Option<String>,
+    /// `PG_VERSION`.
+    pub major: u32,
 }
 
 impl DataDir {
@@ -201,6 +208,8 @@ impl DataDir {
             conf: Settings::default(),
             pages,
             corruption: None,
+            mismatch: None,
+            major: INITIAL_MAJOR,
         }
     }
 

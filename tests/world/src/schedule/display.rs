@@ -178,6 +178,7 @@ impl fmt::Display for FaultKind {
                     if *permanent { " permanently" } else { "" }
                 )
             }
+            FaultKind::FailingUpgrade { node } => write!(f, "upgrade steps of {node} fail"),
             FaultKind::StuckReplay { node } => write!(f, "a session on {node} blocks WAL replay"),
         }
     }
@@ -201,6 +202,12 @@ impl fmt::Display for TriggerEvent {
             TriggerEvent::CopyBegun => "a clone starts",
             TriggerEvent::CopyDone => "a clone completes",
             TriggerEvent::HandOver => "the primary starts to step down",
+            TriggerEvent::Converting => "the conversion of the catalogs starts",
+            TriggerEvent::Packaged => "the package of an upgrade is recorded",
+            TriggerEvent::Linked => "a member has linked its files",
+            TriggerEvent::Upgraded => "an upgrade is committed",
+            TriggerEvent::Swapping => "an exchange of a data directory starts",
+            TriggerEvent::Reverted => "an upgrade is reverted",
         })
     }
 }
@@ -236,6 +243,13 @@ impl fmt::Display for OperatorAction {
             OperatorAction::Drain { node, length_ms } => {
                 write!(f, "drain {node} for {length_ms} ms")
             }
+            OperatorAction::Upgrade { keep_back, check_only } => {
+                f.write_str(if *check_only { "check for an upgrade" } else { "upgrade" })?;
+                keep_back.map_or(Ok(()), |node| write!(f, ", keeping back {node}"))
+            }
+            OperatorAction::Cancel => f.write_str("cancel the running operation"),
+            OperatorAction::RevertUpgrade => f.write_str("revert the upgrade"),
+            OperatorAction::FinishUpgrade => f.write_str("finish the upgrade"),
             OperatorAction::ShutDown { node } => write!(f, "shut down {node}"),
             OperatorAction::RestartDaemon { node } => write!(f, "restart hanode on {node}"),
             OperatorAction::TransferLeadership { to } => {

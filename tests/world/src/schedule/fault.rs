@@ -171,6 +171,9 @@ pub enum FaultKind {
         #[serde(default)]
         permanent: bool,
     },
+    /// Converting catalogs and linking files fail on the node, as with broken binaries of the new
+    /// version. Lasting.
+    FailingUpgrade { node: NodeSelector },
     /// A session on a standby blocks replay. Lasting.
     StuckReplay { node: NodeSelector },
 }

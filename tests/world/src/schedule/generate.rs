@@ -77,6 +77,8 @@ pub enum Profile {
     Timing,
     /// Five members in three zones, which are lost as a whole.
     Zones,
+    /// Major version upgrades that are canceled, reverted and repeated, with faults at each stage.
+    Upgrade,
 }
 
 impl Profile {
@@ -108,6 +110,7 @@ impl Profile {
         ("maintenance", Profile::Maintenance),
         ("timing", Profile::Timing),
         ("zones", Profile::Zones),
+        ("upgrade", Profile::Upgrade),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -141,7 +144,7 @@ impl Profile {
             ],
             Profile::Calm => &[Operator],
             Profile::Degraded | Profile::Maintenance | Profile::Zones => &[],
-            Profile::Witnesses | Profile::Timing => &[],
+            Profile::Witnesses | Profile::Timing | Profile::Upgrade => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
             Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenarios],
@@ -194,6 +197,9 @@ pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
     }
     if profile == Profile::Zones {
         return super::zones::plan(seed);
+    }
+    if profile == Profile::Upgrade {
+        return super::upgrade::plan(seed);
     }
     if profile == Profile::Timing {
         return super::timing::plan(seed);

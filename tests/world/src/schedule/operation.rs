@@ -42,6 +42,18 @@ pub enum TriggerEvent {
     CopyDone,
     /// The primary starts its clean shutdown for a switchover.
     HandOver,
+    /// The old primary starts to convert its catalogs.
+    Converting,
+    /// The package of an upgrade is recorded in the replicated state.
+    Packaged,
+    /// A member has linked its files.
+    Linked,
+    /// An upgrade is committed.
+    Upgraded,
+    /// A member starts to exchange its data directory.
+    Swapping,
+    /// The reversal of an upgrade is committed.
+    Reverted,
 }
 
 /// An event and a delay after which a fault or operation starts.
@@ -122,6 +134,20 @@ pub enum OperatorAction {
     Drain { node: NodeSelector, length_ms: u64 },
     /// Stops a node after a handover, as when its host reboots, and starts it again.
     ShutDown { node: NodeSelector },
+    /// Requests an upgrade to the next major version. A member that is still kept back at the
+    /// horizon is then released.
+    Upgrade {
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        keep_back: Option<NodeSelector>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        check_only: bool,
+    },
+    /// Cancels the running operation.
+    Cancel,
+    /// Requests the reversal of the last upgrade.
+    RevertUpgrade,
+    /// Releases the data from before the last upgrade.
+    FinishUpgrade,
     /// Transfers Raft leadership.
     TransferLeadership { to: NodeSelector },
     /// Makes a node's controller a voter, under an identity that was never used.

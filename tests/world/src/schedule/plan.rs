@@ -48,6 +48,9 @@ pub struct Topology {
     /// The zone of each node, by index. Empty if no node has one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub zones: Vec<Option<ZoneName>>,
+    /// The nodes whose file system can clone files. The others use hard links in an upgrade.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub file_clones: Vec<NodeIndex>,
 }
 
 impl Topology {
@@ -60,7 +63,7 @@ impl Topology {
 
     /// Creates a topology without zones.
     pub fn new(nodes: Vec<NodePlan>) -> Self {
-        Self { nodes, zones: Vec::new() }
+        Self { nodes, zones: Vec::new(), file_clones: Vec::new() }
     }
 
     pub fn zone(&self, node: NodeIndex) -> Option<&ZoneName> {
