@@ -90,6 +90,7 @@ pub use security::keyring::Keyring;
 pub use settings::{
     Error as SettingsError, REPLICATION_USER, REWIND_USER, SUPERUSER, Settings, credentials,
 };
+pub use upgrade::{PackageClient, PackageRequest};
 
 /// Default timeout of the agent's own SQL statements.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -131,6 +132,7 @@ pub struct PgDatabase {
     rewind_task: data_dir::rewind::DataDirChange,
     hooks: Arc<hooks::HookRunner>,
     local_access: local_access::SharedLocalAccess,
+    upgrade_state: upgrade::UpgradeState,
 }
 
 /// In-memory state that the PostgreSQL driver caches between calls. None of it is needed for
@@ -318,13 +320,15 @@ impl PgDatabase {
         let configured = settings.bin_dir.clone();
         let pgdata = settings.layout.pgdata.clone();
         // A newer major version may be installed beside the one that created the data.
-        let major = match configured {
-            Some(_) => None,
-            None => blocking(move || binaries::data_major_version(&pgdata)).await?,
+        let major = blocking(move || binaries::data_major_version(&pgdata)).await?;
+        let binaries = match Binaries::find(configured.as_deref(), major, &user).await {
+            Ok(binaries) => binaries,
+            // Data from before an upgrade can be re-cloned without its own binaries. `inspect`
+            // reports that they are missing.
+            Err(error) => Binaries::find(configured.as_deref(), None, &user)
+                .await
+                .map_err(|_| Error::Host(error.to_string()))?,
         };
-        let binaries = Binaries::find(configured.as_deref(), major, &user)
-            .await
-            .map_err(|e| Error::Host(e.to_string()))?;
         let hooks = hooks::HookRunner::new(&settings, &user).map_err(error::run)?;
         let access = LoginFallback::new(binaries.major());
         let database = Self {
@@ -352,6 +356,7 @@ impl PgDatabase {
             rewind_task: data_dir::rewind::DataDirChange::default(),
             hooks,
             local_access: Arc::default(),
+            upgrade_state: upgrade::UpgradeState::default(),
         };
         // A problem with the data directories concerns only this member, not the node. It is
         // reported when they are used.
@@ -380,6 +385,24 @@ impl PgDatabase {
     /// statement has completed.
     fn take_worker_session(&self) -> SqlSession {
         self.worker_session.take(|| self.target())
+    }
+
+    /// Discards the cached state of data that was replaced by data of another major version, with
+    /// another system identifier.
+    fn reset_data_cache(&self) {
+        let state = &mut *self.state.lock_unpoisoned();
+        let (process, notices) =
+            (std::mem::take(&mut state.process), std::mem::take(&mut state.notices));
+        let encryption = std::mem::take(&mut state.encryption);
+        let DriverState { addresses_resolved_at, restored_from_backup_at, .. } = *state;
+        *state = DriverState {
+            process,
+            notices,
+            encryption,
+            addresses_resolved_at,
+            restored_from_backup_at,
+            ..DriverState::default()
+        };
     }
 
     /// Discards the cached state of a process tree that has exited.

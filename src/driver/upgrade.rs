@@ -1,13 +1,20 @@
 //! Major version upgrades of a member's data. See [`quorate_domain::state::upgrade`].
 
+mod data_dirs;
+mod transfer;
+
 use quorate_agent::driver::{Error, MajorUpgrade};
-use quorate_domain::state::upgrade::StopCheckpoint;
+use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
+use quorate_domain::state::upgrade::{Package, StopCheckpoint};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::upgrade::paths::UpgradePaths;
+use quorate_types::SystemId;
 
-use crate::PgDatabase;
 use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
+pub(crate) use data_dirs::UpgradeState;
+pub use transfer::{PackageClient, PackageRequest};
 
 impl PgDatabase {
     /// Finds the binaries of a major version on this host. Unlike the member's own binaries, they
@@ -30,6 +37,33 @@ impl PgDatabase {
 
 // Each method delegates to an inherent method in the submodule for its topic.
 impl MajorUpgrade for PgDatabase {
+    async fn fetch_package(
+        &self,
+        operation: u64,
+        to: u32,
+        package: &Package,
+        sources: &[String],
+    ) -> Result<()> {
+        Box::pin(self.fetch_package(operation, to, package, sources)).await
+    }
+
+    async fn link_data(&self, operation: u64, _to: u32, package: &Package) -> Result<bool> {
+        Box::pin(self.link_data(operation, package)).await
+    }
+
+    async fn swap_data(&self, swap: DataSwap) -> Result<bool> {
+        Box::pin(self.swap_data(swap)).await
+    }
+
+    async fn remove_upgrade_files(&self, retained: &RetainedFiles) -> Result<()> {
+        self.remove_upgrade_files(retained).await
+    }
+
+    async fn stored_system_id(&self) -> Result<Option<SystemId>> {
+        let pgdata = self.settings.layout.pgdata.clone();
+        blocking(move || controldata::stored_system_id(&pgdata)).await?.map_err(error::file)
+    }
+
     async fn stop_checkpoint(&self) -> Result<Option<StopCheckpoint>> {
         self.stop_checkpoint().await
     }

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use crate::controller::cache::{ControllerCache, load_cached_controllers};
 use crate::rpc::agent_client::GrpcTransport;
+use crate::rpc::package::{self, LocalDatabases};
 use crate::security::secret;
 use crate::view::AgentAccessors;
 use crate::{Error, dial_options};
@@ -40,6 +41,7 @@ pub(super) struct AgentHandles {
     pub(super) accessors: Option<AgentAccessors>,
     pub(super) keyrings: Keyrings,
     pub(super) client: Option<quorate_agent_rpc::RpcClient<GrpcTransport>>,
+    pub(super) databases: LocalDatabases,
 }
 
 /// Starts the agent, if the node is configured with the agent role and has at least one member.
@@ -55,6 +57,7 @@ pub(super) async fn start(
         return Ok(AgentHandles::default());
     }
     let (members, keyrings) = open_members(config, secrets, identity).await?;
+    let databases = members.iter().map(|(_, database)| Arc::downgrade(database)).collect();
     let transport = GrpcTransport::new(identity.clone(), dial_options());
     let addresses = controllers_nearest_first(config, &load_cached_controllers(config));
     let client = quorate_agent_rpc::RpcClient::new(Arc::new(transport), addresses);
@@ -87,6 +90,7 @@ pub(super) async fn start(
         accessors: Some(accessors),
         keyrings,
         client: Some(client),
+        databases,
     })
 }
 
@@ -114,9 +118,10 @@ async fn open_members(
         let settings = settings.map_err(error)?;
         secret::update_keyring(config, member, &settings.keyring, secrets, identity);
         keyrings.push((member.clone(), settings.keyring.clone()));
-        let database = PgDatabase::new(settings)
+        let mut database = PgDatabase::new(settings)
             .await
             .map_err(|source| Error::Database { member: member.key(), source })?;
+        database.set_package_client(package::client(identity.clone()));
         let Some(spec) = config.clusters.get(&member.cluster) else { continue };
         let definition = ManagedMember {
             cluster: member.cluster.clone(),

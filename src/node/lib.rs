@@ -92,12 +92,13 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (alarms, node_alarms) = NodeAlarms::new();
     let controller_cache = ControllerCache::new(&config);
     let (channels, cache) = ((stopping, node_alarms), controller_cache.clone());
-    let AgentHandles { task: agent, handover, promises, accessors, keyrings, client } =
+    let AgentHandles { task: agent, handover, promises, accessors, keyrings, client, databases } =
         agent::start(&config, &secrets, &identity, clock.clone(), channels, cache).await?;
-    let service_slots = ControllerSlots::new(match node_id {
+    let reason = match node_id {
         Some(_) => controller::WAITING_MESSAGE,
         None => "this node has no controller",
-    });
+    };
+    let service_slots = ControllerSlots::new(reason, databases);
     service_slots.agent_client.set(client);
     let primaries = isolation::start(&config, accessors.clone());
     let view = startup::start_view(&config, clock.clone(), &service_slots, accessors);

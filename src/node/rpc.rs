@@ -3,5 +3,6 @@
 
 pub mod agent_client;
 pub mod agent_server;
+pub(crate) mod package;
 pub mod raft;
 pub(crate) mod server;

@@ -1,9 +1,17 @@
 //! Major version upgrades on directories. See [`quorate_domain::state::upgrade`].
 //!
 //! `pg_upgrade` converts a copy of the catalogs, and [`package`] stores the result in one file.
-//! Each member unpacks it beside its data directory and links its own relation files into it.
+//! Each member unpacks it beside its data directory and links its own relation files into it
+//! ([`stage`]). After the commit, it exchanges the two directories ([`swap`]).
 
+pub mod cleanup;
+pub mod link;
+pub mod member_files;
 pub mod package;
 pub mod paths;
 mod relation_file;
+pub mod stage;
+pub mod swap;
 mod sync;
+#[cfg(test)]
+mod tests;

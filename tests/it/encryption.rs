@@ -59,6 +59,7 @@ async fn start_node(identity: &NodeIdentity) -> String {
         agents,
         None,
         quorate_net::ServiceSlot::default(),
+        Vec::new(),
     ));
     drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
     address

@@ -35,6 +35,7 @@ fn serve(listener: Listener, identity: &NodeIdentity) {
         agents,
         None,
         quorate_net::ServiceSlot::default(),
+        Vec::new(),
     ));
     drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
 }

@@ -6,6 +6,7 @@ use std::future::Future;
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+use quorate_types::SystemId;
 
 use super::{Error, Result};
 
@@ -73,6 +74,12 @@ pub trait MajorUpgrade: Send + Sync + 'static {
     /// down cleanly.
     fn stop_checkpoint(&self) -> impl Future<Output = Result<Option<StopCheckpoint>>> + Send {
         async { unsupported() }
+    }
+
+    /// Returns the system identifier of the data directory without using PostgreSQL's binaries,
+    /// which may have been uninstalled since an upgrade.
+    fn stored_system_id(&self) -> impl Future<Output = Result<Option<SystemId>>> + Send {
+        async { Ok(None) }
     }
 
     /// Completes the new data directory beside the stopped, exact one, and syncs it. Returns `true`

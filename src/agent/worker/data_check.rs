@@ -89,10 +89,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Inspects the data directory and compares it with `record`.
     pub(super) async fn check_data(&self, record: &MemberRecord) -> DataCheck {
         let database = &self.shared.database;
-        let data = match self
-            .with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, database.inspect())
-            .await
+        let work = database.inspect();
+        let mut found =
+            self.with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, work).await;
+        if matches!(found, Err(Error::Host(_)))
+            && record.swap.is_none()
+            && let Some(system_id) = self.former_system_id().await
         {
+            // Such data is only linked or replaced, so the missing binaries must not keep it.
+            found = Ok(DataDirState::Present { system_id });
+        }
+        let data = match found {
             Ok(data) => data,
             // Damaged data may be replaced, but data that Quorate never owned may not.
             Err(Error::Failed(reason)) => {
@@ -142,6 +149,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             Err(error) => DataCheck::unavailable(error.to_string(), OperatorOverride::Replace),
         }
+    }
+
+    /// Returns the data directory's system identifier, if the cluster had it before a major version
+    /// upgrade or its reversal.
+    async fn former_system_id(&self) -> Option<SystemId> {
+        let state = self.shared.state().filter(|state| !state.former_system_ids.is_empty())?;
+        let work = self.shared.database.stored_system_id();
+        let found = self.with_timeout("reading the control file", SHORT_OP_TIMEOUT, work).await;
+        found.ok()?.filter(|system_id| state.is_former_system(*system_id))
     }
 
     /// Checks that the WAL and tablespace directories, which may be on other volumes, are present.

@@ -68,8 +68,9 @@ pub(super) const MEMBER: SectionInfo = SectionInfo {
             "bin_dir",
             Type::Path,
             Derived("detected"),
-            "Directory of the PostgreSQL binaries. By default, those of the data directory's \
-             version, or else the newest installed.",
+            "Directory of the PostgreSQL binaries. `{major}` stands for the major version, as in \
+             `/opt/pg/{major}/bin`; a major version upgrade needs it. By default, the binaries of \
+             the data directory's version, or else the newest installed.",
         ),
         option(
             "socket_dir",

@@ -245,11 +245,14 @@ fn check_data_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     })
 }
 
-/// Checks that a configured `bin_dir` contains `postgres`. Without one, the binaries are located
-/// when the member starts, by the version of its data.
+/// Checks that a configured `bin_dir` contains `postgres`, for some version if it has `{major}`.
+/// Without one, the binaries are located when the member starts, by the version of its data.
 fn check_bin_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     let dir = member.bin_dir.as_ref()?;
-    if access(&dir.join("postgres"), AccessFlags::X_OK).is_ok() {
+    let has_postgres = |dir: &Path| access(&dir.join("postgres"), AccessFlags::X_OK).is_ok();
+    let template = dir.to_str().filter(|dir| dir.contains("{major}"));
+    let for_major = |major: u32| template.map(|dir| dir.replace("{major}", &major.to_string()));
+    if has_postgres(dir) || (10..100).filter_map(for_major).any(|dir| has_postgres(dir.as_ref())) {
         return None;
     }
     let hint = "set the directory of the PostgreSQL server binaries, or remove bin_dir to find them \

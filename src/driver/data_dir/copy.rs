@@ -16,6 +16,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
 use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::process::binaries::data_major_version;
 use quorate_postgres::sql::remote::{RemoteServer, RemoteSlot};
 use quorate_postgres::tools::basebackup::{self, CustomCommand};
 use quorate_types::SystemId;
@@ -131,6 +132,12 @@ impl PgDatabase {
         let standby = duty.clone_sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
         let remote = self.remote(address)?;
+        // The old data, or the newest installed version, may be of another major version.
+        let major = remote.major_version(QUERY_TIMEOUT).await.map_err(error::sql)?;
+        let binaries = self.binaries_for(major).await?;
+        let pgdata = settings.layout.pgdata.clone();
+        let old_major = blocking(move || data_major_version(&pgdata)).await?;
+        let changes_version = old_major.unwrap_or(self.binaries.major()) != major;
         let name = settings.member.slot_name();
         // A slot that has lost its WAL is unusable, and its server recreates it. An active slot on
         // a standby is unusable too. A temporary slot is enough there, because the WAL after the
@@ -174,8 +181,7 @@ impl PgDatabase {
             let _change_guard = change_guard;
             created.finish();
         };
-        let copy =
-            basebackup::copy_then(&self.binaries, &self.user, &layout, &job, on_progress, finish);
+        let copy = basebackup::copy_then(&binaries, &self.user, &layout, &job, on_progress, finish);
         let copied = tokio::select! {
             biased;
             copied = copy => copied.map_err(error::copy)?,
@@ -188,6 +194,10 @@ impl PgDatabase {
         self.state.lock_unpoisoned().rewind_changed_data = false;
         layout.clear_wal_disk().map_err(error::file)?;
         self.settings.move_to(layout);
+        if changes_version {
+            self.reset_data_cache();
+        }
+        self.binaries.match_data_version(&self.settings.layout.pgdata, &self.user).await;
         if let Some(standby) = standby {
             // A standby that now follows another primary may have sent that primary's WAL.
             self.check_promise(duty, standby).await?;

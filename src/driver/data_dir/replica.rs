@@ -49,6 +49,10 @@ impl PgDatabase {
         let incomplete = incomplete.map_err(error::directory)?.is_some()
             || self.state.lock_unpoisoned().rewind_changed_data;
         let aside = !aside.map_err(error::directory)?.is_empty();
+        let aside = match found {
+            DataDirectory::Present(_) => aside,
+            _ => self.has_upgrade_data().await? || aside,
+        };
         if found == DataDirectory::Absent
             && !(incomplete || aside)
             && let Some((link, to)) =
@@ -78,7 +82,8 @@ impl PgDatabase {
             }
             DataDirectory::OtherVersion { found } => {
                 return Err(Error::Host(format!(
-                    "{} was initialized by PostgreSQL {found}, but the binaries are version {}",
+                    "{} was initialized by PostgreSQL {found}, but the binaries are version {}; \
+                     install the Debian package postgresql-{found}, or set bin_dir",
                     layout.pgdata.display(),
                     self.binaries.major()
                 )));

@@ -11,6 +11,7 @@ use quorate_pb::internal::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use crate::rpc::agent_client::GrpcTransport;
+use crate::rpc::package::{self, LocalDatabases};
 
 /// The gRPC service that handles requests from agents.
 pub struct GrpcService<R: Consensus, C> {
@@ -18,6 +19,7 @@ pub struct GrpcService<R: Consensus, C> {
     promises: Option<PromiseHandler>,
     /// The client with which this node's agent calls the controllers.
     agent_client: ServiceSlot<RpcClient<GrpcTransport>>,
+    databases: LocalDatabases,
 }
 
 /// Creates the gRPC service for agents, with its message size limits. `promises` is set if the node
@@ -26,8 +28,9 @@ pub fn server<R: Consensus, C: Clock>(
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
     agent_client: ServiceSlot<RpcClient<GrpcTransport>>,
+    databases: LocalDatabases,
 ) -> AgentServer<GrpcService<R, C>> {
-    AgentServer::new(GrpcService { controller, promises, agent_client })
+    AgentServer::new(GrpcService { controller, promises, agent_client, databases })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
@@ -68,7 +71,11 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
                 self.agent_client.get()?.add_controllers(addresses);
                 return Ok(Response::new(pb::AgentReply::default()));
             }
-            pb::AgentMethod::Package | pb::AgentMethod::Unspecified => {
+            pb::AgentMethod::Package => {
+                let body = package::serve(&self.databases, &request.body).await?;
+                return Ok(Response::new(pb::AgentReply { body }));
+            }
+            pb::AgentMethod::Unspecified => {
                 return Err(Status::invalid_argument("method: not set"));
             }
         };

@@ -17,6 +17,7 @@ use crate::Error;
 use crate::alarms::NodeAlarms;
 use crate::lifecycle::shutdown::wait_for_shutdown;
 use crate::rpc::agent_client::GrpcTransport;
+use crate::rpc::package::LocalDatabases;
 use crate::view::ControllerAvailability;
 
 /// Delay before retrying a port that could not be bound.
@@ -32,18 +33,20 @@ pub(crate) struct ControllerSlots {
     >,
     /// The agent's client of the controllers, to which the Raft leader announces new addresses.
     pub(crate) agent_client: ServiceSlot<quorate_agent_rpc::RpcClient<GrpcTransport>>,
+    databases: LocalDatabases,
 }
 
 impl ControllerSlots {
     /// Creates empty slots for the controller and its gRPC services. `reason` says why no
     /// controller is running.
-    pub(crate) fn new(reason: &str) -> Self {
+    pub(crate) fn new(reason: &str, databases: LocalDatabases) -> Self {
         let status = quorate_host::watch::Sender::new(Err(reason.to_owned()));
         Self {
             controller: status,
             peers: ServiceSlot::default(),
             agents: ServiceSlot::default(),
             agent_client: ServiceSlot::default(),
+            databases,
         }
     }
 
@@ -66,6 +69,7 @@ impl ControllerSlots {
                 self.agents.clone(),
                 promises,
                 self.agent_client.clone(),
+                self.databases.clone(),
             ),
         );
         Ok(match config.has_role(Role::Controller) {

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::{fs, io};
@@ -23,6 +23,7 @@ use crate::data_dir::set_aside::utc_timestamp;
 use crate::data_dir::volume;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
+use crate::tools::controldata;
 
 /// Marks the external WAL and tablespace directories that Quorate creates, which are named
 /// `quorate-<time>` or `<directory>.quorate-<time>`.
@@ -31,7 +32,7 @@ const NAME_MARKER: &str = "quorate-";
 const TIMESTAMP_BYTES: usize = 16;
 /// Offset of the catalog version in `pg_control`, after the system identifier and the control file
 /// version.
-const CATALOG_OFFSET: u64 = 12;
+const CATALOG_OFFSET: usize = 12;
 
 /// An external WAL or tablespace directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,6 +158,40 @@ pub fn allocate(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<
     })
 }
 
+/// Returns the directory in which [`create_substitute`] creates its directory: the parent of the
+/// original of `dir` if it is on the same file system and writable, and otherwise that original.
+pub fn substitute_parent(dir: &Path, user: &OsUser) -> Result<PathBuf, Error> {
+    let origin = original_dir(dir);
+    let parent = files::parent(&origin).to_owned();
+    let device = |path: &Path| fs::metadata(path).map_err(|e| Error::new("stat", path, e));
+    let is_usable = device(dir)?.dev() == device(&parent)?.dev()
+        && !volume::is_mount_point(&origin)?
+        && files::check_writable(&parent, user).is_ok();
+    Ok(if is_usable { parent } else { origin })
+}
+
+/// Creates a new WAL or tablespace directory on the file system of this member's `dir`. Unlike
+/// [`allocate`], it never returns the same directory to two members that call it at once.
+pub fn create_substitute(dir: &Path, at: WallMillis, user: &OsUser) -> Result<PathBuf, Error> {
+    let (origin, parent) = (original_dir(dir), substitute_parent(dir, user)?);
+    files::as_user(user, &parent, || {
+        let mut at = at;
+        loop {
+            let mut name = std::ffi::OsString::new();
+            if parent != origin {
+                name.extend([origin.file_name().unwrap_or_default(), OsStr::new(".")]);
+            }
+            name.push(format!("{NAME_MARKER}{}", utc_timestamp(at)));
+            let path = parent.join(name);
+            match fs::DirBuilder::new().mode(0o700).create(&path) {
+                Ok(()) => return files::sync_dir(&parent).map(|()| path),
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => at.0 += 1000,
+                Err(e) => return Err(Error::new("create", &path, e)),
+            }
+        }
+    })
+}
+
 /// Checks whether any server has a tablespace in `dir`.
 fn is_tablespace(dir: &Path) -> Result<bool, Error> {
     let entries = fs::read_dir(dir).map_err(|e| Error::new("list", dir, e))?;
@@ -231,9 +266,8 @@ fn is_hex(text: &str, digits: usize) -> bool {
 /// as `PG_15_202209061`.
 fn version_dir(pgdata: &Path) -> Option<String> {
     let major = fs::read_to_string(pgdata.join("PG_VERSION")).ok()?;
-    let mut catalog = [0; 4];
-    let control = fs::File::open(pgdata.join("global/pg_control")).ok()?;
-    control.read_exact_at(&mut catalog, CATALOG_OFFSET).ok()?;
+    let control = controldata::read_raw(pgdata).ok()??;
+    let catalog = *control.get(CATALOG_OFFSET..)?.first_chunk()?;
     Some(format!("PG_{}_{}", major.trim(), u32::from_ne_bytes(catalog)))
 }
 

@@ -170,15 +170,16 @@ impl Layout {
         Ok(external_dirs::remove_any(path)?)
     }
 
-    /// Returns the external WAL and tablespace directories that the current and the set-aside
-    /// (replaced) data directories use, ignoring the data directory `except`. Fails if a data
-    /// directory is unreadable, because it could use any external directory.
+    /// Returns the external WAL and tablespace directories that the current, the set-aside
+    /// (replaced) and an upgrade's data directories use, ignoring the data directory `except`.
+    /// Fails if a data directory is unreadable, because it could use any external directory.
     pub(crate) fn used_by_others(
         &self,
         aside: &[SetAsideDir],
         except: &Path,
     ) -> Result<BTreeSet<PathBuf>, Error> {
-        let aside = aside.iter().map(|a| a.path.as_path());
+        let of_upgrades = crate::upgrade::paths::list_data_dirs(self)?;
+        let aside = aside.iter().map(|a| &a.path).chain(&of_upgrades).map(PathBuf::as_path);
         let others =
             std::iter::once(self.pgdata.as_path()).chain(aside).filter(|path| *path != except);
         let mut used = BTreeSet::new();

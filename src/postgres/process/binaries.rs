@@ -248,7 +248,7 @@ impl Binaries {
     }
 
     /// Switches this value and its clones to the installation of `major`.
-    pub async fn switch_to(&self, major: u32, user: &OsUser) -> Result<(), Error> {
+    async fn switch_to(&self, major: u32, user: &OsUser) -> Result<(), Error> {
         if major != self.major() {
             let found = self.for_major(major, user).await?.selected();
             info!(dir = %found.dir.display(), "switched to the binaries of PostgreSQL {major}");
@@ -391,5 +391,21 @@ mod tests {
         assert_eq!(early.major(), 14, "the version stays if no matching binaries are installed");
         let error = found().await.unwrap_err();
         assert!(error.contains("postgresql-16"), "{error}");
+
+        let template = root.path().join("{major}/bin");
+        let own = Binaries::find(Some(&template), None, &user).await.unwrap();
+        let other = own.for_major(14, &user).await.unwrap();
+        assert_eq!((own.major(), other.dir()), (17, root.path().join("14/bin")));
+        let error = own.for_major(16, &user).await.unwrap_err().to_string();
+        assert!(error.contains("PostgreSQL 16 in bin_dir") && error.contains("16/bin"), "{error}");
+        std::fs::write(pgdata.join("PG_VERSION"), "14\n").unwrap();
+        let pinned = own.for_major(17, &user).await.unwrap();
+        own.match_data_version(&pgdata, &user).await;
+        pinned.match_data_version(&pgdata, &user).await;
+        assert_eq!((own.major(), pinned.major()), (14, 17));
+
+        let fixed = Binaries::find(Some(&other.dir()), None, &user).await.unwrap();
+        let error = fixed.for_major(17, &user).await.unwrap_err().to_string();
+        assert!(error.contains("put {major} in place of the version"), "{error}");
     }
 }

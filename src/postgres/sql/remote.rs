@@ -130,6 +130,12 @@ impl RemoteServer {
         })
     }
 
+    /// Queries the server's major version.
+    pub async fn major_version(&self, timeout: Duration) -> Result<u32, Error> {
+        const SQL: &str = "SELECT current_setting('server_version_num')::int / 10000 AS major";
+        single_row(self.query(SQL, timeout).await?)?.parse("major")
+    }
+
     /// Queries a physical slot. Returns `None` if it does not exist.
     pub async fn slot(&self, name: &str, timeout: Duration) -> Result<Option<RemoteSlot>, Error> {
         let sql = format!(

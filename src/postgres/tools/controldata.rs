@@ -14,6 +14,11 @@ use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
 
+/// Path of the control file in a data directory.
+pub const CONTROL_FILE: &str = "global/pg_control";
+/// Path of the control file in data that must not be started, as after `pg_upgrade --link`.
+pub const DISABLED_CONTROL_FILE: &str = "global/pg_control.old";
+
 const CONTROLDATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Errors from inspecting a data directory.
@@ -134,9 +139,10 @@ impl ControlData {
         self.checkpoint.max(self.min_recovery)
     }
 
-    /// Returns the latest checkpoint, if the server was shut down cleanly.
+    /// Returns the latest checkpoint, if the server was shut down cleanly on its timeline.
     pub fn stop_checkpoint(&self) -> Option<StopCheckpoint> {
-        (self.state.is_clean() && !self.backup_end_required).then(|| StopCheckpoint {
+        let is_consistent = !self.backup_end_required && self.newest_timeline() == self.timeline;
+        (self.state.is_clean() && is_consistent).then(|| StopCheckpoint {
             system_id: self.system_id,
             epoch: self.timeline.epoch(),
             lsn: self.checkpoint,
@@ -250,6 +256,21 @@ pub fn is_shut_down(pgdata: &Path) -> Result<bool, files::Error> {
         .and_then(|file| file.read_exact_at(&mut state, STATE_OFFSET))
         .map_err(|e| files::Error::new("read", &path, e))?;
     Ok(u32::from_ne_bytes(state) == STATE_SHUT_DOWN)
+}
+
+/// Returns the content of a data directory's control file, even if the data is disabled.
+pub(crate) fn read_raw(pgdata: &Path) -> Result<Option<Vec<u8>>, files::Error> {
+    match files::read_if_exists(&pgdata.join(CONTROL_FILE))? {
+        None => files::read_if_exists(&pgdata.join(DISABLED_CONTROL_FILE)),
+        found => Ok(found),
+    }
+}
+
+/// Returns the system identifier of a data directory, or `None` if it has no control file. Needs no
+/// binaries, because the control file of every version begins with it. Verifies no checksum.
+pub fn stored_system_id(pgdata: &Path) -> Result<Option<SystemId>, files::Error> {
+    let content = read_raw(pgdata)?.unwrap_or_default();
+    Ok(content.first_chunk().map(|bytes| SystemId(u64::from_ne_bytes(*bytes))))
 }
 
 /// The result of inspecting a data directory's path.

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use quorate_domain::state::upgrade::{Package, StopCheckpoint};
@@ -270,7 +270,7 @@ fn check_relative(package_file: &Path, name: &Path) -> Result<(), Error> {
 
 /// Unpacks a package into the empty directory `into`, which belongs to `user`, and syncs it. WAL
 /// and tablespaces go to the existing directories in `external`, and otherwise stay inside `into`.
-/// The caller must [`verify`] the file first.
+/// Files inherit the group access of `into`. The caller must [`verify`] the file first.
 pub fn unpack(
     package_file: &Path,
     into: &Path,
@@ -287,6 +287,8 @@ pub fn unpack(
         let mut entries = archive.entries().map_err(|e| invalid(package_file, e))?;
         let manifest = take_manifest(package_file, &mut entries)?;
         let mut written = vec![into.to_owned()];
+        let meta = fs::metadata(into).map_err(|e| files::Error::new("stat", into, e))?;
+        let group_bits = meta.mode() & 0o050;
         for entry in entries {
             let mut entry = entry.map_err(|e| invalid(package_file, e))?;
             let name = entry.path().map_err(|e| invalid(package_file, e))?.into_owned();
@@ -315,6 +317,11 @@ pub fn unpack(
                     sync::start_writeback(&file);
                 }
                 _ => return Err(invalid(package_file, format!("{name:?} is not a regular file"))),
+            }
+            if group_bits != 0 {
+                let is_dir = entry.header().entry_type().is_dir();
+                let mode = if is_dir { 0o700 | group_bits } else { 0o600 | (group_bits & 0o040) };
+                fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(failed)?;
             }
             written.push(path);
         }

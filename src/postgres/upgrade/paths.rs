@@ -46,6 +46,37 @@ impl UpgradePaths {
     pub fn old_dir(&self) -> PathBuf {
         self.path("old")
     }
+
+    /// Returns the new data directory while the package is being unpacked.
+    pub(super) fn unpacking_dir(&self) -> PathBuf {
+        self.path("unpacking")
+    }
+
+    /// Returns the new data directory while it lacks the member's files.
+    pub(super) fn unpacked_dir(&self) -> PathBuf {
+        self.path("unpacked")
+    }
+
+    /// Returns the name of a data directory that is to be deleted.
+    pub(super) fn discarded_dir(&self) -> PathBuf {
+        self.path("discarded")
+    }
+
+    /// Returns all data directories of the operation except [`Self::discarded_dir`].
+    pub(super) fn data_dirs(&self) -> [PathBuf; 4] {
+        [self.unpacking_dir(), self.unpacked_dir(), self.staged_dir(), self.old_dir()]
+    }
+}
+
+/// Lists the data directories that upgrades keep beside the member's.
+pub fn list_data_dirs(layout: &Layout) -> Result<Vec<PathBuf>, files::Error> {
+    let mut found = Vec::new();
+    for operation in list_operations(layout)? {
+        for dir in UpgradePaths::new(layout, operation).data_dirs() {
+            found.extend(files::exists(&dir)?.then_some(dir));
+        }
+    }
+    Ok(found)
 }
 
 /// Lists the upgrade operations that have files beside the data directory.
