@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use quorate_domain::ControlState;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::plan::Finding;
 use quorate_domain::protocol::lease::{LeaderLedger, RenewalTicket};
@@ -13,6 +12,7 @@ use quorate_domain::state::command::Rejection;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::{MemberCondition, MemberReport, Observations, REPORT_TTL};
 use quorate_domain::status::view::{ClusterView, MemberPresence};
+use quorate_domain::{ClusterState, ControlState};
 use quorate_host::clock::Clock;
 use quorate_raft::Role;
 use quorate_types::lock::MutexExt;
@@ -127,13 +127,17 @@ impl LeaderMemory {
         true
     }
 
-    /// Checks whether the Raft leader should ask a member for its catalog of PostgreSQL parameters,
-    /// given the member's major version (0 if it is not running). With mixed versions the older
-    /// one's catalog is used, because it has fewer parameters.
-    pub(super) fn needs_catalog(&self, cluster: &ClusterName, major: u32) -> bool {
+    /// Checks whether the Raft leader should ask the sender of `report` for its catalog of
+    /// PostgreSQL parameters.
+    pub(super) fn needs_catalog(
+        &self,
+        cluster: &ClusterName,
+        state: &ClusterState,
+        report: &MemberReport,
+    ) -> bool {
         let inner = self.lock();
         let Some(leadership) = &*inner else { return false };
-        major > 0 && leadership.catalogs.get(cluster).is_none_or(|stored| major < stored.major)
+        report.has_better_catalog(state, leadership.catalogs.get(cluster).map(|c| c.major))
     }
 
     /// Stores a cluster's catalog of PostgreSQL parameters in the Raft leader's memory. Returns

@@ -276,15 +276,16 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             return Ok(ReportReply { wants_catalogue: false, shutdown: None });
         }
         let now = self.clock.now();
-        let wants_catalog =
-            self.memory.needs_catalog(&request.cluster, request.report.settings.major);
+        let state = self.raft.applied().get().state.clone();
+        let wants_catalog = state
+            .cluster(&request.cluster)
+            .is_some_and(|c| self.memory.needs_catalog(&request.cluster, c, &request.report));
         let ReportRequest { cluster, member, report, .. } = request;
         let shutdown_age = report.service.shutdown_ms.map(Duration::from_millis);
         if !self.memory.record_report(cluster.clone(), member.clone(), report, now) {
             return Err(self.not_leader());
         }
         let shutdown = shutdown_age.and_then(|age| {
-            let state = self.raft.applied().get().state.clone();
             let proxies = self.proxies.as_ref().map(|(awaited, _)| awaited);
             self.memory.shutdown_advice(&state, (&cluster, &member), age, proxies, &*self.clock)
         });

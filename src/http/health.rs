@@ -106,6 +106,7 @@ impl HealthCheck {
                 && running
                 && serves_reads != Some(false)
                 && !local.tags.noloadbalance
+                && snapshot.former_system_id(local).is_none()
                 && !snapshot.is_drained()
                 && local.report.service.shutdown_ms.is_none()
                 && !behind(lag_max)
@@ -278,6 +279,20 @@ mod tests {
         assert_eq!(passing(true, 0), "/replica/read-only/standby-leader/health/readiness");
         assert_eq!(passing(false, 0), "/health");
         assert_eq!(passing(true, 60_000), "");
+    }
+
+    #[test]
+    fn a_standby_with_data_from_before_an_upgrade_serves_no_reads() {
+        let mut snapshot = snapshot_for(MemberCase::Quorum);
+        let local = snapshot.members[0].clone();
+        let request = HttpRequest { path: "/replica", ..HttpRequest::default() };
+        assert_eq!(HealthCheck::Replica.passes(&request, &snapshot, &local), Ok(true));
+        let cluster = snapshot.clusters.get_mut(&local.cluster).unwrap();
+        let state = std::sync::Arc::make_mut(&mut cluster.state);
+        let old = state.system_id.replace(quorate_types::SystemId(2));
+        state.former_system_ids.extend(old);
+        assert_eq!(snapshot.former_system_id(&local), old);
+        assert_eq!(HealthCheck::Replica.passes(&request, &snapshot, &local), Ok(false));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use quorate_domain::state::event::EventKind;
 use quorate_domain::state::observation::{MemberCondition, StandbyView};
 use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_domain::status::local_member::LocalMember;
+use quorate_domain::status::upgrade::pausing_operation;
 use quorate_types::{Epoch, WallMillis};
 
 use crate::patroni::{self, PatroniRole, PatroniState, is_streaming};
@@ -278,6 +279,7 @@ fn add_cluster_metrics(
         _ => state.spec.write_quorum,
     };
     samples.put("quorate_write_quorum_wanted", &labels, wanted);
+    samples.put("quorate_upgrade_pause", &labels, u8::from(pausing_operation(state).is_some()));
     if let Some(age) = leader_status.lease_age {
         samples.put("quorate_lease_age_seconds", &labels, age.as_secs_f64());
     }

@@ -76,7 +76,7 @@ pub(crate) fn member_json(snapshot: &NodeSnapshot, local: &LocalMember) -> Value
     let mut epoch = None;
     if let Some(ClusterSnapshot { state, .. }) = snapshot.clusters.get(&local.cluster) {
         epoch = Some(state.epoch.0);
-        if let Some(id) = state.system_id {
+        if let Some(id) = snapshot.former_system_id(local).or(state.system_id) {
             put("database_system_identifier", json!(id.to_string()));
         }
         if state.paused.is_some() {

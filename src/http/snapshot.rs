@@ -10,7 +10,7 @@ use quorate_domain::state::ClusterState;
 use quorate_domain::state::backup::BackupCoverage;
 use quorate_domain::state::observation::{MemberCondition, StandbyView};
 use quorate_domain::status::local_member::LocalMember;
-use quorate_types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
+use quorate_types::{BootTime, ClusterName, Lsn, MemberName, SystemId, WallMillis};
 
 /// After this long without a response from a controller, the HTTP endpoints stop reporting
 /// information that only controllers have. A Raft election takes much less time.
@@ -152,6 +152,12 @@ impl ClusterSnapshot {
 }
 
 impl NodeSnapshot {
+    /// Returns the system identifier of a member's data, if an upgrade or its reversal has
+    /// replaced that identifier.
+    pub(crate) fn former_system_id(&self, local: &LocalMember) -> Option<SystemId> {
+        local.report.former_system_id(&self.clusters.get(&local.cluster)?.state)
+    }
+
     /// Checks whether this node is drained. A node without a controller learns it from its clusters.
     pub(crate) fn is_drained(&self) -> bool {
         let mut drained = self.clusters.values().flat_map(|cluster| &cluster.state.drained_nodes);

@@ -129,7 +129,7 @@ fn ps_reports_no_process_only_for_a_valid_run_directory() {
 }
 
 /// Runs `hactl` on a blocking thread, because the fake servers run in this process.
-async fn run_against(endpoint: impl ToString, args: &str) -> (Option<i32>, String, String) {
+pub async fn run_against(endpoint: impl ToString, args: &str) -> (Option<i32>, String, String) {
     let endpoint = endpoint.to_string();
     let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
     let task = tokio::task::spawn_blocking(move || {

@@ -11,6 +11,7 @@ mod events;
 mod fake_node;
 mod guard;
 mod hactl;
+mod hactl_upgrade;
 mod names;
 mod package;
 mod postgres;

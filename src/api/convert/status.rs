@@ -11,6 +11,7 @@ use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
 };
 use quorate_domain::state::{ClusterPhase, ClusterState, Member, Tags, Tenure, TenureStage};
+use quorate_domain::status::upgrade::{pausing_operation, unpromoted_version};
 use quorate_pb::v1::{self, MemberRole};
 use quorate_types::disk_space::{DiskSpace, SetAsideDir, SpaceLevel};
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
@@ -241,7 +242,7 @@ pub fn status_text(state: &ClusterState, live: Option<LiveStatus<'_>>) -> String
     let standby =
         live.as_ref().and_then(StandbyCluster::from_status).map(|standby| standby.summary());
     standby
-        .or_else(|| live?.describe_primary_problem())
+        .or_else(|| live.filter(|_| pausing_operation(state).is_none())?.describe_primary_problem())
         .unwrap_or_else(|| committed_status_text(state))
 }
 
@@ -257,9 +258,15 @@ pub fn committed_status_text(state: &ClusterState) -> String {
             format!("initializing the data directory on {member}")
         }
         ClusterPhase::Adopting { member, .. } => format!("adopting the data directory of {member}"),
-        ClusterPhase::Running => match &state.tenure {
-            None => "initialized, waiting for the first promotion".to_owned(),
-            Some(t) => tenure_summary(t),
+        ClusterPhase::Running if pausing_operation(state).is_some() => {
+            "writes are paused for a change of the major version".to_owned()
+        }
+        ClusterPhase::Running => match (&state.tenure, unpromoted_version(state)) {
+            (None, _) => "initialized, waiting for the first promotion".to_owned(),
+            (_, Some(major)) => {
+                format!("no primary: upgraded to PostgreSQL {major}, waiting for a promotion")
+            }
+            (Some(t), None) => tenure_summary(t),
         },
     }
 }
@@ -365,10 +372,7 @@ fn member(
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
-        former_data: matches!(
-            report.data,
-            DataDirState::Present { system_id } if state.is_former_system(system_id)
-        ),
+        former_data: report.former_system_id(state).is_some(),
         alarms: [alarms, commit_alarms.iter().flatten().map(super::alarm).collect()].concat(),
         data_space: report.disks.data.as_ref().map(space),
         wal_space: report.disks.wal.as_ref().map(space),

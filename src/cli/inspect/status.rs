@@ -270,8 +270,18 @@ fn failsafe_text(cluster: &v1::Cluster) -> Option<String> {
     }
 }
 
+/// Checks whether an upgrade or its reversal pauses writes.
+fn is_changing_version(cluster: &v1::Cluster) -> bool {
+    cluster.upgrade_pause_limit_ms.is_some()
+        || cluster.operation.as_ref().is_some_and(|o| o.kind() == v1::OperationKind::RevertUpgrade)
+}
+
 fn tenure_line(t: &v1::Tenure, cluster: &v1::Cluster) -> String {
     match &t.closed {
+        _ if is_changing_version(cluster) => format!("  {}\n", cluster.summary),
+        Some(closed) if closed.reason() == v1::CloseReason::Initial => {
+            format!("  timeline {}: waiting for a promotion; run `hactl explain`\n", t.epoch)
+        }
         Some(closed) => {
             let reason = close_reason_text(closed.reason(), &t.member);
             let proof = if t.stopped { "confirmed stopped" } else { "not confirmed stopped" };
@@ -485,6 +495,12 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
         Reachability::Reporting => {}
         _ => return "-".into(),
     }
+    if let Some(upgrade) = cluster.upgrade.as_ref().filter(|u| u.kept_back == member.name) {
+        return CellText::toned(format!("kept back on {}", upgrade.from_major), Tone::Changing);
+    }
+    if member.former_data {
+        return CellText::toned("changing version", Tone::Changing);
+    }
     if let Some(copy) = &member.clone {
         let progress = match copy.total_bytes {
             0 => bytes(copy.done_bytes),
@@ -501,6 +517,9 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     }
     match member.role() {
         MemberRole::Primary => CellText::toned("running", Tone::Good),
+        _ if is_changing_version(cluster) && !member.streaming => {
+            CellText::toned("changing version", Tone::Changing)
+        }
         MemberRole::Standby if member.streaming => CellText::toned("streaming", Tone::Good),
         MemberRole::Standby if cluster.primary.is_empty() => "waiting for a primary".into(),
         MemberRole::Standby => CellText::toned("not streaming", Tone::Bad),

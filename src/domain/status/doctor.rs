@@ -5,8 +5,8 @@
 //! step of the protocol depends on them.
 //!
 //! The submodules check the controllers, the cluster as a whole, backups, failsafe, stalled
-//! changes, each member, and access rules that are unsafe with a proxy. Two more provide the hints
-//! for alarms and for PostgreSQL errors.
+//! changes, upgrades, each member, and access rules that are unsafe with a proxy. Two more provide
+//! the hints for alarms and for PostgreSQL errors.
 
 mod alarm;
 mod backup;
@@ -19,6 +19,7 @@ mod proxy;
 mod remedy;
 mod stalled;
 mod standby_hint;
+mod upgrade;
 mod zones;
 
 use std::fmt;
@@ -128,6 +129,14 @@ impl<'a> DoctorInput<'a> {
         self.live_status().fresh_report(member)
     }
 
+    /// Checks whether a member is kept back from an upgrade, or has yet to follow it.
+    fn is_on_former_version(&self, member: &MemberName) -> bool {
+        self.state.is_kept_back(member)
+            || self
+                .report_of(member)
+                .is_some_and(|o| o.report.former_system_id(self.state).is_some())
+    }
+
     /// Returns the primary, if one is known to accept writes.
     fn primary(&self) -> Option<&'a MemberName> {
         self.live_status().primary().writable_member()
@@ -150,12 +159,14 @@ const CHECKS: &[Check] = &[
     zones::cluster,
     cluster::crashes,
     cluster::versions,
+    upgrade::cluster,
     failsafe::failsafe,
     backup::coverage,
     member::reports,
     stalled::primary_role,
     stalled::spec_revision,
     member::streaming,
+    upgrade::members,
     member::quorum_eligibility,
     member::fencing,
     member::clock,
@@ -184,6 +195,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "cluster.zones",
     "cluster.crashes",
     "cluster.versions",
+    "cluster.upgrade",
     "cluster.failsafe",
     "cluster.backups",
     "cluster.backup-key",
@@ -192,6 +204,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "member.leads",
     "member.specification",
     "member.follows",
+    "member.upgrade",
     "member.counts",
     "member.fencing",
     "member.clock",
@@ -215,8 +228,14 @@ pub fn cluster(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
 /// Runs the per-member doctor checks that `hactl explain` also shows. Commits that wait for
 /// synchronous standbys are left out, because they are reported for the cluster.
 pub fn members(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
-    const MEMBER_CHECKS: &[Check] =
-        &[member::reports, member::streaming, member::space, member::problems, alarm::alarms];
+    const MEMBER_CHECKS: &[Check] = &[
+        member::reports,
+        member::streaming,
+        upgrade::members,
+        member::space,
+        member::problems,
+        alarm::alarms,
+    ];
     let mut findings = Vec::new();
     for check in MEMBER_CHECKS {
         check(input, &mut findings);

@@ -104,7 +104,7 @@ fn is_about_decision(finding: &Finding) -> bool {
 fn explain_diagnosis(diagnosis: Diagnosis) -> Explanation {
     let rule = match diagnosis.check {
         "member.reports" => rule!("member.reports"),
-        "member.follows" => rule!("member.follows"),
+        "member.follows" | "member.upgrade" => rule!("member.follows"),
         _ => rule!("member.problem"),
     };
     Explanation { rule, text: diagnosis.message, hint: diagnosis.hint, member: diagnosis.member }

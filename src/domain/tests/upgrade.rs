@@ -1,5 +1,7 @@
 //! Major version upgrades, from the check to the first write and back.
 
+mod status;
+
 use quorate_types::{Epoch, Lsn, SystemId};
 
 use crate::fixture::{

@@ -228,6 +228,11 @@ pub const METRICS: &[Metric] = &[
     ),
     gauge("quorate_write_quorum_wanted", C, "Configured number of synchronous standbys."),
     gauge(
+        "quorate_upgrade_pause",
+        C,
+        "1 while a major version upgrade or its reversal pauses writes.",
+    ),
+    gauge(
         "quorate_lease_age_seconds",
         C,
         "Time since the last acknowledged renewal of the primary's lease.",

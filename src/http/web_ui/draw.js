@@ -45,7 +45,8 @@ function operations(cluster, now) {
   const describe = (operation) => {
     const isScheduled = operation.state === 'scheduled';
     const kind = isScheduled && operation.later !== 'unspecified' ? operation.later : operation.kind;
-    const what = `${kind.replace('reinitialise', 're-clone').replace('rolling-', 'rolling ').replace('-primary', ' of primary')} ${operation.member || operation.target}`.trim();
+    const subject = operation.to_major ? `to PostgreSQL ${operation.to_major}` : operation.member || operation.target;
+    const what = `${kind.replace('-primary', ' of primary').replace('-', ' ').replace('reinitialise', 're-clone')} ${subject}`.trim();
     const progress = isScheduled ? `starts in ${duration(Math.max(0, operation.scheduled_unix_ms - now))}` : operation.progress || 'in progress';
     return `${what}, requested by ${operation.requested_by}: ${progress}`;
   };

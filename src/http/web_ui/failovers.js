@@ -51,7 +51,7 @@ export function failovers({ now }, cluster) {
       const width = (Math.max(0, ms - (isCut ? excess : 0)) / axisMs) * 100;
       return ms > 0 && h(`i.p${index}${isCut ? '.cut' : ''}`, { '--w': width.toFixed(3), title: labels[index] });
     });
-    const reason = `${REASONS[failover.reason] ?? failover.reason}${failover.requested_by ? ` by ${failover.requested_by}` : ''}`;
+    const reason = `${failover.upgrade ? 'change of major version' : REASONS[failover.reason] ?? failover.reason}${failover.requested_by ? ` by ${failover.requested_by}` : ''}`;
     return h('li.bar', null,
       h('span.who', null, h('b', null, `${failover.from} → ${failover.to || '?'}`), h('span.when', null, inProgress ? 'in progress' : ago(now - failover.begun_unix_ms)),
         h('small', null, reason, failover.data_loss_accepted && h('span.bad', null, ', data loss accepted'))),

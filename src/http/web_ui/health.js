@@ -8,6 +8,9 @@ import { duration, plural } from '/page/format.js';
 /** A controller that has not responded to the Raft leader for this long counts as unreachable. */
 const CONTACT_TIMEOUT_MS = 5000;
 
+/** Whether a major version upgrade or its reversal pauses writes. */
+export const isChangingVersion = (cluster) => cluster.upgrade_pause_limit_ms != null || cluster.operation?.kind === 'revert-upgrade';
+
 function clusterTone(status, cluster) {
   if (!status.from_leader) return 'bad';
   // A Raft leader of an older version sends no rating.
@@ -15,7 +18,7 @@ function clusterTone(status, cluster) {
   switch (cluster.glance.standing) {
     case 'well': return 'good';
     case 'weak': return 'warn';
-    case 'changing': return cluster.phase !== 'running' || (cluster.primary && cluster.operation) ? 'warn' : 'bad';
+    case 'changing': return cluster.phase !== 'running' || (cluster.primary && cluster.operation) || isChangingVersion(cluster) ? 'warn' : 'bad';
     default: return 'bad';
   }
 }

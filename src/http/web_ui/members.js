@@ -2,6 +2,7 @@
 
 import { h, mark, table } from '/page/dom.js';
 import { bytes, duration } from '/page/format.js';
+import { isChangingVersion } from '/page/health.js';
 
 /** Replay lag from which a standby's lag is highlighted: one WAL segment. */
 const LAG_WARNING_BYTES = 16 << 20;
@@ -35,6 +36,8 @@ function memberState(cluster, member) {
   if (member.reachability === 'silent') return ['bad', `Unreachable for ${duration(member.report_age_ms ?? 0)}`];
   if (member.reachability === 'never-heard') return ['bad', 'Unreachable'];
   if (member.reachability !== 'reporting') return ['unknown', 'Unknown'];
+  if (member.name === cluster.upgrade?.kept_back) return ['warn', `Kept back on ${cluster.upgrade.from_major}`];
+  if (member.former_data) return ['warn', 'Changing version'];
   if (member.clone) {
     const { source, done_bytes: done, total_bytes: total } = member.clone;
     return ['warn', `Cloning from ${source}, ${total ? `${Math.floor((100 * done) / total)}%` : bytes(done)}`];
@@ -47,6 +50,7 @@ function memberState(cluster, member) {
     if (member.name !== cluster.primary) return ['bad', 'Lease not renewed'];
     return member.alarms.some((alarm) => alarm.code === 'commits-wait') ? ['bad', 'Commits blocked'] : ['good', 'Accepting writes'];
   }
+  if (isChangingVersion(cluster) && !member.streaming) return ['warn', 'Changing version'];
   if (member.role === 'standby') {
     return member.streaming ? ['good', member.upstream ? `Streaming from ${member.upstream}` : 'Streaming'] : ['warn', 'Not streaming'];
   }

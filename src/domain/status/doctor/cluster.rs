@@ -14,6 +14,7 @@ use crate::state::alarm::bounded;
 use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::MemberCondition;
 use crate::state::{ClusterPhase, Member, SynchronousMode, TenureStage, invariants};
+use crate::status::upgrade::{pausing_operation, unpromoted_version, upgrade_pause};
 
 /// `hactl doctor` warns if a failover would wait longer than this many milliseconds for the old
 /// primary's lease to expire.
@@ -60,14 +61,19 @@ pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         ));
         return;
     }
+    if let Some(pause) = upgrade_pause(input) {
+        findings.push(super::upgrade::pause(&pause));
+        return;
+    }
     let message = match &input.state.tenure {
         None => "no member has been promoted yet".to_owned(),
-        Some(t) if t.closed.is_some() => {
-            format!(
+        Some(t) if t.closed.is_some() => match unpromoted_version(input.state) {
+            Some(major) => format!("no member has been promoted on PostgreSQL {major} yet"),
+            None => format!(
                 "{} is no longer primary (timeline {}), and no candidate has been selected yet",
                 t.member, t.epoch
-            )
-        }
+            ),
+        },
         Some(t) if !matches!(t.stage, TenureStage::Active { .. }) => {
             format!("{} is being promoted to timeline {}", t.member, t.epoch)
         }
@@ -197,7 +203,9 @@ fn is_promotable(input: &DoctorInput<'_>, name: &MemberName, member: &Member) ->
 
 pub(super) fn candidates(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let check = "cluster.candidates";
-    let Some(primary) = input.primary() else { return };
+    // Standbys stop streaming when the primary shuts down for an upgrade.
+    let primary = input.primary().filter(|_| pausing_operation(input.state).is_none());
+    let Some(primary) = primary else { return };
     let others = input.state.members.iter().filter(|(name, _)| *name != primary);
     if others
         .clone()
@@ -298,7 +306,10 @@ pub(super) fn versions(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     for name in input.state.members.keys() {
         let Some(observed) = input.report_of(name) else { continue };
         let about = &observed.report.about;
-        for (versions, version) in [(&mut hanode, &about.hanode), (&mut server, &about.postgresql)]
+        let may_differ = pausing_operation(input.state).is_some()
+            || observed.report.may_trail_upgrade(input.state);
+        let postgresql = if may_differ { "" } else { about.postgresql.as_str() };
+        for (versions, version) in [(&mut hanode, about.hanode.as_str()), (&mut server, postgresql)]
         {
             if !version.is_empty() {
                 versions.entry(bounded(version)).or_default().push(name);

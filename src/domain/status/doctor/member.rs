@@ -12,6 +12,7 @@ use crate::state::ClusterPhase;
 use crate::state::alarm::bounded;
 use crate::state::live_status::Reachability;
 use crate::state::observation::{Fencing, MemberCondition, ReceivedReport};
+use crate::status::upgrade::pausing_operation;
 
 /// Maximum tolerated clock skew in milliseconds. The wall clocks timestamp the event history.
 const CLOCK_SKEW_MS_MAX: u64 = 2_000;
@@ -83,11 +84,14 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
         return standby_cluster_replay(input, &standby, findings);
     }
     // Without a primary there is nothing to stream from. Another check reports that.
-    let Some(primary) = input.primary() else { return };
+    let primary = input.primary().filter(|_| pausing_operation(input.state).is_none());
+    let Some(primary) = primary else { return };
     let see_logs = "check `hactl logs MEMBER`";
     let keeps_exiting =
         |o: &ReceivedReport| o.report.problems.iter().any(|text| text.starts_with(POSTGRES_EXITED));
-    for name in input.state.members.keys().filter(|n| *n != primary) {
+    for name in
+        input.state.members.keys().filter(|n| *n != primary && !input.is_on_former_version(n))
+    {
         let Some(observed) = input.report_of(name) else { continue };
         let (message, hint) = match &observed.report.condition {
             MemberCondition::Standby(_)
@@ -158,6 +162,7 @@ pub(super) fn quorum_eligibility(input: &DoctorInput<'_>, findings: &mut Vec<Dia
         let Some(observed) = input.report_of(name) else { continue };
         if let MemberCondition::Standby(view) = &observed.report.condition
             && !view.counts
+            && !input.is_on_former_version(name)
         {
             let message = format!("{name} is not yet eligible for failover");
             let hint = "wait: a re-cloned or rewound standby becomes eligible once it has caught up; if \

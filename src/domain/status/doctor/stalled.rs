@@ -6,6 +6,7 @@ use quorate_types::WallMillis;
 use super::{Diagnosis, DoctorInput};
 use crate::state::event::EventKind;
 use crate::state::live_status::PrimaryStatus;
+use crate::status::upgrade::pausing_operation;
 
 /// Time in milliseconds after which an unfinished change counts as stalled.
 const STALL_TIMEOUT_MS: u64 = 60_000;
@@ -42,6 +43,9 @@ pub(super) fn sync_change(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>
 /// paused.
 pub(super) fn primary_role(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let PrimaryStatus::Ended(member) = input.live_status().primary() else { return };
+    if pausing_operation(input.state).is_some() {
+        return;
+    }
     let message = format!(
         "no primary is accepting writes: {member} should be primary on timeline {}, but {}",
         input.state.epoch,
@@ -67,7 +71,7 @@ pub(super) fn spec_revision(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosi
     for name in input.state.members.keys() {
         let Some(observed) = input.report_of(name) else { continue };
         let applied = observed.report.settings.revision;
-        if applied > 0 && applied < newest {
+        if applied > 0 && applied < newest && !input.is_on_former_version(name) {
             let message = format!(
                 "{name} still uses revision {applied} of the cluster configuration; revision \
                  {newest} was committed {seconds} s ago"

@@ -50,6 +50,12 @@ fn each_standby(
 
 /// Returns what to do about a standby that is unreachable, not streaming or still catching up.
 fn replication_hint(input: &DoctorInput<'_>, name: &MemberName, member: &Member) -> Option<String> {
+    if input.state.is_kept_back(name) {
+        return Some(format!("run `hactl upgrade --finish` to release {name}"));
+    }
+    if input.is_on_former_version(name) {
+        return Some(format!("wait for {name} to be linked or re-cloned"));
+    }
     let Some(observed) = input.report_of(name) else {
         return Some(format!("start node {} (`systemctl start quorate`)", member.node));
     };

@@ -13,6 +13,7 @@ use crate::plan::Finding;
 use crate::state::live_status::{DISCONNECT_GRACE, PrimaryStatus};
 use crate::state::{ClusterPhase, ClusterState, Tenure, TenureStage};
 use crate::status::doctor::{self, DoctorInput, Severity};
+use crate::status::upgrade::upgrade_pause;
 
 /// Time after which an unfinished failover counts as an outage. A failover that waits for the old
 /// primary's lease to expire takes four seconds.
@@ -103,6 +104,12 @@ fn summarize_phase(state: &ClusterState) -> ClusterSummary {
 }
 
 fn summarize_running(input: &DoctorInput<'_>, findings: &[Finding]) -> ClusterSummary {
+    if let Some(pause) = upgrade_pause(input) {
+        let label = if pause.is_revert { "Reverting" } else { "Upgrading" };
+        let urgency = if pause.is_overdue { Urgency::Stopped } else { Urgency::Changing };
+        let text = format!("{label}: writes are paused for {}, {}", pause.purpose, pause.progress);
+        return ClusterSummary::new(urgency, text);
+    }
     let present = input.live_status();
     match present.primary() {
         PrimaryStatus::Open(member) => summarize_writable(input, member),
@@ -214,7 +221,11 @@ fn summarize_writable(input: &DoctorInput<'_>, member: &MemberName) -> ClusterSu
     }
     let (losses, problems) = (losses_survived(input), problem_count(input));
     let urgency = if losses == 0 || problems > 0 { Urgency::Degraded } else { health(input) };
-    let standbys = input.state.members.keys().filter(|name| *name != member);
+    let standbys = input
+        .state
+        .members
+        .keys()
+        .filter(|name| *name != member && !input.state.is_kept_back(name));
     let total = standbys.clone().count();
     let streaming = standbys.filter(|name| present.is_streaming_or_reconnecting(name)).count();
 
@@ -226,6 +237,8 @@ fn summarize_writable(input: &DoctorInput<'_>, member: &MemberName) -> ClusterSu
         let mode = if is_synchronous { "" } else { " asynchronously" };
         details.push(format!("{streaming} of {} streaming{mode}", counted(total, "standby")));
     }
+    let kept_back = input.state.upgrade.as_ref().and_then(|upgrade| upgrade.keep_back.as_ref());
+    details.extend(kept_back.map(|name| format!("{name} kept back")));
     if losses > 0 {
         details.push(format!("tolerates {}", counted(losses, "node failure")));
     }
