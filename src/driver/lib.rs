@@ -157,6 +157,8 @@ struct DriverState {
     archive: archive::ArchiveState,
     /// State of the copies of logical replication slots.
     logical_slots: slots::logical::LogicalSlotState,
+    /// The logical slots of a primary that is about to be upgraded.
+    upgrade_slots: upgrade::UpgradeSlotState,
     /// State of the roles, databases and extensions that must exist.
     objects: managed_objects::ManagedObjectState,
     /// Time at which the host names of all other members were last resolved.

@@ -1,6 +1,7 @@
 //! Major version upgrades of a member's data. See [`quorate_domain::state::upgrade`].
 
 mod data_dirs;
+mod slots;
 mod transfer;
 
 use quorate_agent::driver::{Error, MajorUpgrade};
@@ -14,6 +15,7 @@ use quorate_types::SystemId;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 pub(crate) use data_dirs::UpgradeState;
+pub(crate) use slots::UpgradeSlotState;
 pub use transfer::{PackageClient, PackageRequest};
 
 impl PgDatabase {
@@ -53,6 +55,10 @@ impl MajorUpgrade for PgDatabase {
 
     async fn swap_data(&self, swap: DataSwap) -> Result<bool> {
         Box::pin(self.swap_data(swap)).await
+    }
+
+    async fn restore_upgraded_slots(&self, operation: u64) -> Result<()> {
+        Box::pin(self.restore_upgraded_slots(operation)).await
     }
 
     async fn remove_upgrade_files(&self, retained: &RetainedFiles) -> Result<()> {

@@ -5,6 +5,9 @@
 //! ([`stage`]). After the commit, it exchanges the two directories ([`swap`]).
 
 pub mod cleanup;
+pub mod finalize;
+pub mod installation;
+pub mod inventory;
 pub mod link;
 pub mod member_files;
 pub mod package;
@@ -15,3 +18,4 @@ pub mod swap;
 mod sync;
 #[cfg(test)]
 mod tests;
+pub mod unknown_files;

@@ -5,6 +5,8 @@
 //! standby has stopped receiving WAL.
 
 pub mod archive_status;
+pub mod logical_changes;
+pub mod reader;
 pub mod replay_progress;
 pub mod segment_repair;
 pub mod tail;

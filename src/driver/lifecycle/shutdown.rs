@@ -30,6 +30,7 @@ impl PgDatabase {
         still_requested: &StillRequested,
     ) -> Result<()> {
         self.running()?;
+        Box::pin(self.await_logical_consumers()).await;
         let mut session = self.take_worker_session();
         let mut server = PgServer::for_database(&mut session, self);
         let stopped = stop::stop_for_switchover::<BootRuntime, _, _>(

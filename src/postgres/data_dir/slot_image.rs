@@ -103,6 +103,30 @@ impl SlotImage {
     }
 }
 
+/// Reads the state of the logical slots of a stopped server. A slot has no image if it is damaged or
+/// invalidated.
+pub fn read_logical_slots(pgdata: &Path) -> Result<Vec<(String, Option<SlotImage>)>, files::Error> {
+    let dir = pgdata.join(SLOTS_DIR);
+    let failed = |error| files::Error::new("list", &dir, error);
+    let mut slots = Vec::new();
+    for entry in std::fs::read_dir(&dir).map_err(failed)? {
+        let path = entry.map_err(failed)?.path();
+        // PostgreSQL ignores or removes other entries at startup.
+        if !path.is_dir() || path.extension().is_some() {
+            continue;
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let state = files::read_if_exists(&path.join("state"))?.unwrap_or_default();
+        let is_physical = state.get(DATABASE_AT..PERSISTENCY_AT).is_some_and(|oid| oid == [0; 4]);
+        if !is_physical {
+            let image = SlotImage::new(&name, state, BTreeMap::new());
+            slots.push((name, image));
+        }
+    }
+    slots.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(slots)
+}
+
 /// Removes a slot from the data directory of a stopped server, if it exists.
 pub fn remove_slot(pgdata: &Path, user: &OsUser, name: &str) -> Result<(), files::Error> {
     let slot = pgdata.join(SLOTS_DIR).join(name);

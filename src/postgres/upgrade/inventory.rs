@@ -1,0 +1,155 @@
+//! Queries for everything in a running server that an upgrade depends on or affects.
+
+use std::collections::BTreeMap;
+
+use crate::sql::connection::{Error, Row};
+use crate::sql::session::SqlSession;
+
+/// Maximum number of names in a list of objects.
+const NAMES_MAX: usize = 5;
+
+/// A connection limit of -2 marks a database whose `DROP` was interrupted.
+const DATABASES_SQL: &str = "\
+SELECT datname AS name FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
+
+const EXTENSIONS_SQL: &str = "SELECT extname AS name FROM pg_extension ORDER BY 1";
+
+const LIBRARIES_SQL: &str = "\
+SELECT DISTINCT probin AS name FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang
+WHERE l.lanname = 'c' AND p.oid >= 16384 AND probin IS NOT NULL ORDER BY 1";
+
+/// Large objects are linked like user data.
+const CATALOG_BYTES_SQL: &str = "\
+SELECT coalesce(sum(pg_total_relation_size(oid)), 0)::bigint
+ + (SELECT count(*) * current_setting('block_size')::bigint FROM pg_class WHERE relkind = 'S')
+ AS bytes
+FROM pg_class WHERE oid < 16384 AND relkind = 'r' AND oid <> 'pg_largeobject'::regclass";
+
+const UNLOGGED_SQL: &str = "\
+SELECT oid::regclass AS name FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
+ORDER BY relkind = 'S', oid";
+
+const PREPARED_SQL: &str = "\
+SELECT format('%L in database %I', gid, database) AS name FROM pg_prepared_xacts ORDER BY prepared";
+
+const SUBSCRIPTIONS_SQL: &str = "\
+SELECT format('%I in database %I', subname, datname) AS name
+FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid ORDER BY 1";
+
+const PLUGINS_SQL: &str = "\
+SELECT slot_name AS name, plugin AS value FROM pg_get_replication_slots()
+WHERE plugin IS NOT NULL AND NOT temporary";
+
+const ROLE_SETTINGS_SQL: &str = "\
+SELECT CASE WHEN s.setrole = 0 AND d.oid IS NOT NULL THEN format('DATABASE %I', d.datname)
+  ELSE 'ROLE ' || CASE WHEN s.setrole = 0 THEN 'ALL' ELSE quote_ident(pg_get_userbyid(s.setrole)) END
+   || coalesce(' IN DATABASE ' || quote_ident(d.datname), '') END AS owner,
+ split_part(c.text, '=', 1) AS name, substr(c.text, strpos(c.text, '=') + 1) AS value
+FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase
+CROSS JOIN LATERAL unnest(s.setconfig) AS c(text) ORDER BY 1, 2";
+
+/// The library versions of the collations that indexes use. `{default}` is that of the database.
+const COLLATIONS_SQL: &str = "\
+SELECT c.oid::regcollation AS name,
+ CASE WHEN c.collprovider = 'd' THEN {default} ELSE pg_collation_actual_version(c.oid) END AS value
+FROM pg_collation c WHERE c.oid IN
+ (SELECT unnest(indcollation::oid[]) FROM pg_index WHERE indexrelid >= 16384)";
+const DEFAULT_COLLATION_VERSION: &str = "(SELECT pg_database_collation_actual_version(oid) \
+    FROM pg_database WHERE datname = current_database())";
+/// The first major version that reports the version of a database's collation.
+const DATABASE_COLLATION_MAJOR: u32 = 15;
+
+/// The objects of one database that need files of the installation.
+#[derive(Debug, Clone, Default)]
+pub struct DatabaseContents {
+    pub extensions: Vec<String>,
+    /// Libraries of C functions, as written in their definitions.
+    pub libraries: Vec<String>,
+    /// Size of the files that the conversion copies.
+    pub catalog_bytes: u64,
+}
+
+/// A setting made with `ALTER ROLE` or `ALTER DATABASE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RoleSetting {
+    /// The words between `ALTER` and `SET`, such as `ROLE app IN DATABASE shop`.
+    pub owner: String,
+    pub name: String,
+    pub value: String,
+}
+
+async fn names(session: &mut SqlSession, sql: &str) -> Result<Vec<String>, Error> {
+    session.query(sql).await?.iter().map(|row| row.text("name").map(str::to_owned)).collect()
+}
+
+/// Returns the rows whose value is not NULL.
+async fn pairs(session: &mut SqlSession, sql: &str) -> Result<BTreeMap<String, String>, Error> {
+    let mut pairs = BTreeMap::new();
+    for row in session.query(sql).await? {
+        if let Some(value) = row.optional("value")? {
+            pairs.insert(row.text("name")?.to_owned(), value.to_owned());
+        }
+    }
+    Ok(pairs)
+}
+
+/// Joins the first few names for a message.
+pub fn summarize(names: &[String]) -> String {
+    let shown = names[..names.len().min(NAMES_MAX)].join(", ");
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// Lists the databases that accept connections, including templates.
+pub async fn databases(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, DATABASES_SQL).await
+}
+
+pub async fn database_contents(session: &mut SqlSession) -> Result<DatabaseContents, Error> {
+    Ok(DatabaseContents {
+        extensions: names(session, EXTENSIONS_SQL).await?,
+        libraries: names(session, LIBRARIES_SQL).await?,
+        catalog_bytes: session.row(CATALOG_BYTES_SQL).await?.parse("bytes")?,
+    })
+}
+
+/// Lists the unlogged tables and sequences of the session's database.
+pub async fn unlogged_relations(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, UNLOGGED_SQL).await
+}
+
+/// Describes each prepared transaction.
+pub async fn prepared_transactions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, PREPARED_SQL).await
+}
+
+/// Describes each subscription.
+pub async fn subscriptions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, SUBSCRIPTIONS_SQL).await
+}
+
+/// Returns the output plugin of each logical slot.
+pub async fn output_plugins(session: &mut SqlSession) -> Result<BTreeMap<String, String>, Error> {
+    pairs(session, PLUGINS_SQL).await
+}
+
+pub async fn role_settings(session: &mut SqlSession) -> Result<Vec<RoleSetting>, Error> {
+    let setting = |row: &Row| {
+        let text = |column: &str| row.text(column).map(str::to_owned);
+        Ok(RoleSetting { owner: text("owner")?, name: text("name")?, value: text("value")? })
+    };
+    session.query(ROLE_SETTINGS_SQL).await?.iter().map(setting).collect()
+}
+
+/// Returns the library version of each collation that an index of the session's database uses.
+pub async fn collation_versions(
+    session: &mut SqlSession,
+) -> Result<BTreeMap<String, String>, Error> {
+    let default = match session.target().fallback.major() {
+        DATABASE_COLLATION_MAJOR.. => DEFAULT_COLLATION_VERSION,
+        _ => "NULL",
+    };
+    pairs(session, &COLLATIONS_SQL.replace("{default}", default)).await
+}
