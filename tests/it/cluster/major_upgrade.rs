@@ -38,9 +38,10 @@ fn startable_directories(dir: &Path, major: u32) -> Vec<PathBuf> {
     dirs.flat_map(|entry| startable_directories(&entry.path(), major)).collect()
 }
 
-/// Lists the entries beside the data directory and in the tablespace.
+/// Lists the directories beside the data directory, and beside and in the tablespace.
 fn files_beside_data(node: &Node) -> Vec<PathBuf> {
-    let dirs = [node.state_dir(), node.private_disk().join(dataset::TABLESPACE_DIR)];
+    let tablespace = node.private_disk().join(dataset::TABLESPACE_DIR);
+    let dirs = [node.state_dir(), node.private_disk(), tablespace];
     let entries = dirs.iter().flat_map(|dir| std::fs::read_dir(dir).expect("list").flatten());
     let mut paths: Vec<PathBuf> = entries.map(|e| e.path()).filter(|p| p.is_dir()).collect();
     paths.sort();
