@@ -89,7 +89,8 @@ pub fn list_operations(layout: &Layout) -> Result<BTreeSet<u64>, files::Error> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(e) => return Err(files::Error::new("list", parent, e)),
     };
-    let operation_of = |name: &str| name.strip_prefix(&prefix)?.split_once('.')?.0.parse().ok();
+    let operation_of =
+        |name: &str| name.strip_prefix(&prefix)?.split_once('.')?.0.parse::<u64>().ok();
     let mut found = BTreeSet::<u64>::new();
     for entry in entries {
         let name = entry.map_err(|e| files::Error::new("list", parent, e))?.file_name();
