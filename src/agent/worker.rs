@@ -17,6 +17,7 @@ mod persist;
 mod pre_shutdown;
 mod preconditions;
 mod primary;
+mod reader_drain;
 mod reattach;
 mod register;
 mod replace_data;
@@ -188,6 +189,8 @@ struct RunningServer {
     /// Time of the next maintenance run, and the inputs of the last one.
     maintenance_at: BootTime,
     maintenance_inputs: Option<MaintenanceInputs>,
+    /// The epoch that an upgrade has closed while this standby was running.
+    paused_epoch: Option<Epoch>,
 }
 
 /// Inputs of a periodic maintenance run: whether the member is primary, the revision of the cluster

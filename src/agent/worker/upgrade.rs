@@ -30,6 +30,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         state: &ClusterState,
         desired: &DesiredState,
     ) -> Option<StepDelay> {
+        if self.drain_after_abort(state, desired).await {
+            return Some(StepDelay::None);
+        }
         let progress = self.shared.lock().epoch_memory.upgrade.clone();
         let (name, local) = (&self.shared.member.name, self.shared.local());
         let task = upgrade_task(state, name, desired, &local, progress.as_ref())?;
@@ -126,7 +129,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         state: &ClusterState,
     ) -> Result<Readiness, Error> {
         let (database, member) = (self.shared.database.clone(), self.shared.member.name.clone());
-        if self.shared.lock().process == ProcessState::Down {
+        let started = self.shared.clock.now();
+        let is_down = self.shared.lock().process == ProcessState::Down;
+        if is_down {
             // Fetch nothing for data that cannot use it.
             self.exact_checkpoint(package).await?;
         }
@@ -141,6 +146,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.while_upgrading(operation, "fetching the converted catalogs", work).await?;
         }
         // A standby serves reads up to here.
+        if !is_down {
+            self.drain_before_link(package.epoch(), started).await;
+        }
         self.stop_server().await?;
         let checkpoint = self.exact_checkpoint(package).await?;
         let shares_files = if keep_back {
