@@ -58,8 +58,8 @@ demo: ## start or resume three nodes on this machine, with proxy, pooling, backu
 	@echo "==> 4 of 4: starting three nodes"
 	@scripts/demo.sh
 
-demo-tour: ## switchover, failover and PITR in the running demo; prints outages and rows lost
-	@scripts/demo-tour.sh
+demo-tour: ## switchover, failover and PITR in the running demo; UPGRADE=18 adds a major upgrade
+	@scripts/demo-tour.sh $(UPGRADE)
 
 demo-stop: ## stop the demo and keep its data
 	scripts/demo-stop.sh

@@ -103,7 +103,13 @@ use_demo() {
   host=${HACTL_ENDPOINTS%%:*}
   # Debian does not put pg_ctl on the PATH, and pg_dump must be as new as the server.
   version=$(cat "$dir/n1/main/PG_VERSION" 2>/dev/null) || version=none
-  PATH=$dir/bin:/usr/lib/postgresql/$version/bin:$PATH:/usr/sbin:/sbin
+  PATH=$dir/bin:$dir/postgresql/$version/bin:/usr/lib/postgresql/$version/bin:$PATH:/usr/sbin:/sbin
+}
+
+# Makes a version of PostgreSQL available under the demo's bin_dir: link_binaries MAJOR BIN_DIR
+link_binaries() {
+  mkdir -p "$dir/postgresql/$1"
+  ln -sfn "$2" "$dir/postgresql/$1/bin"
 }
 
 # Prints a connection URI without a password for one kind of proxy port: proxy_uri rw_port

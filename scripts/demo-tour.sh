@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Takes the running demo through a switchover, a failover and point-in-time recovery while a client writes through the
 # proxy. Prints each outage and the rows lost as that client saw them, and fails if an acknowledged row is missing.
-# Changes only the schema "tour".
+# Changes only the schema "tour". With a major version as its argument, it also upgrades the demo: demo-tour.sh [MAJOR]
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -19,6 +19,19 @@ exec 9>"$dir/tour.lock"
 flock -n 9 || die "another tour is running in $dir" "wait for it to finish"
 
 umask 022
+upgrade_to=${1:-}
+if [ -n "$upgrade_to" ]; then
+  [[ $upgrade_to =~ ^[1-9][0-9]*$ ]] || die "invalid major version: $upgrade_to" "run: make demo-tour UPGRADE=18"
+  upgrade_from=$(<"$dir/n1/main/PG_VERSION")
+  [ "$upgrade_to" -gt "$upgrade_from" ] ||
+    die "the demo already runs PostgreSQL $upgrade_from" "choose a later version, or run: make demo-tour"
+  grep -q '^bin_dir = .*{major}' "$dir/n1.toml" ||
+    die "the demo in $dir has no bin_dir for several versions" "to delete its data and create a new one, run: make clean-demo demo"
+  print_line "Looking for PostgreSQL $upgrade_to, which is downloaded if it is not installed."
+  new_bin_dir=$("$root/scripts/get-majors.sh" "$upgrade_to" 9>&-)
+  link_binaries "$upgrade_to" "$new_bin_dir"
+fi
+
 cd "$dir"
 use_demo
 PGPASSWORD=$(<password)
@@ -219,6 +232,18 @@ sql -c 'TABLE tour.customers' | LC_ALL=C sort >tour/customers.after
   die "the restored table differs from the dropped one" "run: diff $dir/tour/customers.before $dir/tour/customers.after"
 result "Rows restored: $(wc -l <tour/customers.after) of $(wc -l <tour/customers.before), all unchanged."
 report "$first"
+
+if [ -n "$upgrade_to" ]; then
+  step "7. Major upgrade: rehearse it, then move all members from PostgreSQL $upgrade_from to $upgrade_to."
+  wait_for "a primary and two synchronous standbys" redundant
+  run hactl upgrade --to "$upgrade_to" --check
+  sed -n '/^Upgrade from/,$s/^./   &/p' tour/command.log
+  first=$(ack_count)
+  run hactl upgrade --to "$upgrade_to" --yes
+  wait_for "a primary and two synchronous standbys" redundant
+  result "$primary is primary on PostgreSQL $(sql -c 'SHOW server_version')."
+  report "$first"
+fi
 
 stop_writer
 check_rows

@@ -31,11 +31,17 @@ for program in hanode hactl; do
   cp -u --remove-destination "$built" "$dir/bin/$program"
 done
 "$root/scripts/secret.sh" "$dir/secret" >/dev/null
+# The members find their binaries through links, so that the tour can add a version that is not installed.
+for postgres in /usr/lib/postgresql/*/bin/postgres; do
+  [ ! -x "$postgres" ] || link_binaries "$(basename "${postgres%/bin/postgres}")" "${postgres%/postgres}"
+done
 for node in "${nodes[@]}"; do
   # Keep an existing file, which may have been edited.
   if [ ! -e "$dir/$node.toml" ]; then
     config=$(<"$root/cluster-configs/local/$node.toml")
     config=${config//127.0.0.1:/"$new_host:"}
+    [ ! -d "$dir/postgresql" ] ||
+      config=${config/'[[member]]'/$'[[member]]\nbin_dir = "/var/lib/quorate-demo/postgresql/{major}/bin"'}
     print_line "${config//\/var\/lib\/quorate-demo/"$dir"}" >"$dir/$node.toml"
   fi
 done
