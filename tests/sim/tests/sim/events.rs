@@ -2,12 +2,14 @@
 //! and its scenario would check nothing.
 
 use quorate_sim::run::failure::run_and_report;
+use quorate_sim::run::runner::{FinishedRun, Verbosity, run_plan};
 use quorate_world::schedule::{
     Fault, FaultKind, FaultPlan, NodeSelector, OperatorAction, PlannedOperation, Profile, Topology,
     TriggerEvent, WipeScope, generate,
 };
 
-/// Enumerates the events. A new event needs an arm here and a cause in the test below.
+/// Enumerates the events, in one sequence for each test below. A new event needs an arm here and a
+/// cause in its test.
 fn next_event(event: TriggerEvent) -> Option<TriggerEvent> {
     Some(match event {
         TriggerEvent::Elected => TriggerEvent::Closed,
@@ -24,17 +26,49 @@ fn next_event(event: TriggerEvent) -> Option<TriggerEvent> {
         TriggerEvent::RewindDone => TriggerEvent::CopyBegun,
         TriggerEvent::CopyBegun => TriggerEvent::CopyDone,
         TriggerEvent::CopyDone => TriggerEvent::HandOver,
-        TriggerEvent::HandOver => return None,
+        TriggerEvent::Converting => TriggerEvent::Packaged,
+        TriggerEvent::Packaged => TriggerEvent::Linked,
+        TriggerEvent::Linked => TriggerEvent::Upgraded,
+        TriggerEvent::Upgraded => TriggerEvent::Swapping,
+        TriggerEvent::Swapping => TriggerEvent::Reverted,
+        TriggerEvent::HandOver | TriggerEvent::Reverted => return None,
     })
+}
+
+/// Returns the events from `first` on, and a harmless fault for each.
+fn triggered_faults(first: TriggerEvent) -> (Vec<TriggerEvent>, Vec<Fault>) {
+    let events: Vec<TriggerEvent> =
+        std::iter::successors(Some(first), |e| next_event(*e)).collect();
+    let harmless = FaultKind::WallStep { node: NodeSelector::Node(0), by_ms: 1 };
+    let faults = events.iter().map(|event| Fault::at(0, harmless.clone()).on(*event, 0)).collect();
+    (events, faults)
+}
+
+fn assert_triggered(events: &[TriggerEvent], report: &str) {
+    for (number, event) in events.iter().enumerate() {
+        assert!(report.contains(&format!("fault     {number} begins")), "{event}:\n{report}");
+    }
+}
+
+#[test]
+fn upgrade_and_its_reversal_complete_and_trigger_their_faults() {
+    let (events, faults) = triggered_faults(TriggerEvent::Converting);
+    let keep_back = Some(NodeSelector::Standby(0));
+    let upgrade = OperatorAction::Upgrade { keep_back, check_only: false };
+    let operations = [(10_000, upgrade), (20_000, OperatorAction::RevertUpgrade)]
+        .map(|(at_ms, what)| PlannedOperation { at_ms, on: None, what })
+        .to_vec();
+    let mut plan = generate(1, Profile::Follower).fast(true);
+    plan.settings.upgraded = true;
+    let plan = FaultPlan { faults, operations, horizon_ms: 30_000, ..plan };
+    let FinishedRun { outcome, report, .. } = run_plan(&plan, Verbosity::Report);
+    assert_eq!((outcome.upgrades, outcome.reverts, outcome.found), (1, 1, None), "{report}");
+    assert_triggered(&events, &report);
 }
 
 #[test]
 fn every_event_triggers_its_fault() {
-    let events: Vec<TriggerEvent> =
-        std::iter::successors(Some(TriggerEvent::Elected), |e| next_event(*e)).collect();
-    let harmless = FaultKind::WallStep { node: NodeSelector::Node(0), by_ms: 1 };
-    let mut faults: Vec<Fault> =
-        events.iter().map(|event| Fault::at(0, harmless.clone()).on(*event, 0)).collect();
+    let (events, mut faults) = triggered_faults(TriggerEvent::Elected);
     // Clients keep writing to the isolated primary, so it must be rewound.
     faults.push(
         Fault::at(9000, FaultKind::Isolate { node: NodeSelector::Holder, clients: false })
@@ -53,7 +87,5 @@ fn every_event_triggers_its_fault() {
         horizon_ms: 70_000,
         ..plan
     });
-    for (number, event) in events.iter().enumerate() {
-        assert!(report.contains(&format!("fault     {number} begins")), "{event}:\n{report}");
-    }
+    assert_triggered(&events, &report);
 }
