@@ -14,6 +14,7 @@
 mod data;
 mod lease;
 mod report;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -38,8 +39,14 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     report::select(Selection { only, trace });
-    let parts: [fn(Scale) -> Vec<ExplorationResult>; 5] =
-        [lease::run, data::run, lease::mutations, lease::timing_change::run, data::mutations];
+    let parts: [fn(Scale) -> Vec<ExplorationResult>; 6] = [
+        lease::run,
+        data::run,
+        lease::mutations,
+        lease::timing_change::run,
+        data::mutations,
+        upgrade::run,
+    ];
     let outcomes: Vec<ExplorationResult> = parts.iter().flat_map(|part| part(scale)).collect();
     let unexpected: Vec<&ExplorationResult> =
         outcomes.iter().filter(|o| !o.as_expected()).collect();

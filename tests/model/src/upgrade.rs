@@ -1,0 +1,87 @@
+//! Model of a major version upgrade, from the stop of the old primary to a primary on either
+//! version.
+//!
+//! Three members act as production's `upgrade_task` and `desired` decide, each on the last state
+//! that it received, however old. The leader may propose any command that production's `apply`
+//! accepts, from any subset of past reports. Data directories are abstract. Time is not modeled,
+//! and neither are writes after the upgrade, which belong to the data model.
+
+mod explore;
+mod leader;
+mod member;
+
+use quorate_domain::mutant::{self, Mutant};
+use quorate_domain::state::upgrade::{Package, StopCheckpoint};
+use quorate_types::{Epoch, Lsn, MemberName, SystemId};
+
+use crate::report::{self, Expected, ExplorationResult, Scale};
+
+const OLD: SystemId = SystemId(15);
+const NEW: SystemId = SystemId(18);
+/// The old primary's shutdown checkpoint.
+const CHECKPOINT: StopCheckpoint =
+    StopCheckpoint { system_id: OLD, epoch: Epoch(2), lsn: Lsn(300) };
+/// End of the last acknowledged commit, which precedes the checkpoint.
+const COMMIT_END: Lsn = Lsn(280);
+/// End of the old primary's WAL.
+const WAL_END: Lsn = Lsn(400);
+
+/// Name of the violated property.
+type Violation = &'static str;
+
+/// Returns the name of a member. Member 0 is the old primary.
+fn name(index: usize) -> MemberName {
+    MemberName::new(["a", "b", "c"][index]).expect("a valid name")
+}
+
+fn package() -> Package {
+    let digest = "0".repeat(64);
+    Package { checkpoint: CHECKPOINT, system_id: NEW, start: Lsn(1000), digest, bytes: 1 }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Bounds {
+    /// End of each member's WAL when the primary has stopped.
+    wal_ends: [Lsn; 3],
+    /// Whether each member clones files instead of linking them.
+    clones: [bool; 3],
+    /// Whether the last member is kept back.
+    keep_back: bool,
+    /// Number of machine crashes.
+    crashes: u8,
+}
+
+const EXACT: Bounds =
+    Bounds { wal_ends: [WAL_END; 3], clones: [false; 3], keep_back: false, crashes: 0 };
+/// One standby lacks an acknowledged commit.
+const INEXACT: Bounds = Bounds { wal_ends: [WAL_END, WAL_END, Lsn(200)], ..EXACT };
+const CLONES: Bounds = Bounds { clones: [false, true, false], ..INEXACT };
+const KEEP_BACK: Bounds = Bounds { keep_back: true, ..EXACT };
+/// No standby has the shutdown checkpoint, so the upgrade must be aborted.
+const NONE_EXACT: Bounds = Bounds { wal_ends: [WAL_END, COMMIT_END, Lsn(200)], ..EXACT };
+
+/// Runs the explorations one at a time, because the mutant switch is process-wide.
+pub fn run(scale: Scale) -> Vec<ExplorationResult> {
+    let crashes = if scale == Scale::Quick { 1 } else { 2 };
+    let cases = [
+        ("upgrade-exact", None, Bounds { crashes: crashes - 1, ..EXACT }),
+        ("upgrade-inexact", None, Bounds { crashes, ..INEXACT }),
+        ("upgrade-none-exact", None, Bounds { crashes, ..NONE_EXACT }),
+        ("upgrade-clones", None, Bounds { crashes, ..CLONES }),
+        ("upgrade-keep-back", None, Bounds { crashes, ..KEEP_BACK }),
+        ("upgrade-without-exactness", Some(Mutant::InexactIsLinked), INEXACT),
+        ("upgrade-without-ready-members", Some(Mutant::UpgradeCommitsEarly), INEXACT),
+        ("upgrade-without-system-identifier", Some(Mutant::OldDataCounts), CLONES),
+        ("upgrade-without-wait-for-commit", Some(Mutant::SwapsBeforeCommit), INEXACT),
+        ("upgrade-without-lost-way-back", Some(Mutant::LinkedDataIsWayBack), INEXACT),
+    ];
+    let explore = |(name, mutant, bounds): (&str, Option<Mutant>, Bounds)| {
+        let expected = if mutant.is_some() { Expected::Violated } else { Expected::Holds };
+        mutant::disable_rule(mutant);
+        let outcome = explore::explore(name, bounds, expected);
+        mutant::disable_rule(None);
+        outcome.print();
+        outcome
+    };
+    cases.into_iter().filter(|(name, ..)| report::is_selected(name)).map(explore).collect()
+}
