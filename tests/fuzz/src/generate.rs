@@ -5,6 +5,7 @@ mod command;
 mod local;
 mod operation;
 mod report;
+mod upgrade;
 
 use quorate_domain::ClusterState;
 use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
@@ -17,6 +18,7 @@ use crate::input::FuzzInput;
 pub use command::command;
 pub use local::local;
 pub use report::report;
+pub use upgrade::progress as upgrade_progress;
 
 /// Member names. The last two map to the same slot name.
 pub const MEMBERS: [&str; 6] = ["a", "b", "c", "d", "e-1", "e_1"];
@@ -135,7 +137,7 @@ pub fn sealed(input: &mut FuzzInput<'_>, state: &ClusterState, member: MemberNam
         held: Epoch(0),
         lineage: state.lineage.clone(),
         no_room: false,
-        system_id: None,
+        system_id: upgrade::is_involved(state).then(|| upgrade::data_system_id(input, state)),
         member,
     };
     if input.below(4) == 1 {

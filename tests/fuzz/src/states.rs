@@ -6,7 +6,11 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::command::{Change, Command, Grant, GrantBasis};
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::{ReportSequence, SealedState};
+use quorate_domain::state::upgrade::{
+    Assessment, Package, Readiness, StopCheckpoint, UpgradeChange, UpgradeRequest,
+};
 use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
 use quorate_domain::{CommandReply, ControlState, RaftPosition, apply};
 use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
@@ -17,7 +21,7 @@ use crate::generate::MEMBERS;
 pub const BASE_TIME: WallMillis = WallMillis(1_000_000);
 
 static STATES: LazyLock<Vec<ControlState>> = LazyLock::new(|| {
-    vec![
+    let mut states = vec![
         ControlState::default(),
         running(3, SynchronousMode::Quorum, true),
         running(3, SynchronousMode::Quorum, false),
@@ -27,7 +31,9 @@ static STATES: LazyLock<Vec<ControlState>> = LazyLock::new(|| {
         running(3, SynchronousMode::Async, false),
         with_full_history(running(3, SynchronousMode::Quorum, true)),
         bootstrapping(),
-    ]
+    ];
+    states.extend(upgrade_stages());
+    states
 });
 
 /// Returns the number of initial states.
@@ -161,6 +167,48 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
         must_apply(&mut state, change);
     }
     state
+}
+
+/// Builds the state after each step of an upgrade with a kept-back member, and of its reversal.
+fn upgrade_stages() -> Vec<ControlState> {
+    let mut state = running(3, SynchronousMode::Quorum, true);
+    state.level = FeatureLevel::THIRD;
+    let (operation, expect_epoch) = (state.clusters[&main()].next_operation, Epoch(2));
+    let checkpoint =
+        StopCheckpoint { system_id: SystemId(7_000), epoch: expect_epoch, lsn: Lsn(48) };
+    let (digest, by) = (|| "0".repeat(64), || "operator".to_owned());
+    let package = Package {
+        checkpoint,
+        system_id: SystemId(7_001),
+        start: Lsn(80),
+        digest: digest(),
+        bytes: 1,
+    };
+    let ready = |number| Readiness {
+        member: member(number),
+        checkpoint,
+        digest: digest(),
+        shares_files: number < 2,
+    };
+    let request = UpgradeRequest { to: 18, keep_back: Some(member(2)), ..Default::default() };
+    let steps = [
+        UpgradeChange::Start { expect_epoch, request, from: 15, rehearser: member(1), by: by() },
+        UpgradeChange::Assess(Assessment { operation, ..Default::default() }),
+        UpgradeChange::Package { operation, package },
+        UpgradeChange::Commit { operation, ready: (0..3).map(ready).collect() },
+        UpgradeChange::StartRevert { expect_epoch: Epoch(3), by: by() },
+        UpgradeChange::CommitRevert { operation: operation + 1, holder: member(2) },
+    ];
+    let next = |step: UpgradeChange| {
+        let stops_primary = matches!(step, UpgradeChange::Assess(_));
+        must_apply(&mut state, Change::Upgrade(step));
+        if stops_primary {
+            let reason = CloseReason::Switchover;
+            must_apply(&mut state, Change::Close { expect_epoch, reason, stopped: true });
+        }
+        state.clone()
+    };
+    steps.into_iter().map(next).collect()
 }
 
 /// Fills the event history of `state` to its maximum length.

@@ -12,7 +12,7 @@ use quorate_domain::{ClusterState, ControlState};
 use quorate_types::{Epoch, MemberName, WallMillis};
 
 use super::operation::operation;
-use super::{cluster, epoch, guard, lineage, lsn, member, node, sealed, sync, system_id};
+use super::{cluster, epoch, guard, lineage, lsn, member, node, sealed, sync, system_id, upgrade};
 use crate::input::FuzzInput;
 
 const REASONS: [CloseReason; 6] = [
@@ -115,6 +115,7 @@ fn change(input: &mut FuzzInput<'_>, state: &ClusterState, term: u64) -> Change 
         _ => guard(input),
     };
     match kind {
+        0..=23 | 230..=239 if upgrade::is_involved(state) => upgrade::change(input, state, current),
         0..=31 => {
             let member = member(input);
             let address = match input.rarely() {
@@ -196,6 +197,7 @@ fn change(input: &mut FuzzInput<'_>, state: &ClusterState, term: u64) -> Change 
                 false => OperationOutcome::Failed { why: input.text() },
             },
         },
+        254 => upgrade::change(input, state, current),
         _ => Change::CreateCluster { spec: spec(input) },
     }
 }

@@ -7,7 +7,7 @@ use quorate_domain::protocol::lease::HolderLease;
 use quorate_domain::state::observation::{ConfirmedSync, DataDirState};
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 
-use super::{epoch, guard, lsn, sealed, system_id};
+use super::{epoch, guard, lsn, sealed, upgrade};
 use crate::input::FuzzInput;
 
 /// Generates a possible local state of `member` for the cluster state `state`.
@@ -25,7 +25,7 @@ pub fn local(
     let record = MemberRecord {
         cluster: cluster.clone(),
         member: member.clone(),
-        system_id: input.option(system_id),
+        system_id: input.option(|i| upgrade::data_system_id(i, state)),
         promised: epoch(input, state.epoch),
         held: epoch(input, state.epoch),
         led: Vec::new(),
@@ -52,6 +52,8 @@ pub fn local(
         parts: Vec::new(),
         offered: false,
         displaced: None,
+        swap: upgrade::swap(input, state),
+        old_data: upgrade::old_data(input, state),
     };
     let process_epoch = epoch(input, state.epoch);
     let lease = input.option(|i| HolderLease {
@@ -64,7 +66,7 @@ pub fn local(
     LocalState {
         record,
         data: match input.byte() {
-            0..=199 => DataDirState::Present { system_id: system_id(input) },
+            0..=199 => DataDirState::Present { system_id: upgrade::data_system_id(input, state) },
             200..=229 => DataDirState::Empty,
             230..=239 => DataDirState::Unknown,
             _ => DataDirState::Incomplete,

@@ -11,7 +11,7 @@ use quorate_domain::state::observation::{
 use quorate_types::disk_space::{DiskSpace, Disks, SetAsideDir};
 use quorate_types::{Epoch, MemberName};
 
-use super::{epoch, guard_of, lineage, lsn, member, sealed, system_id};
+use super::{epoch, guard_of, lineage, lsn, member, sealed, upgrade};
 use crate::input::FuzzInput;
 
 fn space(input: &mut FuzzInput<'_>) -> DiskSpace {
@@ -51,7 +51,7 @@ pub fn report(
         emptied: ended_tenure.map(|t| t.guard.clone()).into_iter().collect(),
         crashed: input.flag(),
         data: match input.byte() {
-            0..=159 => DataDirState::Present { system_id: system_id(input) },
+            0..=159 => DataDirState::Present { system_id: upgrade::data_system_id(input, state) },
             160..=219 => DataDirState::Empty,
             220..=239 => DataDirState::Unknown,
             _ => DataDirState::Incomplete,
@@ -75,8 +75,8 @@ pub fn report(
         oldest: None,
         connectivity: Default::default(),
         abandoned_copy: None,
-        upgrade: None,
-        old_data: None,
+        upgrade: upgrade::progress(input, state, member),
+        old_data: upgrade::old_data(input, state),
         unlogged_tables: Vec::new(),
         load: None,
         backups: None,

@@ -6,11 +6,13 @@ use std::time::Duration;
 use quorate_api::convert::{self, LeaderView};
 use quorate_domain::apply::RaftPosition;
 use quorate_domain::member::desired::{DesiredState, desired};
+use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::{Action, LocalState, ProcessState, reconcile};
+use quorate_domain::member::upgrade::{UpgradeTask, upgrade_task};
 use quorate_domain::plan::{check_failover, check_switchover, plan};
 use quorate_domain::protocol::lease::LeaderLedger;
 use quorate_domain::state::TenureStage;
-use quorate_domain::state::observation::Observations;
+use quorate_domain::state::observation::{DataDirState, Observations};
 use quorate_domain::{ClusterState, Command, CommandReply};
 use quorate_types::{BootTime, MemberName, WallMillis};
 
@@ -140,6 +142,9 @@ impl SimulatedLeader {
         let action = reconcile(&member, &desired_state, &local, self.now);
         assert_eq!(action, reconcile(&member, &desired_state, &local, self.now));
         check_action(&member, &desired_state, &local, self.now, &action);
+        let progress = generate::upgrade_progress(input, cluster, &member);
+        let task = upgrade_task(cluster, &member, &desired_state, &local, progress.as_ref());
+        check_upgrade_task(cluster, &desired_state, &local, task.as_ref());
     }
 
     /// Checks that the status and history can always be converted for the API.
@@ -171,6 +176,29 @@ impl SimulatedLeader {
             }
         }
     }
+}
+
+/// Asserts that a member's data is exchanged or discarded only when the protocol allows it.
+fn check_upgrade_task(
+    state: &ClusterState,
+    desired_state: &DesiredState,
+    local: &LocalState,
+    task: Option<&UpgradeTask>,
+) {
+    let is_former = matches!(local.data, DataDirState::Present { system_id } if state.is_former_system(system_id));
+    let is_primary = matches!(local.process, ProcessState::Primary { .. } | ProcessState::Exiting);
+    let is_allowed = match task {
+        Some(UpgradeTask::ForgetOldData) => true,
+        Some(_) if is_primary => false,
+        Some(UpgradeTask::Swap(swap)) => {
+            local.record.swap == Some(*swap) || state.system_id == Some(swap.system_id)
+        }
+        Some(UpgradeTask::Discard) => is_former && matches!(desired_state, DesiredState::Follow(_)),
+        Some(_) => true,
+        // Without a task, `reconcile` would start the data.
+        None => is_primary || !is_former || local.record.data == DataMark::Replacing,
+    };
+    assert!(is_allowed, "{task:?} of {desired_state:?} and {local:?}");
 }
 
 /// Asserts that dangerous actions occur only under the conditions that the protocol requires.
