@@ -80,7 +80,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
             tokio::spawn(test_restore::free_space_when_low(env.clone()));
             let test_restore = test_restore::scheduler_callback(env);
             let demote = standby_cluster::on_remote_promotion(endpoints(config), settings.follow);
-            let signals = schedulers.signals(&member.cluster, endpoints(config));
+            let signals = schedulers.signals(&member, endpoints(config));
             schedulers.tasks.spawn(scheduler::run_scheduler(
                 member,
                 repositories.clone(),

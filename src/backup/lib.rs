@@ -19,6 +19,7 @@
 //! - `test_restore`: the results of test restores
 //! - `check`: verifying every object of the repositories, and repairing them from each other
 //! - `retention`: expiring backups and WAL
+//! - `upgrade`: the records that join the backups before and after a major version upgrade
 //! - `repositories`: multiple repositories as one: written everywhere, read from any
 //! - `encryption`: compression, the cipher and its keys
 //! - `member`: the local member's settings, files and remembered state
@@ -41,6 +42,7 @@ pub mod restore;
 pub mod retention;
 pub mod scheduler;
 pub mod test_restore;
+pub mod upgrade;
 pub mod wal;
 
 pub use encryption::cipher::Cipher;

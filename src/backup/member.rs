@@ -3,6 +3,7 @@
 pub mod files;
 pub mod node_config;
 pub(crate) mod state;
+pub(crate) mod upgrades;
 
 use std::path::PathBuf;
 

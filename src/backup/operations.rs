@@ -20,6 +20,7 @@ pub mod recover;
 pub(crate) mod replay_state;
 pub mod restore;
 pub mod resume;
+pub mod source;
 pub(crate) mod spool;
 pub mod standby_cluster;
 pub(crate) mod work_dir;

@@ -40,8 +40,8 @@ pub use open::{
     OpenRepository, RepositoryWatch, SecretSource, Secrets, accept_repository, open_repository,
     rotate_key,
 };
-use owner::OwnershipClaim;
 pub use owner::RepositoryOwner;
+use owner::{OwnershipClaim, Predecessor};
 pub use quorate_config::repository::{RepositoryConfig, problems};
 use repository::Repository;
 pub use repository::requests::RequestCounts;
@@ -95,6 +95,8 @@ pub struct Repositories {
     /// The expected owner (the control plane allowed to write) and repository identities, which
     /// each repository must match before any write.
     claim: Option<Arc<OwnershipClaim>>,
+    /// The repositories from before an upgrade, beside which those of this prefix must be created.
+    predecessor: Option<Arc<Predecessor>>,
     /// Whether writes are refused because this view covers only some of the configured
     /// repositories.
     read_only: bool,
@@ -169,6 +171,7 @@ impl Repositories {
             skips_unreachable: false,
             quorum_only: false,
             claim: None,
+            predecessor: None,
             read_only: false,
             observed: configs.iter().map(|_| SharedObservations::default()).collect(),
         })
@@ -191,6 +194,19 @@ impl Repositories {
     #[must_use]
     pub fn with_prefix(&self, parts: &str) -> Self {
         Self { base: self.full_name(parts), ..self.clone() }
+    }
+
+    /// Returns the system identifier in the prefix `CLUSTER/SYSTEM`.
+    pub fn system(&self) -> &str {
+        self.base.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// Returns a view of another system identifier of the same cluster. Writes are still checked
+    /// against this view's own prefix: its owner manages the backups from before an upgrade too.
+    #[must_use]
+    pub fn for_system(&self, system: &str) -> Self {
+        let cluster = self.base.strip_suffix(self.system()).unwrap_or_default();
+        Self { base: format!("{cluster}{system}"), ..self.clone() }
     }
 
     /// Sets the time for which failed requests are retried.

@@ -68,6 +68,8 @@ pub struct RestoreJob {
     pub data: PathBuf,
     /// Name of the base backup to restore.
     pub backup: String,
+    /// A system identifier other than the backup's whose data may be overwritten, after an upgrade.
+    pub replaces: Option<quorate_types::SystemId>,
     /// New locations of tablespaces, by OID. The default is the original location.
     pub tablespaces: BTreeMap<u32, PathBuf>,
     /// Parent directory for the tablespaces that have no explicit new location. Each gets a

@@ -23,6 +23,7 @@ mod status_file;
 mod survey;
 mod survey_schedule;
 pub mod turns;
+mod upgrade;
 mod wal_archiving;
 mod wal_release;
 mod wal_status;
@@ -81,6 +82,8 @@ enum SchedulerError {
     Repository(#[from] Error),
     #[error("could not query PostgreSQL: {0}")]
     Server(#[from] connection::Error),
+    #[error("the server has another system identifier")]
+    SystemChanged,
 }
 
 /// Manages the backups of a member until the process stops, and then archives the remaining WAL.
@@ -102,6 +105,8 @@ pub async fn run_scheduler(
         signals,
         status,
         written_status: None,
+        system: None,
+        is_upgraded: false,
         archiver: None,
         cluster_token: None,
         survey: SurveySchedule::default(),
@@ -132,6 +137,10 @@ struct BackupScheduler {
     signals: SchedulerSignals,
     status: BackupStatus,
     written_status: Option<BackupStatus>,
+    /// The server's system identifier; `None` until it has responded.
+    system: Option<String>,
+    /// Whether a major version upgrade has created the server's data.
+    is_upgraded: bool,
     /// The WAL archiver, present on the primary. It outlives the connection to PostgreSQL, to
     /// archive the WAL of a shutdown.
     archiver: Option<Archiver>,
@@ -196,6 +205,7 @@ impl BackupScheduler {
                         on_deposed(self.member.clone(), leader).await;
                     }
                 }
+                SchedulerError::SystemChanged => continue,
                 // The agent reports problems of the server.
                 SchedulerError::Server(error) => {
                     debug!(%error, "could not query PostgreSQL; retrying");

@@ -25,8 +25,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return;
         }
         let presence = snapshot.presence.get(&self.shared.member.cluster);
-        let archived =
-            presence.into_iter().flat_map(|p| p.values()).filter_map(|p| p.archived).max();
+        // The archive progress of another major version says nothing about this one's WAL.
+        let is_current = |epoch| {
+            state.upgrade.as_ref().is_none_or(|upgrade| match upgrade.reverted_after {
+                Some(_) => !upgrade.is_discarded(epoch),
+                None => epoch > upgrade.package.checkpoint.epoch,
+            })
+        };
+        let reports = presence.into_iter().flat_map(|p| p.values()).filter_map(|p| p.archived);
+        let archived = reports.filter(|progress| is_current(progress.epoch)).max();
         let database = &self.shared.database;
         let work =
             database.maintain_archive(state.epoch, is_active_primary, archived, snapshot.level);

@@ -75,7 +75,8 @@ pub(crate) fn validate(
 }
 
 /// Repository folders of metadata objects whose encryption is bound to the object's own name.
-pub(super) const ENCRYPTED_FOLDERS: [&str; 4] = ["config", "hold", "mark", "trial"];
+pub(super) const ENCRYPTED_FOLDERS: [&str; 5] =
+    ["config", "hold", "mark", "trial", crate::upgrade::FOLDER];
 
 fn is_encrypted(folder: &str) -> bool {
     ENCRYPTED_FOLDERS.contains(&folder)

@@ -136,9 +136,15 @@ pub async fn run_scheduler(job: CommandJob) {
             job.write_status(&result).await;
             reported = true;
         }
+        // No backup of the other major version can replay the present WAL.
+        let upgrade = status.clusters.first().and_then(|cluster| cluster.upgrade.as_ref());
+        let upgraded = upgrade.filter(|upgrade| !upgrade.reverted);
+        let upgraded = upgraded.map(|upgrade| WallMillis(upgrade.committed_unix_ms));
+        let newest = result.ended.filter(|ended| Some(*ended) > upgraded);
+        none_since.take_if(|_| newest.is_some());
         let inputs = ScheduleInput {
             now: now(),
-            newest: result.ended,
+            newest,
             needed_since: *none_since.get_or_insert_with(now),
             busy: remote.running_since,
         };

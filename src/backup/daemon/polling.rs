@@ -68,6 +68,14 @@ impl PollSchedule {
         interval
     }
 
+    /// Limits the metadata backoff while the member waits for something in the repository other
+    /// than WAL.
+    pub(super) fn expect_change(&mut self, now: Instant) {
+        if let Some(since) = now.checked_sub(METADATA_INTERVAL_BUSY * 2) {
+            self.idle_since = self.idle_since.max(since);
+        }
+    }
+
     /// Checks whether a metadata read is due, and if so records it. After a failover no more WAL
     /// arrives on the old timeline, so the first reads follow soon after the last WAL.
     pub(super) fn take_metadata_turn(&mut self, now: Instant) -> bool {

@@ -10,7 +10,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
+use crate::member::BackupMember;
+use crate::member::upgrades::KnownUpgrades;
 use crate::scheduler::SchedulerSignals;
+use crate::upgrade::UpgradeRecord;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,10 +33,14 @@ pub(super) struct BackupSchedulers {
 }
 
 impl BackupSchedulers {
-    /// Returns the refresh and shutdown signals for the backup scheduler of a member of `cluster`.
-    pub(super) fn signals(&self, cluster: &str, endpoints: Vec<String>) -> SchedulerSignals {
+    /// Returns the refresh and shutdown signals for the backup scheduler of a member.
+    pub(super) fn signals(
+        &self,
+        member: &BackupMember,
+        endpoints: Vec<String>,
+    ) -> SchedulerSignals {
         let (token, refresh_token) = watch::channel(None);
-        tokio::spawn(relay_token(cluster.to_owned(), endpoints, token));
+        tokio::spawn(relay_status(member.clone(), endpoints, token));
         SchedulerSignals { refresh_token, stopping: self.stopping.subscribe() }
     }
 
@@ -71,7 +78,12 @@ async fn wait_for_signal(kind: SignalKind) {
     }
 }
 
-async fn relay_token(cluster: String, endpoints: Vec<String>, token: watch::Sender<Option<u64>>) {
+/// Passes the refresh token to the scheduler, and records the cluster's upgrades for it.
+async fn relay_status(
+    member: BackupMember,
+    endpoints: Vec<String>,
+    token: watch::Sender<Option<u64>>,
+) {
     let mut client = match Client::new(&endpoints, STATUS_TIMEOUT) {
         Ok(client) => client,
         Err(error) => {
@@ -80,9 +92,18 @@ async fn relay_token(cluster: String, endpoints: Vec<String>, token: watch::Send
     };
     let mut last_response = Instant::now();
     loop {
-        let status = client.status(&cluster).await.ok();
+        let status = client.status(&member.cluster).await.ok();
+        let cluster = status.and_then(|status| status.clusters.into_iter().next());
+        if let Some(cluster) = &cluster {
+            let system = cluster.system_id.clone();
+            let last = cluster.upgrade.as_ref().map(UpgradeRecord::from);
+            let update = move |member: &BackupMember| KnownUpgrades::update(member, &system, last);
+            if let Ok(Err(error)) = member.blocking(update).await {
+                warn!(%error, "could not record the system identifier of the cluster");
+            }
+        }
         // A new leader knows nothing of backups until members have reported.
-        match status.and_then(|status| status.clusters.into_iter().next()?.backups) {
+        match cluster.and_then(|cluster| cluster.backups) {
             Some(backups) => {
                 last_response = Instant::now();
                 token.send_replace(backups.refresh_token);

@@ -5,6 +5,7 @@
 //! the agent owns the data.
 
 mod monitor;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,11 +22,12 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{self, ControlData, DataDirectory};
 use quorate_types::lock::MutexExt as _;
-use quorate_types::{WallMillis, backoff};
+use quorate_types::{SystemId, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use self::monitor::{ArchiveEnd, SpecSources, StandbyMonitor};
+use self::upgrade::SourceVersion;
 use super::streaming::RemoteStreaming;
 use crate::Repositories;
 use crate::base::{BackupList, BackupSummary};
@@ -307,12 +309,23 @@ impl StandbyClusterTask {
         }
         let user = OsUser::resolve(self.settings.run_as.as_deref()).map_err(error_text)?;
         let found = self.inspect_data(&user).await?;
-        let control = found.as_ref().map(|(_, control)| control);
-        let Some(primary) =
-            self.find_primary_cluster(&self.repositories.skip_unreachable(), control).await?
-        else {
-            // The cluster was promoted here and is about to be adopted.
-            return Ok(());
+        let own_system = found.as_ref().map(|(_, control)| control.system_id);
+        let mut system = match own_system {
+            Some(system) => system.to_string(),
+            None => self.initial_system().await?,
+        };
+        let (mut found, mut upgrade_problem) = (found, None);
+        match self.source_version(&system, &user).await? {
+            SourceVersion::Same => {}
+            SourceVersion::Changed(current) => (system, found) = (current, None),
+            SourceVersion::Blocked(problem) => upgrade_problem = Some(problem),
+        }
+        let reachable = self.repositories.skip_unreachable();
+        let primary = match self.find_primary_cluster(&reachable, &system).await {
+            Ok(Some(primary)) => primary,
+            // Without a problem, the cluster was promoted here and is about to be adopted.
+            Ok(None) => return upgrade_problem.map_or(Ok(()), Err),
+            Err(reason) => return Err(upgrade_problem.unwrap_or(reason)),
         };
         let can_continue = match &found {
             Some((binaries, control)) => {
@@ -324,7 +337,7 @@ impl StandbyClusterTask {
             // This data may be the last copy of WAL that only an unreachable repository had. All
             // repositories must respond before it is overwritten.
             if let Some((binaries, control)) = &found
-                && self.find_primary_cluster(&self.repositories, Some(control)).await?.is_none_or(
+                && self.find_primary_cluster(&self.repositories, &system).await?.is_none_or(
                     |from_all| self.can_continue_replay(binaries, control, &from_all.wal_range),
                 )
             {
@@ -335,7 +348,7 @@ impl StandbyClusterTask {
                 ..BackupStatus::default()
             })
             .await;
-            self.restore_newest_backup(&primary, &user).await?;
+            self.restore_newest_backup(&primary, &user, own_system).await?;
         }
         let (binaries, control) =
             self.inspect_data(&user).await?.ok_or("the data directory is missing or empty")?;
@@ -383,6 +396,7 @@ impl StandbyClusterTask {
             recovery: &progress,
             sources: &sources,
             start: control.redo,
+            upgrade_problem,
             responded: &responded,
         };
         let supervise = |spool: PathBuf| -> futures_util::future::BoxFuture<'_, ()> {
@@ -437,33 +451,11 @@ impl StandbyClusterTask {
     async fn find_primary_cluster(
         &self,
         repositories: &Repositories,
-        found: Option<&ControlData>,
+        system: &str,
     ) -> Result<Option<PrimaryCluster>, String> {
         let cluster = &self.member.cluster;
-        let system = match found {
-            Some(control) => control.system_id.to_string(),
-            None => {
-                let folders = repositories.folders(cluster).await.map_err(error_text)?;
-                match folders.as_slice() {
-                    [one] => one.rsplit('/').next().unwrap_or_default().to_owned(),
-                    [] => {
-                        return Err(format!(
-                            "the repositories have no backups of cluster {cluster} yet"
-                        ));
-                    }
-                    _ => {
-                        return Err(format!(
-                            "the repositories have backups of several clusters named {cluster}. \
-                             Hint: restore the right one with `hactl restore --system NUMBER \
-                             --into {}`",
-                            self.settings.data_dir.display()
-                        ));
-                    }
-                }
-            }
-        };
-        let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
-        let Some(owner) = repositories.owner().await.map_err(error_text)? else {
+        let prefixed = repositories.with_prefix(&format!("{cluster}/{system}"));
+        let Some(owner) = prefixed.owner().await.map_err(error_text)? else {
             return Err(format!(
                 "the repositories have no backups of cluster {cluster} with this system \
                  identifier yet"
@@ -472,17 +464,7 @@ impl StandbyClusterTask {
         if owner.control_plane == self.member.control_plane {
             return Ok(None);
         }
-        let key =
-            self.key_file.as_deref().map(super::read_key_file).transpose().map_err(error_text)?;
-        let secrets = self.member.current_secrets();
-        let opened = OpenRepository::read_on_node(
-            &self.member,
-            &system,
-            &repositories,
-            key.as_deref(),
-            &secrets,
-        );
-        let (repository, _) = opened.await.map_err(error_text)?;
+        let repository = self.open_system(repositories, system).await?;
         repository.keys.require_newest().map_err(error_text)?;
         let wal_range = repository
             .latest_wal_range()
@@ -528,6 +510,7 @@ impl StandbyClusterTask {
         &self,
         primary: &PrimaryCluster,
         user: &OsUser,
+        replaces: Option<SystemId>,
     ) -> Result<(), String> {
         let (repository, ranges) = (&primary.repository, std::slice::from_ref(&primary.wal_range));
         let found = select_backup_in_ranges(
@@ -539,7 +522,7 @@ impl StandbyClusterTask {
         let backup = &found.map_err(error_text)?.0.backup.id;
         let (cluster, member) = (&self.member.cluster, &self.member.name);
         info!(cluster, member, backup, "restoring a base backup for the standby cluster");
-        restore_over(&self.settings.data_dir, user, self.threads, repository, backup)
+        restore_over(&self.settings.data_dir, user, self.threads, repository, backup, replaces)
             .await
             .map_err(error_text)?;
         self.state.failures.store(0, Ordering::Relaxed);

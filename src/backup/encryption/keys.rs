@@ -21,6 +21,7 @@ use self::material::{Key, generation, key_id};
 use self::wrapping::{
     KeyObject, parse, printed_name, record_name, secret_fingerprint, wrapping_name,
 };
+use crate::upgrade::UpgradeChain;
 use crate::{Cipher, Error, Repositories};
 
 /// The repository folder for wrapped encryption keys, their records and the markers that they were
@@ -269,6 +270,25 @@ impl Keys {
         Ok(keys.iter().map(printed::format_key).collect::<Vec<_>>().join("\n\n"))
     }
 
+    /// Copies the records that keys were printed from one system identifier's prefix to another's.
+    pub(crate) async fn copy_export_marks(
+        &self,
+        from: &Repositories,
+        to: &Repositories,
+    ) -> Result<(), Error> {
+        let listed = from.list(FOLDER, "").await?;
+        let names: Vec<_> = self.cipher.keys().iter().map(printed_name).collect();
+        for name in names {
+            if listed.iter().any(|object| object.name == name) {
+                match to.create(&name, Bytes::from_static(b"\n")).await {
+                    Ok(()) | Err(Error::Conflict { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Checks whether all keys have been printed. Until then, losing all nodes means losing the
     /// backups.
     ///
@@ -423,8 +443,16 @@ impl Keys {
         if self.generation() == 0 {
             // From now on signatures are required. Existing objects are listed instead of
             // rewritten, which also works for a repository that is unreachable now.
-            unsigned.extend(repositories.id_digests().await?);
-            unsigned.extend(crate::wal::history_digests(&repositories.skip_unreachable()).await?);
+            let chain = match self.is_empty() {
+                true => UpgradeChain::single(repositories.system()),
+                false => UpgradeChain::read(&repositories.skip_unreachable(), &self.cipher).await?,
+            };
+            for system in chain.systems() {
+                let repositories = repositories.for_system(system);
+                unsigned.extend(repositories.id_digests().await?);
+                unsigned
+                    .extend(crate::wal::history_digests(&repositories.skip_unreachable()).await?);
+            }
         }
         let mut state = self.state();
         state.unsigned.extend(unsigned);

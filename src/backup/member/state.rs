@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::files;
+use super::upgrades::KnownUpgrades;
 use crate::encryption::keys::material::decode_hex_32;
 use crate::encryption::keys::wrapping::secret_fingerprint;
 use crate::encryption::keys::{Keys, SecretPolicy};
@@ -57,6 +58,10 @@ pub(crate) struct MemberState {
     /// to.
     pub system: String,
     pub repositories: RepositoryIdentities,
+    /// The repositories of the cluster's other system identifiers, from before an upgrade or its
+    /// reversal.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_systems: BTreeMap<String, RepositoryIdentities>,
     /// Encryption keys, in hexadecimal.
     keys: Vec<String>,
     /// Digests of the unencrypted repository objects (`id` and `timeline/`) that are accepted
@@ -113,7 +118,7 @@ impl MemberState {
         let mut state = match atomic_file::read(&path).and_then(|text| text.map(parse).transpose())
         {
             Ok(Some(state)) if system.is_none_or(|system| system == state.system) => state,
-            Ok(Some(_)) => Self::default(),
+            Ok(Some(state)) => state.carry_over(member, system.unwrap_or_default()),
             Ok(None) => unknown(has_archived(member)),
             Err(error) => {
                 warn!(%error, file = %path.display(), "could not read the list of known repositories");
@@ -133,6 +138,19 @@ impl MemberState {
             }
         }
         state
+    }
+
+    /// Returns the state for another system identifier. Keys and secrets stay valid if an upgrade
+    /// joins the two. Blocks.
+    fn carry_over(mut self, member: &BackupMember, system: &str) -> Self {
+        let upgrades = KnownUpgrades::load(member);
+        if !upgrades.includes(system) || !upgrades.includes(&self.system) {
+            return Self::default();
+        }
+        let repositories = self.other_systems.remove(system).unwrap_or_default();
+        let former = std::mem::replace(&mut self.repositories, repositories);
+        self.other_systems.insert(self.system.clone(), former);
+        self
     }
 
     /// Writes the member's state file and the repository identities in PGDATA, each only if it has

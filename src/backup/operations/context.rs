@@ -6,13 +6,15 @@ use std::path::Path;
 use quorate_config::{BackupConfig, Config, MemberConfig};
 use quorate_domain::state::backup::BackupStatus;
 use quorate_host::atomic_file;
-use quorate_types::Timeline;
+use quorate_types::{Lsn, Timeline};
 
 use super::error::{Error, failed};
+use super::source::system_with_backup;
 use crate::Repositories;
 use crate::member::{BackupMember, node_config};
 use crate::repositories::OpenRepository;
 use crate::restore::Catalog;
+use crate::upgrade::UpgradeChain;
 
 /// The backup configuration, repositories and credentials on this machine.
 #[derive(Clone)]
@@ -115,17 +117,86 @@ impl BackupContext {
             statuses.filter_map(|text| serde_json::from_str::<BackupStatus>(&text).ok()?.log_until);
         let archived = archived.max();
         let mut catalog = repository.catalog(timeline).await.map_err(failed)?;
-        archived.into_iter().for_each(|wal_end| catalog.expect_wal(wal_end));
+        let (chain, system) = (self.upgrades(repository).await?, repository.repositories.system());
+        // A member that was kept back, or has not reported since, describes another system's WAL.
+        let is_own = |(timeline, _): &(Timeline, Lsn)| {
+            let is_later = chain.origin(system).is_none_or(|origin| *timeline > origin.timeline);
+            is_later && chain.current() == system
+        };
+        archived.filter(is_own).into_iter().for_each(|wal_end| catalog.expect_wal(wal_end));
+        chain.successor(system).into_iter().for_each(|upgrade| catalog.end_at_upgrade(upgrade));
         Ok(catalog)
     }
 
-    /// Selects one cluster in the repositories. Returns its name and system identifier.
+    /// Reads the upgrades that join these backups with others. A damaged record must not prevent a
+    /// restore, so it only separates them.
+    pub async fn upgrades(&self, repository: &OpenRepository) -> Result<UpgradeChain, Error> {
+        match repository.upgrades().await {
+            Err(error @ crate::Error::Damaged { .. }) => {
+                self.note(&format!(
+                    "warning: {error}; backups of other major versions need --system-id"
+                ))?;
+                Ok(UpgradeChain::single(repository.repositories.system()))
+            }
+            chain => chain.map_err(failed),
+        }
+    }
+
+    /// Checks whether these are backups of a former system identifier, and have all expired.
+    pub async fn is_expired(&self, repository: &OpenRepository) -> Result<bool, Error> {
+        let (chain, repositories) = (self.upgrades(repository).await?, &repository.repositories);
+        Ok(chain.current() != repositories.system()
+            && repositories.list("backup", "").await.map_err(failed)?.is_empty())
+    }
+
+    /// Returns the backups of the system identifier that has the base backup `backup`, among those
+    /// that upgrades join with `repository`.
+    pub async fn locate_backup(
+        &self,
+        repository: OpenRepository,
+        backup: &str,
+    ) -> Result<OpenRepository, Error> {
+        let chain = self.upgrades(&repository).await?;
+        let system = system_with_backup(&repository, &chain, backup).await?;
+        Ok(system.map(|system| repository.for_system(&system)).unwrap_or(repository))
+    }
+
+    /// Like [`Self::list_clusters`], but lists an upgraded cluster only with its present system
+    /// identifier.
+    pub async fn list_current_clusters(
+        &self,
+        cluster: Option<&str>,
+    ) -> Result<Vec<(String, String)>, Error> {
+        let mut pending = self.list_clusters(cluster).await?;
+        let mut current = Vec::new();
+        while let Some((name, system)) = pending.pop() {
+            // The caller opens the backups again, and then shows the warnings and errors.
+            let quiet = Self { on_note: |_| Ok(()), ..self.clone() };
+            let mut chain = UpgradeChain::single(&system);
+            if pending.iter().any(|(other, _)| *other == name)
+                && let Ok(repository) = quiet.open(&name, &system).await
+            {
+                chain = self.upgrades(&repository).await?;
+            }
+            pending.retain(|(other, id)| *other != name || !chain.systems().contains(&id.as_str()));
+            current.push((name, chain.current().to_owned()));
+        }
+        current.sort();
+        current.dedup();
+        Ok(current)
+    }
+
+    /// Selects one cluster in the repositories. Returns its name and system identifier, which for
+    /// an upgraded cluster is the present one unless `system` names another.
     pub async fn select_cluster(
         &self,
         cluster: Option<&str>,
         system: Option<&str>,
     ) -> Result<(String, String), Error> {
-        let mut clusters = self.list_clusters(cluster).await?;
+        let mut clusters = match system {
+            Some(_) => self.list_clusters(cluster).await?,
+            None => self.list_current_clusters(cluster).await?,
+        };
         clusters.retain(|(_, system_id)| system.is_none_or(|system| system == system_id));
         match clusters.as_slice() {
             [one] => Ok(one.clone()),

@@ -46,6 +46,10 @@ pub enum Refusal {
     #[error("{reason}")]
     UnreachableTarget { reason: String, may_be_idle: bool },
 
+    #[error("cannot restore data of another major version in place: {why}")]
+    InPlaceAcrossUpgrade { why: String },
+    #[error("the data of member {member} lacks the primary cluster's latest commits: {why}")]
+    FormerVersion { member: String, why: String },
     #[error("member {member} belongs to a standby cluster")]
     StandbyCluster { member: String },
     #[error("the repositories have no backups of cluster {cluster} (system {system})")]
@@ -116,6 +120,14 @@ impl Refusal {
                  commit, or run SELECT pg_switch_wal() on the primary and try again"
             }
             Self::UnreachableTarget { may_be_idle: false, .. } => "",
+            Self::InPlaceAcrossUpgrade { .. } => {
+                "restore it with --into and adopt it as a cluster (see docs/restore.md), or return \
+                 to the state at the upgrade with `hactl upgrade --back`"
+            }
+            Self::FormerVersion { .. } => {
+                "do what `hactl status` says, and wait until the member has the primary cluster's \
+                 major version"
+            }
             Self::StandbyCluster { .. } => "run `hactl cluster promote` instead",
             Self::NoBackups { .. } => "no action is needed: backups start automatically",
             Self::NotRunning { .. } => {

@@ -13,10 +13,11 @@ use quorate_postgres::process::binaries::{Binaries, data_major_version};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
 
-use super::error::{Error, failed};
+use super::error::{Error, Refusal, failed};
 use super::restore::{
     RestoreDestination, RestoreEndState, RestoreOptions, RestoreSelection, restore_and_replay,
 };
+use super::source::system_at_target;
 use super::{BackupContext, ProgressReporter};
 use crate::repositories::OpenRepository;
 use crate::restore::tablespaces;
@@ -50,6 +51,12 @@ impl<'a> InPlaceRestore<'a> {
         let (_, system) =
             context.select_cluster(Some(&cluster), own_system.as_deref().or(system)).await?;
         let repository = context.open(&cluster, &system).await?;
+        let chain = context.upgrades(&repository).await?;
+        // The control plane replaces data only with data of the cluster's system identifier.
+        let needed = system_at_target(&repository, &chain, options).await?;
+        if let Some(why) = chain.why_former(&needed).or_else(|| chain.why_former(&system)) {
+            return Err(Refusal::InPlaceAcrossUpgrade { why }.into());
+        }
         let selection =
             RestoreSelection::resolve(options, context, (&cluster, &system), &repository).await?;
         let layout = member_layout(member)?;

@@ -9,7 +9,7 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{ControlData, DbState};
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
-use quorate_types::{Epoch, Lsn};
+use quorate_types::{Epoch, Lsn, SystemId};
 
 use crate::repositories::OpenRepository;
 use crate::restore;
@@ -45,7 +45,8 @@ pub(crate) fn belongs_to_lineage(
     is_prefix_of(lineage, local.as_ref(), timeline.epoch(), end)
 }
 
-/// Restores a backup over a member's data directory, keeping the data that already matches.
+/// Restores a backup over a member's data directory, keeping the data that already matches. The
+/// data may have the other system identifier `replaces`.
 ///
 /// # Errors
 /// The repositories or the disk fail.
@@ -55,6 +56,7 @@ pub(crate) async fn restore_over(
     threads: usize,
     repository: &OpenRepository,
     backup: &str,
+    replaces: Option<SystemId>,
 ) -> Result<(), restore::Error> {
     let job = restore::RestoreJob {
         data: data.to_owned(),
@@ -62,6 +64,7 @@ pub(crate) async fn restore_over(
         owner: Some((user.uid(), user.gid())),
         user: Some(user.clone()),
         threads,
+        replaces,
         ..restore::RestoreJob::default()
     };
     restore::restore(&job, &repository.repositories, &repository.cipher, &Arc::default())

@@ -195,7 +195,9 @@ impl RestoreSelection {
             repository.keys.require_newest().map_err(failed)?;
         }
         let (target, timeline) = (options.target.clone(), options.timeline);
-        if let (Some(node), None) = (&context.node, timeline)
+        let chain = context.upgrades(repository).await?;
+        let why_former = chain.why_former(cluster_id.1);
+        if let (Some(node), None, None) = (&context.node, timeline, &why_former)
             && let Some(member) =
                 node.members.iter().find(|member| member.cluster.as_str() == cluster_id.0)
         {
@@ -219,10 +221,33 @@ impl RestoreSelection {
                 RecoveryTarget::Lsn(lsn) => catalog.wal_end().is_some_and(|(_, end)| lsn > end),
                 _ => catalog.is_after_end(&target),
             };
-            let may_be_idle = is_after_end && timeline.is_none();
-            Refusal::UnreachableTarget { reason: error.to_string(), may_be_idle }
+            let may_be_idle = is_after_end && timeline.is_none() && why_former.is_none();
+            let reason = match (&why_former, chain.origin(cluster_id.1)) {
+                (Some(why), _) => format!(
+                    "{error}. The data of system identifier {} is not current: {why}",
+                    cluster_id.1
+                ),
+                (None, Some(upgrade)) if !is_after_end => format!(
+                    "{error}. Times from the {upgrade} to the end of the next base backup cannot \
+                     be restored. For the last state before the upgrade, add --system-id {}",
+                    upgrade.old_system
+                ),
+                _ => error.to_string(),
+            };
+            Refusal::UnreachableTarget { reason, may_be_idle }
         })?;
         plan.notes.iter().try_for_each(|note| context.note(note))?;
+        if let Some(why) = why_former {
+            let major = plan.backup.version / 10_000;
+            context.note(&format!("this restores data of PostgreSQL {major}; {why}"))?;
+        } else if let (RecoveryTarget::Name(_), Some(upgrade)) =
+            (&target, chain.origin(cluster_id.1))
+        {
+            context.note(&format!(
+                "for a restore point from before the {upgrade}, add --system-id {}",
+                upgrade.old_system
+            ))?;
+        }
         Ok(Self { plan, catalog })
     }
 

@@ -7,6 +7,7 @@
 //! data.
 
 mod preflight;
+mod upgrade;
 
 use std::cmp::Ordering::{Equal, Greater, Less};
 use std::path::Path;
@@ -232,6 +233,7 @@ impl<'a> Promotion<'a> {
         }
         let local = LocalClusterMember::load(context, Some(&cluster), Some(&member)).await?;
         local.repository.keys.require_newest().map_err(failed)?;
+        upgrade::check_version(context, &local, options).await?;
         let archived = archived_wal_range(&local.repository).await?;
         let control_plane = local.node.control_plane.clone();
         if local.owning_control_plane() != control_plane {
@@ -295,6 +297,8 @@ impl<'a> Promotion<'a> {
             .await?
             .timeline()
             .max(local.control().await?.newest_timeline());
+        let upgraded = upgrade::abandon_upgrade(context, &local, &control_plane).await?;
+        let newest = upgraded.map_or(newest, |upgraded| upgraded.max(newest));
         take_ownership(context, &local, &control_plane, newest).await?;
         // The other data center may have written more WAL until it was deposed.
         let (control, archived) =
@@ -438,7 +442,7 @@ async fn restore_newest(
 ) -> Result<(), Error> {
     let user = OsUser::resolve(settings.run_as.as_deref()).map_err(failed)?;
     let backup = newest_backup(repository, archived).await?;
-    restore_over(&settings.data_dir, &user, context.backup.threads, repository, &backup)
+    restore_over(&settings.data_dir, &user, context.backup.threads, repository, &backup, None)
         .await
         .map_err(failed)
 }
@@ -448,7 +452,7 @@ async fn restore_newest(
 /// finish it.
 async fn finish_restore(context: &BackupContext, settings: &MemberConfig) -> Result<(), Error> {
     let control_plane = context.node.as_ref().map(|node| &node.control_plane);
-    for (cluster, system) in context.list_clusters(Some(settings.cluster.as_str())).await? {
+    for (cluster, system) in context.list_current_clusters(Some(settings.cluster.as_str())).await? {
         let (repositories, _) = context.repositories.reachable().await.map_err(failed)?;
         let owner = repositories
             .with_prefix(&format!("{cluster}/{system}"))

@@ -73,7 +73,7 @@ impl BackupMember {
         (!state.repositories.is_empty()).then_some(state.system)
     }
 
-    async fn blocking<T: Send + 'static>(
+    pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -155,6 +155,16 @@ impl RepositoryWatch {
             .with_prefix(&format!("{}/{system}", member.cluster))
             .authenticated(&keys, known);
         let failure = repositories.inspect().await;
+        let upgrades = member.known_upgrades().await?;
+        let repositories = match upgrades.origin(system) {
+            Some(upgrade) => {
+                let known =
+                    state.other_systems.get(&upgrade.old_system).cloned().unwrap_or_default();
+                inherit_keys(&repositories, &keys, &owner, &upgrade.old_system, &known).await?;
+                repositories.succeeding(&upgrade.old_system, known)
+            }
+            None => repositories,
+        };
         if keys.is_empty() {
             repositories.refuse_foreign(&owner).await?;
             if keys.has_listed_keys() {
@@ -171,6 +181,13 @@ impl RepositoryWatch {
                 OpenMode::Use => keys.require_any()?,
                 OpenMode::Initialize if state.has_unknown_repository => {
                     return Err(empty_location_error(&repositories, member));
+                }
+                // A new key would leave the exported one useless, if this is an upgrade.
+                _ if upgrades.is_outdated(system) && !upgrades.includes(system) => {
+                    return Err(Error::Refused(format!(
+                        "backups wait until the control plane confirms system identifier {system}, \
+                         which may continue earlier backups. Hint: run `hactl status`"
+                    )));
                 }
                 OpenMode::Initialize | OpenMode::Accept(_) => {
                     keys.create_first(&repositories).await?
@@ -193,6 +210,9 @@ impl RepositoryWatch {
         let repository = OpenRepository { cipher: keys.cipher(), repositories, keys };
         let watch = Self { member: member.clone(), repository, state: Mutex::new(state) };
         watch.refresh_secrets().await?;
+        for upgrade in upgrades.involving(system).cloned().collect::<Vec<_>>() {
+            upgrade.store(&watch.repository).await?;
+        }
         watch.rotate_if_exposed().await?;
         watch.save().await;
         Ok(watch)
@@ -338,6 +358,26 @@ impl RepositoryWatch {
             Err(_) => {}
         }
     }
+}
+
+/// Adds the keys from before an upgrade, unless the new prefix has its own. Every member finds the
+/// same keys, and each repository receives them before anything else.
+async fn inherit_keys(
+    repositories: &Repositories,
+    keys: &Keys,
+    owner: &RepositoryOwner,
+    old_system: &str,
+    known: &RepositoryIdentities,
+) -> Result<(), Error> {
+    if keys.has_listed_keys() {
+        return Ok(());
+    }
+    let old = repositories.for_system(old_system).authenticated(keys, known.clone());
+    if let Some(error) = old.inspect().await.filter(|_| keys.is_empty()) {
+        return Err(error);
+    }
+    // Without a key, `id` cannot be authenticated.
+    if keys.is_empty() { Ok(()) } else { old.refuse_deposed(owner).await }
 }
 
 fn empty_location_error(repositories: &Repositories, member: &BackupMember) -> Error {

@@ -124,6 +124,14 @@ impl IdObject {
     }
 }
 
+/// The repositories that a member knew under the system identifier from before an upgrade.
+#[derive(Debug)]
+pub(super) struct Predecessor {
+    /// The former prefix, `CLUSTER/SYSTEM`.
+    base: String,
+    known: RepositoryIdentities,
+}
+
 /// The owner, identities and keys that one process expects a cluster's repositories to have. Views
 /// of [`Repositories`] share it.
 #[derive(Debug)]
@@ -174,6 +182,20 @@ impl Repositories {
     pub(crate) fn authenticated(&self, keys: &Keys, known: RepositoryIdentities) -> Self {
         let claim = OwnershipClaim::new(None, &self.base, Some(keys.clone()), known);
         Self { claim: Some(claim.into()), ..self.clone() }
+    }
+
+    /// Returns a view that creates a repository only at locations that still hold the repository
+    /// that is `known` there for the former identifier `system`. Otherwise an empty mount point
+    /// would pass for a new repository after an upgrade.
+    pub(crate) fn succeeding(&self, system: &str, known: RepositoryIdentities) -> Self {
+        let predecessor = Predecessor { base: self.for_system(system).base, known };
+        Self { predecessor: Some(predecessor.into()), ..self.clone() }
+    }
+
+    /// Fails if another control plane has taken the repositories over from `owner`.
+    pub(crate) async fn refuse_deposed(&self, owner: &RepositoryOwner) -> Result<(), Error> {
+        let newest = self.newest_id().await.ok().flatten();
+        newest.and_then(|id| deposed_error(owner, &id)).map_or(Ok(()), Err)
     }
 
     /// The keys that authenticate the unencrypted objects (`id` and `timeline/`), if the
@@ -377,7 +399,7 @@ impl Repositories {
     /// Reads one repository's `id` object; `None` if it has none and none is expected.
     async fn read_id(&self, repository: &Repository) -> Result<Option<IdObject>, StoreError> {
         let text = repository.get(&self.full_name(ID_OBJECT), None).await?;
-        match &self.claim {
+        match self.claim.as_ref().filter(|claim| claim.base == self.base) {
             Some(claim) => claim.check_id(repository, text.as_deref()),
             None => {
                 text.map(|text| IdObject::parse(&text).ok_or_else(unparsable_id_error)).transpose()

@@ -17,6 +17,7 @@ use crate::restore::{
     self, RecoveryTarget, RecoveryWindow, recovery_windows, select_backup_in_ranges,
 };
 use crate::test_restore::{self, Verification};
+use crate::upgrade::UpgradeRecord;
 use crate::wal::{self, TimelineLsn, WalChunk, WalDamage, WalIndex, WalRange};
 use crate::{Error, retention};
 
@@ -303,6 +304,19 @@ impl Catalog {
         let newest = self.timelines.values_mut().next_back().map(|info| &mut info.wal_ranges[0]);
         if let Some(newest) = newest.filter(|newest| is_complete && !newest.ends_at_gap) {
             newest.until = newest.until.max(until);
+        }
+    }
+
+    /// Records that the WAL ends at `upgrade`. If all of it is archived, it restores every time up
+    /// to the upgrade, whenever it was uploaded. Otherwise its end is a gap.
+    pub fn end_at_upgrade(&mut self, upgrade: &UpgradeRecord) {
+        self.expect_wal((upgrade.timeline, Lsn(upgrade.checkpoint.0 + 1)));
+        let is_complete = self.missing_tail().is_none();
+        let newest = self.timelines.values_mut().next_back().map(|info| &mut info.wal_ranges[0]);
+        if let Some(newest) = newest {
+            newest.ends_at_gap |= !is_complete;
+            newest.until =
+                if newest.ends_at_gap { newest.until.min(upgrade.at) } else { upgrade.at };
         }
     }
 

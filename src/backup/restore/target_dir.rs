@@ -94,7 +94,7 @@ fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
             return refused(data, "the directory is neither empty nor a PostgreSQL data directory");
         }
         let system = u64::from_ne_bytes(system);
-        if system != manifest.summary.system.0 {
+        if system != manifest.summary.system.0 && job.replaces.is_none_or(|old| old.0 != system) {
             let reason = format!(
                 "the directory has system identifier {system}, but the backup has {}",
                 manifest.summary.system

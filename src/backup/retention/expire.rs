@@ -10,6 +10,7 @@ use super::{
     RetainedSet, RetentionBackup, RetentionRules, TimelineAncestors, compute_retained, plan_expiry,
 };
 use crate::base::{self, BackupList, BackupSummary};
+use crate::upgrade::{UpgradeChain, package};
 use crate::{Cipher, Error, Repositories, test_restore, wal};
 
 /// The repository folder that records which objects are marked for expiry. Each object in it holds
@@ -44,12 +45,23 @@ impl From<&BackupSummary> for RetentionBackup {
 /// The backups in the repositories, and which of them the rules keep.
 #[derive(Debug)]
 pub struct RetentionDecision {
-    /// All backups, oldest first.
+    /// All backups, oldest first, including those from before major version upgrades.
     pub backups: Vec<RetentionBackup>,
     /// The backups and WAL to keep.
     pub retained: RetainedSet,
+    chain: UpgradeChain,
+    inventories: Vec<Inventory>,
+}
+
+/// The backups and timelines of one system identifier.
+#[derive(Debug)]
+struct Inventory {
+    repositories: Repositories,
+    backups: Vec<RetentionBackup>,
     lineage: TimelineAncestors,
     holds: Holds,
+    /// The last backup that passed a test restore.
+    verified: Option<String>,
 }
 
 /// Determines which backups and WAL to keep, from the retention rules, the backups that an operator
@@ -63,6 +75,37 @@ pub async fn evaluate(
     rules: &RetentionRules,
     now: WallMillis,
 ) -> Result<RetentionDecision, Error> {
+    // Timelines and LSNs continue across an upgrade, so one decision covers all system identifiers.
+    // The data of a reverted upgrade is on abandoned timelines.
+    let chain = UpgradeChain::read(repositories, cipher).await?;
+    let (mut inventories, mut backups) = (Vec::new(), Vec::<RetentionBackup>::new());
+    let (mut rules, mut lineage) = (rules.clone(), TimelineAncestors::new());
+    let (mut expired, mut verified) = (BTreeSet::new(), None);
+    for system in chain.systems() {
+        let inventory = read_inventory(&repositories.for_system(system), cipher).await?;
+        backups.extend(inventory.backups.iter().cloned());
+        for (timeline, ancestors) in &inventory.lineage {
+            lineage.entry(*timeline).or_insert_with(|| ancestors.clone());
+        }
+        rules.pinned.extend(inventory.holds.backups_with(Hold::Keep));
+        expired.extend(inventory.holds.backups_with(Hold::Expire));
+        if system == chain.current() || chain.successor(system).is_some() {
+            verified = inventory.verified.clone().or(verified);
+        }
+        inventories.push(inventory);
+    }
+    rules.verified = verified;
+    backups.sort_by(|one, other| one.id.cmp(&other.id));
+    let mut wanted = backups.clone();
+    // The last good backup stays even if it was expired by hand.
+    if backups.iter().any(|backup| backup.good && !expired.contains(&backup.id)) {
+        wanted.retain(|backup| !expired.contains(&backup.id));
+    }
+    let retained = compute_retained(&wanted, &lineage, &rules, now);
+    Ok(RetentionDecision { backups, retained, chain, inventories })
+}
+
+async fn read_inventory(repositories: &Repositories, cipher: &Cipher) -> Result<Inventory, Error> {
     // Every repository must respond to this listing: the next read is satisfied with one.
     let all = repositories.list("backup", "").await?;
     let found = BackupList::read(repositories, cipher).await?;
@@ -95,19 +138,9 @@ pub async fn evaluate(
         lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
     }
     let holds = Holds::read(repositories, cipher).await?;
-
-    let mut rules = rules.clone();
-    rules.pinned.extend(holds.backups_with(Hold::Keep));
-    rules.verified =
+    let verified =
         test_restore::evaluate(&test_restores, None, None).verified.map(|(backup, _)| backup);
-    let expired = holds.backups_with(Hold::Expire);
-    let mut wanted = backups.clone();
-    // The last good backup stays even if it was expired by hand.
-    if backups.iter().any(|backup| backup.good && !expired.contains(&backup.id)) {
-        wanted.retain(|backup| !expired.contains(&backup.id));
-    }
-    let retained = compute_retained(&wanted, &lineage, &rules, now);
-    Ok(RetentionDecision { backups, retained, lineage, holds })
+    Ok(Inventory { repositories: repositories.clone(), backups, lineage, holds, verified })
 }
 
 fn manifest_name(backup: &RetentionBackup) -> String {
@@ -126,12 +159,41 @@ pub async fn expire_backups(
     rules: &RetentionRules,
     now: WallMillis,
 ) -> Result<ExpiryResult, Error> {
-    let RetentionDecision { backups, retained, lineage, holds } =
-        evaluate(repositories, cipher, rules, now).await?;
+    let decision = evaluate(repositories, cipher, rules, now).await?;
+    let mut result = ExpiryResult::default();
+    for inventory in &decision.inventories {
+        let ExpiryResult { marks, removed } =
+            expire_system(&decision, inventory, cipher, now).await?;
+        let (system, own) = (inventory.repositories.system(), repositories.system());
+        let qualify = |name: String| if system == own { name } else { format!("{system}/{name}") };
+        result.marks.extend(marks.into_iter().map(|(name, since)| (qualify(name), since)));
+        result.removed += removed;
+    }
+    Ok(result)
+}
 
+/// Marks and removes the unneeded objects of one system identifier.
+async fn expire_system(
+    decision: &RetentionDecision,
+    inventory: &Inventory,
+    cipher: &Cipher,
+    now: WallMillis,
+) -> Result<ExpiryResult, Error> {
+    let RetentionDecision { retained, chain, inventories, .. } = decision;
+    let Inventory { repositories, backups, lineage, holds, .. } = inventory;
+    let is_current = repositories.system() == chain.current();
     let old = backups.iter().filter(|backup| !retained.backups.contains_key(&backup.id));
     let old: BTreeSet<_> = old.map(manifest_name).collect();
-    let mut unneeded = unneeded_packs(repositories, cipher, &backups, &retained).await?;
+    let mut unneeded = unneeded_packs(repositories, cipher, backups, retained, is_current).await?;
+    if let Some(upgrade) = chain.origin(repositories.system()) {
+        let is_old = |other: &&Inventory| other.repositories.system() == upgrade.old_system;
+        let is_unused = inventories.iter().filter(is_old).all(|old| old.backups.is_empty());
+        if is_unused
+            || !is_current && lineage.keys().all(|timeline| !retained.wal.contains_key(timeline))
+        {
+            unneeded.extend(package::stored_parts(repositories, upgrade).await?);
+        }
+    }
     for timeline in lineage.keys() {
         let folder = format!("wal/{:08X}", timeline.0);
         let found = repositories.fold(&folder, |names: &mut Vec<String>, object| {
@@ -143,7 +205,7 @@ pub async fn expire_backups(
             }
         });
         let mut expired: BTreeSet<String> = found.await?.into_iter().flatten().collect();
-        if let Some(last) = end_marker(&expired, &backups, &retained) {
+        if let Some(last) = end_marker(&expired, backups, retained) {
             expired.remove(&last.name());
         }
         unneeded.extend(expired);
@@ -198,14 +260,19 @@ async fn unneeded_packs(
     cipher: &Cipher,
     backups: &[RetentionBackup],
     retained: &RetainedSet,
+    is_current: bool,
 ) -> Result<BTreeSet<String>, Error> {
-    let Some(newest) = backups.iter().map(|backup| &backup.id).max() else {
+    let newest = backups.iter().map(|backup| format!("pack/{}", backup.id)).max();
+    if newest.is_none() && is_current {
         return Ok(BTreeSet::new());
-    };
-    let newest_prefix = format!("pack/{newest}");
+    }
+    // No backup of a former system identifier can be running.
+    let is_complete = |name: &String| !is_current || Some(name) < newest.as_ref();
     let all = repositories.list("pack", "").await?.into_iter().map(|object| object.name);
-    let mut unneeded: BTreeSet<_> = all.filter(|name| *name < newest_prefix).collect();
-    for id in retained.backups.keys() {
+    let mut unneeded: BTreeSet<_> = all.filter(is_complete).collect();
+    let kept = backups.iter().map(|backup| &backup.id);
+    let kept: Vec<_> = kept.filter(|id| retained.backups.contains_key(*id)).collect();
+    for id in kept {
         for name in base::required_objects(repositories, cipher, id).await?.into_iter().flatten() {
             unneeded.remove(&name);
         }

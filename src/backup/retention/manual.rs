@@ -88,13 +88,25 @@ pub async fn may_expire(repository: &OpenRepository, backup: &str) -> Result<(),
     if holds.backups_with(Hold::Keep).contains(backup) {
         return Err(HoldError::Pinned(backup.to_owned()));
     }
+    // A backup from before an upgrade can go once the present version has one.
+    let chain = repository.upgrades().await?;
+    if chain.current() != repositories.system() {
+        return require_other_backup(&repository.for_system(chain.current()), backup).await;
+    }
     let all = BackupList::read(repositories, cipher).await?.readable;
     // An unreadable backup restores nothing, and blocks all expiry until it is removed.
     if !all.iter().any(|summary| summary.id == backup) {
         return Ok(());
     }
-    let (expired, suspect) = (holds.backups_with(Hold::Expire), repository.suspect_backups().await);
-    let mut rest = all;
+    require_other_backup(repository, backup).await
+}
+
+/// Checks that a good backup other than `backup` restores the current data.
+async fn require_other_backup(repository: &OpenRepository, backup: &str) -> Result<(), HoldError> {
+    let OpenRepository { repositories, cipher, .. } = repository;
+    let expired = Holds::read(repositories, cipher).await?.backups_with(Hold::Expire);
+    let suspect = repository.suspect_backups().await;
+    let mut rest = BackupList::read(repositories, cipher).await?.readable;
     rest.retain(|other| other.id != backup && other.is_good());
     rest.retain(|other| !expired.contains(&other.id) && !suspect.contains(&other.id));
     let wal = repository.wal_ranges(None).await?;

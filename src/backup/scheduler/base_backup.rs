@@ -153,6 +153,15 @@ pub async fn take_base_backup(
     let taken = async {
         let connection =
             Connection::open(&member.server, QUERY_TIMEOUT).await.map_err(server_error)?;
+        // The server may have been upgraded since the repositories were opened.
+        let query = "SELECT system_identifier::text AS system FROM pg_control_system()";
+        let rows = connection.query(query, QUERY_TIMEOUT).await.map_err(server_error)?;
+        let system = rows.first().and_then(|row| row.text("system").ok()).unwrap_or_default();
+        let opened = repository.repositories.system();
+        if opened.parse::<u64>().is_ok() && opened != system {
+            let reason = format!("the system identifier has changed from {opened} to {system}");
+            return Err(base::Error::Server(reason));
+        }
         let (client, _driver) = connection.into_client();
         base::take_backup(&job, client, &repository.repositories, &repository.cipher, progress)
             .await

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use quorate_postgres::process::binaries::data_major_version;
 use quorate_postgres::sql::session::SqlSession;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -44,6 +45,11 @@ impl BackupScheduler {
     /// Connects to PostgreSQL, opens the backup repositories, and runs the scheduler loop until
     /// either fails.
     pub(super) async fn serve(&mut self) -> Result<Infallible, SchedulerError> {
+        // The options of a session depend on the major version, which an upgrade changes.
+        if let Some(major) = self.member.blocking(|member| data_major_version(&member.data)).await?
+        {
+            self.member.server.fallback = self.member.server.fallback.with_major(major);
+        }
         let mut session = SqlSession::new(self.member.server.clone(), QUERY_TIMEOUT);
         let mut state = self.open(&mut session).await?;
         self.survey.request();
@@ -66,6 +72,7 @@ impl BackupScheduler {
                  config set wal_level=replica`";
             return Err(Error::Refused(reason.to_owned()).into());
         }
+        self.select_system(&system).await?;
         let watch =
             RepositoryWatch::open(&self.member, &system, &self.repositories.quorum_only(true))
                 .await?;
@@ -79,6 +86,7 @@ impl BackupScheduler {
             user: self.member.user.clone(),
             segment_bytes,
         };
+        self.archive_old_wal(&repository, &source).await?;
         let intervals = self.policy.intervals;
         Ok(LoopState {
             releases: ReleaseSchedule::new(intervals, segment_bytes),
@@ -152,7 +160,7 @@ impl BackupScheduler {
         let (repository, source) = (&state.repository, &state.source);
         let Some((timeline, lsn)) = wal_status.primary_lsn else {
             self.archiver = None;
-            state.maintenance.stop_retention();
+            state.maintenance.stop_primary_tasks();
             if state.releases.start_check(wal_status.standby_lsn, self.status.log_until) {
                 self.release_wal(repository, source, wal_status.standby_lsn).await?;
             }
@@ -168,6 +176,7 @@ impl BackupScheduler {
             self.announce_change();
         }
         state.maintenance.start_retention(&self.policy, timeline, source.segment_bytes);
+        state.maintenance.start_upgrade_sync(&self.member);
         if state.listing.is_empty() && state.last_listing.elapsed() >= self.policy.intervals.listing
         {
             state.last_listing = tick;

@@ -5,7 +5,8 @@ use quorate_types::Timeline;
 
 use super::expirer::Expirer;
 use super::repository_sync::RepositorySync;
-use super::{BackupPolicy, BackupScheduler, OpenRepository};
+use super::upgrade::UpgradeSync;
+use super::{BackupMember, BackupPolicy, BackupScheduler, OpenRepository};
 use crate::retention::RetentionRules;
 
 /// One member's background tasks for retention and repository synchronization. Dropping it stops
@@ -14,6 +15,8 @@ pub(super) struct Maintenance {
     /// The task that expires old backups, with the timeline that it was started for. Present only
     /// on the primary.
     expirer: Option<(Timeline, Expirer)>,
+    /// Present only on the primary.
+    upgrade_sync: Option<UpgradeSync>,
     repository_sync: RepositorySync,
     repository: OpenRepository,
 }
@@ -21,7 +24,7 @@ pub(super) struct Maintenance {
 impl Maintenance {
     pub(super) fn start(repository: OpenRepository) -> Self {
         let repository_sync = RepositorySync::start(repository.clone());
-        Self { expirer: None, repository_sync, repository }
+        Self { expirer: None, upgrade_sync: None, repository_sync, repository }
     }
 
     /// Starts applying retention, unless that already runs for this timeline.
@@ -43,15 +46,23 @@ impl Maintenance {
         }
     }
 
-    pub(super) fn stop_retention(&mut self) {
-        self.expirer = None;
+    pub(super) fn start_upgrade_sync(&mut self, member: &BackupMember) {
+        let start = || UpgradeSync::start(member.clone(), self.repository.clone());
+        self.upgrade_sync.get_or_insert_with(start);
+    }
+
+    pub(super) fn stop_primary_tasks(&mut self) {
+        (self.expirer, self.upgrade_sync) = (None, None);
     }
 }
 
 impl BackupScheduler {
     /// Passes this member's role to the maintenance tasks, and adds their results to the status.
     pub(super) fn poll_maintenance(&mut self, maintenance: &mut Maintenance, is_primary: bool) {
-        let Maintenance { expirer, repository_sync, .. } = maintenance;
+        let Maintenance { expirer, upgrade_sync, repository_sync, .. } = maintenance;
+        if let Some(problem) = upgrade_sync.as_ref().and_then(UpgradeSync::problem) {
+            self.report_problem(&problem);
+        }
         if let Some((_, expirer)) = expirer {
             expirer.problem().iter().for_each(|problem| self.report_problem(problem));
             if expirer.take_removed() {

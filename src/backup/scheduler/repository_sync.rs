@@ -93,7 +93,9 @@ async fn sync_repositories(
     loop {
         let copied = repository
             .repositories
-            .catch_up_with(|name, copy| validate(&repository, name, copy).is_ok())
+            .catch_up_with(|name, copy| {
+                validate(&repository, without_prefix(&repository, name), copy).is_ok()
+            })
             .await;
         copy_error.send_replace(copied.err().map(|error| error.to_string()));
         let now = Instant::now();
@@ -124,6 +126,20 @@ async fn compare(repository: &OpenRepository) -> Result<(), Error> {
     if repository.repositories.names().len() < 2 {
         return repository.repositories.compare(|_| false).await;
     }
-    let retained = RetainedObjects::read(&repository.repositories, &repository.cipher).await?;
-    repository.repositories.compare(|name| retained.contains(name)).await
+    let chain = repository.upgrades().await?;
+    for system in chain.systems() {
+        let repositories = repository.repositories.for_system(system);
+        let retained = RetainedObjects::read(&repositories, &repository.cipher).await?;
+        repositories.compare(|name| retained.contains(name)).await?;
+    }
+    Ok(())
+}
+
+/// Strips `CLUSTER/SYSTEM/` from the name of a missing object of another system identifier.
+fn without_prefix<'a>(repository: &OpenRepository, name: &'a str) -> &'a str {
+    let cluster = repository.repositories.for_system("");
+    let rest = name.strip_prefix(cluster.prefix()).and_then(|rest| rest.split_once('/'));
+    // A cluster can have the name of a folder, such as `wal`, but no folder has such a long number.
+    let is_system = |system: &str| system.parse::<u64>().is_ok_and(|id| id > u64::from(u32::MAX));
+    rest.filter(|(system, _)| is_system(system)).map_or(name, |(_, rest)| rest)
 }

@@ -31,6 +31,9 @@ const WAL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// backup or test restore together.
 const JITTER_MAX: Duration = Duration::from_secs(120);
 
+/// Time for which standbys leave the first base backup after an upgrade to the primary.
+const UPGRADE_STANDBY_DELAY: Duration = Duration::from_secs(30);
+
 /// This member's last base backup failed.
 pub(super) struct BackupFailure {
     message: String,
@@ -256,7 +259,20 @@ impl BackupScheduler {
         // record. Only on the primary does a backup start at a new checkpoint.
         let for_tablespace =
             role == WorkerRole::Primary && (self.has_new_tablespace || survey.lacks_tablespace);
-        let mut next = self.plan_backup(repository, &input, role, for_tablespace);
+        // A restore after an upgrade is slow or impossible until the first backup.
+        let for_upgrade = self.is_upgraded && backups.newest().is_none();
+        let mut next = match role {
+            WorkerRole::Standby
+                if for_upgrade
+                    && turns::until(input.now, input.needed_since) < UPGRADE_STANDBY_DELAY =>
+            {
+                UPGRADE_STANDBY_DELAY
+            }
+            _ => {
+                let immediately = for_tablespace || for_upgrade && role == WorkerRole::Primary;
+                self.plan_backup(repository, &input, role, immediately, for_upgrade)
+            }
+        };
         let mut is_urgent = newest.is_none();
         if let Some(due) = verdict.due.filter(|_| self.backup.is_none()) {
             input.busy = other_test_restore;
@@ -277,6 +293,7 @@ impl BackupScheduler {
         input: &ScheduleInput,
         role: WorkerRole,
         immediately: bool,
+        fast: bool,
     ) -> Duration {
         let Some(interval) = self.policy.backup_interval else { return Duration::MAX };
         let start_time = turns::backup_start_time(input, interval, role, &self.member.name);
@@ -292,7 +309,7 @@ impl BackupScheduler {
                 (self.member.clone(), repository.clone(), self.policy.clone());
             let taken = async move {
                 let taken =
-                    take_base_backup(&member, &repository, &policy, false, &Arc::default()).await;
+                    take_base_backup(&member, &repository, &policy, fast, &Arc::default()).await;
                 taken.err().map(|error| format!("the base backup failed: {error}"))
             };
             self.backup = Some(tokio::spawn(taken));

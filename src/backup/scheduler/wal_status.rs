@@ -34,10 +34,15 @@ impl BackupScheduler {
                    CASE WHEN NOT r THEN substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END AS timeline, \
                    CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, age('3'::xid) AS xid_age, \
                    w.received_tli AS streams, least(pg_last_wal_replay_lsn(), w.flushed_lsn) AS whole, \
-                   (SELECT string_agg(oid::text, ' ') FROM pg_tablespace WHERE oid >= 16384) AS tablespaces \
+                   (SELECT string_agg(oid::text, ' ') FROM pg_tablespace WHERE oid >= 16384) AS tablespaces, \
+             (SELECT system_identifier::text FROM pg_control_system()) AS system \
                    FROM pg_is_in_recovery() r LEFT JOIN pg_stat_wal_receiver w ON w.status = 'streaming'";
         let at = now();
         let row = session.row(query).await?;
+        // The session reconnects silently, perhaps to the server of another major version.
+        if self.system.as_deref() != Some(row.text("system")?) {
+            return Err(SchedulerError::SystemChanged);
+        }
         let next_xid = row.parse::<i32>("xid_age")?.cast_unsigned().wrapping_add(3);
         let standby_lsn = match row.optional("streams")? {
             Some(_) => Some((Timeline(row.parse("streams")?), row.lsn("whole")?)),

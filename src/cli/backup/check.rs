@@ -37,6 +37,9 @@ pub(super) async fn check(
     let mut checked = Vec::new();
     for (cluster, system) in all.list_clusters(cluster).await? {
         let opened = all.open(&cluster, &system).await?;
+        if all.is_expired(&opened).await? {
+            continue;
+        }
         let repositories = opened.repositories.widened(&all.repositories).map_err(failed)?;
         let repository = OpenRepository { repositories, ..opened };
         let mut options = Options::all(

@@ -40,7 +40,10 @@ pub(super) async fn run(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let mut found = backup_context.list_clusters(cluster).await?;
+    let mut found = match args.system {
+        Some(_) => backup_context.list_clusters(cluster).await?,
+        None => backup_context.list_current_clusters(cluster).await?,
+    };
     found.retain(|(_, system)| args.system.as_ref().is_none_or(|wanted| wanted == system));
     let (cluster, system) = match found.as_slice() {
         [one] => one.clone(),

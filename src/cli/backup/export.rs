@@ -97,7 +97,8 @@ pub(super) async fn backup(
         let text = format!("{} already exists", args.tar.display());
         return Err(Failure::refused(text, "give a new file name, or - for standard output"));
     }
-    let (cluster, repository) = args.system.open(backup_context, cluster).await?;
+    let (cluster, repository) =
+        args.system.open(backup_context, cluster, args.backup.as_deref()).await?;
     let backup = choose_backup(
         &backup_context.catalog(&repository, &cluster, None).await?,
         args.backup.as_deref(),
@@ -130,7 +131,8 @@ pub(super) async fn wal(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let (cluster, repository) = args.system.open(backup_context, cluster).await?;
+    let (cluster, repository) =
+        args.system.open(backup_context, cluster, args.backup.as_deref()).await?;
     let catalog =
         backup_context.catalog(&repository, &cluster, args.timeline.map(Timeline)).await?;
     let backup = choose_backup(&catalog, args.backup.as_deref())?;

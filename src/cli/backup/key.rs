@@ -62,7 +62,7 @@ pub(super) async fn key(
     backup_context: &BackupContext,
     cluster: Option<&str>,
 ) -> Result<(), Failure> {
-    let clusters = backup_context.list_clusters(cluster).await?;
+    let clusters = backup_context.list_current_clusters(cluster).await?;
     if clusters.is_empty() {
         return Err(failed("there is no encryption key yet, because there are no backups"));
     }

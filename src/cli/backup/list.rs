@@ -5,6 +5,7 @@ use quorate_backup::check::{CheckReport, RepositoryReport, TimeRange};
 use quorate_backup::member::node_config;
 use quorate_backup::restore::RangeEnd;
 use quorate_backup::test_restore::TestRestoreRecord;
+use quorate_backup::upgrade::UpgradeRecord;
 use serde::Serialize;
 
 use super::timelines::{self, TimelineRow, TimelineState};
@@ -18,6 +19,13 @@ use crate::render::table::{CellText, Column, Screen, Tone, render};
 struct ClusterBackups {
     cluster: String,
     system: String,
+    /// Whether these are the backups of the cluster's present data, and not of another major
+    /// version.
+    current: bool,
+    /// The major version upgrade that created this system identifier.
+    created_by: Option<UpgradeRecord>,
+    /// The major version upgrade at which its WAL ends.
+    ended_by: Option<UpgradeRecord>,
     /// Start of the restorable time range that extends without a gap to the end of the archived
     /// WAL.
     from_unix_ms: Option<u64>,
@@ -54,6 +62,10 @@ pub(super) async fn list(
     let mut all = Vec::new();
     for (cluster, system) in backup_context.list_clusters(cluster).await? {
         let opened = backup_context.open(&cluster, &system).await?;
+        if backup_context.is_expired(&opened).await? {
+            continue;
+        }
+        let chain = backup_context.upgrades(&opened).await?;
         let catalog = backup_context.catalog(&opened, &cluster, None).await?;
         let ranges = catalog.ranges().into_iter().map(TimeRange::from);
         let (last, before_gaps): (Vec<_>, _) =
@@ -67,6 +79,9 @@ pub(super) async fn list(
         };
         let manifests = catalog.backups.unreadable.iter().map(ToString::to_string);
         all.push(ClusterBackups {
+            current: chain.current() == system,
+            created_by: chain.origin(&system).cloned(),
+            ended_by: chain.successor(&system).cloned(),
             cluster,
             system,
             from_unix_ms: last.first().map(|range| range.from_unix_ms),
@@ -81,6 +96,7 @@ pub(super) async fn list(
             check: catalog.verification.check,
         });
     }
+    all.sort_by_key(|listing| (listing.cluster.clone(), !listing.current));
     output::value(format, &all, || match all.is_empty() {
         true => "there are no backups yet\n".to_owned(),
         false => all.iter().map(render_cluster).collect::<Vec<_>>().join("\n"),
@@ -140,6 +156,17 @@ fn repository_line(listing: &ClusterBackups, one: &RepositoryRow) -> String {
     format!("repository {}: {verified}{checked}{found}", one.repository)
 }
 
+fn upgrade_lines(listing: &ClusterBackups) -> impl Iterator<Item = String> {
+    let created = listing.created_by.iter().map(|upgrade| match upgrade.reverted {
+        true => format!(
+            "the {upgrade} was reverted: restore this data with --system-id {}",
+            listing.system
+        ),
+        false => format!("begins at the {upgrade}"),
+    });
+    created.chain(listing.ended_by.iter().map(|upgrade| format!("ends at the {upgrade}")))
+}
+
 fn render_cluster(listing: &ClusterBackups) -> String {
     let current =
         listing.timelines.iter().find(|timeline| timeline.state == TimelineState::Current);
@@ -165,7 +192,8 @@ fn render_cluster(listing: &ClusterBackups) -> String {
         format!("with --timeline {} (abandoned): {}", one.timeline, ranges_text(&one.restorable))
     });
     let skipped = listing.trials.last().and_then(|record| record.skipped.as_ref());
-    let lines = abandoned
+    let lines = upgrade_lines(listing)
+        .chain(abandoned)
         .chain(listing.repositories.iter().map(|one| repository_line(listing, one)))
         .chain(
             skipped.map(|s| format!("the last test restore did not check the tables: {}", s.why)),

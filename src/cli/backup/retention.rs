@@ -23,15 +23,20 @@ pub(super) struct SystemIdArg {
 
 impl SystemIdArg {
     /// Opens the cluster's backups in the reachable repositories. Also returns the cluster's name.
+    /// After an upgrade, they are those of the major version that has `backup`.
     pub(super) async fn open(
         &self,
         backup_context: &BackupContext,
         cluster: Option<&str>,
+        backup: Option<&str>,
     ) -> Result<(String, OpenRepository), Failure> {
         let (cluster, system) =
             backup_context.select_cluster(cluster, self.system.as_deref()).await?;
         let repository = backup_context.open(&cluster, &system).await?;
-        Ok((cluster, repository))
+        match backup {
+            Some(backup) => Ok((cluster, backup_context.locate_backup(repository, backup).await?)),
+            None => Ok((cluster, repository)),
+        }
     }
 
     /// Opens the cluster's backups in all repositories, because a skipped one could hold a newer
@@ -40,8 +45,9 @@ impl SystemIdArg {
         &self,
         backup_context: &BackupContext,
         cluster: Option<&str>,
+        backup: Option<&str>,
     ) -> Result<OpenRepository, Failure> {
-        let (_, repository) = self.open(backup_context, cluster).await?;
+        let (_, repository) = self.open(backup_context, cluster, backup).await?;
         if repository.repositories.health().len() < backup_context.backup.repositories.len() {
             return Err(Failure::refused(
                 "retention needs all repositories, but one is excluded or unreachable",
@@ -97,7 +103,7 @@ pub(super) async fn keep(
     format: Format,
 ) -> Result<(), Failure> {
     let OpenRepository { repositories, cipher, .. } =
-        args.system.open_all(backup_context, cluster).await?;
+        args.system.open_all(backup_context, cluster, Some(&args.backup)).await?;
     if args.release {
         manual::release(&repositories, &cipher, &args.backup).await.map_err(failed)?;
         return report(format, &args.backup, "released", "is subject to retention again");
@@ -115,7 +121,7 @@ pub(super) async fn expire(
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
-    let repository = args.system.open_all(backup_context, cluster).await?;
+    let repository = args.system.open_all(backup_context, cluster, args.backup.as_deref()).await?;
     let Some(backup) = &args.backup else {
         if args.dry_run {
             return show(&args.system, backup_context, cluster, format).await;
@@ -215,7 +221,7 @@ pub(super) async fn show(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let repository = system.open_all(backup_context, cluster).await?;
+    let repository = system.open_all(backup_context, cluster, None).await?;
     let rules = rules(&repository, backup_context).await?;
     let verdict =
         retention::evaluate(&repository.repositories, &repository.cipher, &rules, now()).await;

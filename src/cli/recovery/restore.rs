@@ -7,6 +7,7 @@ use quorate_backup::operations::restore::{
     RestoreOptions, RestoreSelection, ServerCommands, StandaloneDestination, StandaloneOutcome,
     parse_settings,
 };
+use quorate_backup::operations::source::RestoreSource;
 use quorate_backup::restore::{RecoveryTarget, WallMicros};
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
@@ -159,8 +160,8 @@ pub(crate) async fn run(
     let in_recovery = args.target_action == Some(TargetAction::Pause);
     let destination =
         StandaloneDestination::new(&context, into.clone(), args.run_as.clone(), in_recovery)?;
-    let (cluster, system) = context.select_cluster(cluster, args.system.as_deref()).await?;
-    let repository = context.open(&cluster, &system).await?;
+    let RestoreSource { cluster, system, repository } =
+        RestoreSource::open(&context, cluster, args.system.as_deref(), &options).await?;
     let selection =
         RestoreSelection::resolve(&options, &context, (&cluster, &system), &repository).await?;
     let window = selection.plan.window.times;

@@ -19,6 +19,7 @@ use quorate_types::{Lsn, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use super::upgrade::SourceVersion;
 use super::{CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask};
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
 use crate::daemon::streaming::RemoteStreaming;
@@ -70,6 +71,8 @@ struct MonitorState {
     progress: ReplayProgress,
     streaming: bool,
     stream_problem: Option<String>,
+    /// Why the member cannot follow a major version upgrade of the primary cluster.
+    upgrade_problem: Option<String>,
 }
 
 /// Monitors the PostgreSQL server of a standby cluster member from its start until it must stop.
@@ -81,6 +84,8 @@ pub(super) struct StandbyMonitor<'a> {
     pub(super) sources: &'a SpecSources,
     /// LSN at which replay started.
     pub(super) start: Lsn,
+    /// Why the member could not follow a major version upgrade when it started.
+    pub(super) upgrade_problem: Option<String>,
     /// Set once the server has responded to a query.
     pub(super) responded: &'a AtomicBool,
 }
@@ -95,6 +100,7 @@ impl StandbyMonitor<'_> {
             progress: ReplayProgress::new(Instant::now()),
             streaming: false,
             stream_problem: None,
+            upgrade_problem: self.upgrade_problem.clone(),
         });
         tokio::select! {
             () = self.watch_server(&shared, spool.clone()) => {}
@@ -160,7 +166,11 @@ impl StandbyMonitor<'_> {
             fetch_error.take_if(|(_, since)| since.elapsed() > interval + ERROR_GRACE);
             let mut problems: Vec<_> =
                 fetch_error.iter().map(|(reason, _)| reason.clone()).collect();
-            problems.extend(stream_problem.into_iter().chain(follower.reads_problem()));
+            let upgrade_problem = shared.lock_unpoisoned().upgrade_problem.clone();
+            let is_superseded = upgrade_problem.is_some();
+            // The stream cannot work until the member has the other version.
+            problems.extend(upgrade_problem.or(stream_problem));
+            problems.extend(follower.reads_problem());
 
             let spec = spec.unwrap_or_else(|| ClusterSpec::new(Vec::new()));
             match self.server.write_files(&spool, &spec, interval) {
@@ -177,8 +187,9 @@ impl StandbyMonitor<'_> {
             // One failed sample does not take the member out of a load balancer.
             if let Some((sample, _)) = last.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT) {
                 let quiet_period = 2 * follower.archive_interval + SAMPLE_INTERVAL;
-                let is_exhausted =
-                    fetch_error.is_none() && progress.is_exhausted_for(quiet_period, at);
+                let is_exhausted = fetch_error.is_none()
+                    && !is_superseded
+                    && progress.is_exhausted_for(quiet_period, at);
                 let (lag_bytes, lag_ms) = lag(
                     &sample,
                     self.primary.archive_end(),
@@ -252,6 +263,17 @@ impl StandbyMonitor<'_> {
             }
             if shared.lock_unpoisoned().owner == self.follower.member.control_plane {
                 continue;
+            }
+            let system = repository.repositories.system();
+            match self.follower.source_version(system, self.server.user).await {
+                Ok(SourceVersion::Changed(_)) => return,
+                Ok(SourceVersion::Same) => shared.lock_unpoisoned().upgrade_problem = None,
+                Ok(SourceVersion::Blocked(problem)) => {
+                    let state = &mut *shared.lock_unpoisoned();
+                    state.upgrade_problem = Some(problem);
+                    state.polling.expect_change(Instant::now());
+                }
+                Err(_) => {}
             }
             if timelines(&repository.repositories).await.ok().and_then(|mut all| all.pop_last())
                 > Some(timeline)

@@ -18,7 +18,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use super::{ID_OBJECT, IdObject, OwnershipClaim, RepositoryOwner, foreign_owner_message};
+use super::{
+    ID_OBJECT, IdObject, OwnershipClaim, Predecessor, RepositoryOwner, foreign_owner_message,
+};
 use crate::member::state::RepositoryIdentities;
 use crate::mutant::{Mutant, without};
 use crate::repositories::repository::Repository;
@@ -198,10 +200,29 @@ impl OwnershipClaim {
         Ok(())
     }
 
+    /// Checks that a location still holds the repository that it held before an upgrade.
+    async fn check_predecessor(
+        &self,
+        repository: &Repository,
+        predecessor: &Predecessor,
+    ) -> Result<(), StoreError> {
+        let Some(known) = predecessor.known.get(&location(repository)) else { return Ok(()) };
+        let text = repository.get(&format!("{}/{ID_OBJECT}", predecessor.base), None).await?;
+        match text.as_deref().and_then(IdObject::parse) {
+            Some(id) if id.site == known.id || id.accepted > known.accepted => Ok(()),
+            _ => {
+                let problem =
+                    format!("backup repository {} from before the upgrade is missing", known.id);
+                Err(self.reject(repository, &problem))
+            }
+        }
+    }
+
     async fn admit(
         &self,
         repository: &Repository,
         owner: &RepositoryOwner,
+        predecessor: Option<&Predecessor>,
         fingerprint: Option<Fingerprint>,
     ) -> Result<(), StoreError> {
         let (name, keys) = (self.full_name(ID_OBJECT), self.keys.as_ref());
@@ -210,6 +231,9 @@ impl OwnershipClaim {
         // After `id`: its writer stored the key that signed it first.
         let mut listed = self.load_keys(repository).await?;
         if text.is_none() {
+            if let Some(predecessor) = predecessor {
+                self.check_predecessor(repository, predecessor).await?;
+            }
             self.store_keys(repository, &listed).await?;
             let new = IdObject::new(owner, self.change_number.load(Ordering::Relaxed))?;
             match repository.create(&name, &new.to_bytes(keys)).await {
@@ -315,7 +339,10 @@ impl Repositories {
         match claim.recent_result(repository, fingerprint.as_ref(), max_age) {
             Some(result) => result,
             // Boxed, since the future of every write would otherwise grow by its size.
-            None => Box::pin(claim.admit(repository, owner, fingerprint)).await,
+            None => {
+                Box::pin(claim.admit(repository, owner, self.predecessor.as_deref(), fingerprint))
+                    .await
+            }
         }
     }
 

@@ -139,6 +139,31 @@ impl Repositories {
         failure.filter(|_| !is_enough).map_or(Ok(()), Err)
     }
 
+    /// Brings the keys under the prefix of a former system identifier up to date, so that the
+    /// current secret opens its backups and a retired one does not. See [`Self::for_system`].
+    pub(crate) async fn share_keys(&self) -> Result<(), Error> {
+        let claim = &OwnershipClaim::new(
+            None,
+            &self.base,
+            self.keys().cloned(),
+            RepositoryIdentities::new(),
+        );
+        let share = |at: usize| async move {
+            let repository = &self.repositories[at];
+            self.admit(at).await?;
+            let listed = claim.load_keys(repository).await?;
+            claim.store_keys(repository, &listed).await
+        };
+        let requests = (0..self.repositories.len()).map(share).collect();
+        let responses = self.fan_out(self.write_quorum, requests).await;
+        let is_enough =
+            responses.iter().filter(|response| response.is_ok()).count() >= self.write_quorum;
+        let failure = self.repositories.iter().zip(responses).find_map(|(repository, response)| {
+            Some(Self::repository_error(repository, &response.err()?))
+        });
+        failure.filter(|_| !is_enough).map_or(Ok(()), Err)
+    }
+
     /// Searches the repositories for unknown keys that encrypted objects refer to, since another
     /// process may have rotated the key. Returns whether more than `before` keys are now known.
     pub(crate) async fn learn_keys(&self, before: usize) -> bool {

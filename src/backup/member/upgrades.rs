@@ -1,0 +1,112 @@
+//! The major version upgrades that a member has learned of from the control plane.
+//!
+//! Nothing in a data directory says whether its system identifier continues another one. The backup
+//! process keeps the answer in a file, where it outlasts an outage of the control plane, and where
+//! `hactl` finds it too.
+
+use std::io;
+use std::path::PathBuf;
+
+use quorate_host::atomic_file;
+use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::upgrade::paths::UpgradePaths;
+use serde::{Deserialize, Serialize};
+
+use super::BackupMember;
+use crate::Error;
+use crate::upgrade::UpgradeRecord;
+
+const FILE: &str = "upgrades.json";
+
+/// The cluster's system identifier and its upgrades, as last seen in the control plane.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct KnownUpgrades {
+    /// Empty if the cluster has no data yet, or the control plane has never responded.
+    system: String,
+    /// Oldest first.
+    upgrades: Vec<UpgradeRecord>,
+}
+
+fn path(member: &BackupMember) -> PathBuf {
+    member.status_file.with_file_name(FILE)
+}
+
+impl KnownUpgrades {
+    /// Reads a member's file. If it is unreadable, the next status replaces it. Blocks.
+    pub(crate) fn load(member: &BackupMember) -> Self {
+        let text = atomic_file::read(&path(member)).ok().flatten();
+        text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    }
+
+    /// Adds the cluster's system identifier and last upgrade to a member's file. Blocks.
+    pub(crate) fn update(
+        member: &BackupMember,
+        system: &str,
+        last: Option<UpgradeRecord>,
+    ) -> io::Result<()> {
+        let before = Self::load(member);
+        let mut known = Self { system: system.to_owned(), ..before.clone() };
+        last.into_iter().for_each(|upgrade| known.add(upgrade));
+        if !system.is_empty() && !known.includes(system) {
+            // Another cluster has taken the name.
+            known.upgrades.clear();
+        }
+        if known == before {
+            return Ok(());
+        }
+        atomic_file::write(&path(member), &serde_json::to_string(&known)?, 0o600)
+    }
+
+    fn add(&mut self, upgrade: UpgradeRecord) {
+        match self.upgrades.iter_mut().find(|known| known.new_system == upgrade.new_system) {
+            Some(known) => known.reverted |= upgrade.reverted,
+            None => {
+                // The status shows only the last upgrade, so a reversal may have been missed.
+                for known in &mut self.upgrades {
+                    known.reverted |= known.old_system == upgrade.old_system;
+                }
+                self.upgrades.push(upgrade);
+            }
+        }
+    }
+
+    /// Checks whether `system` is on either side of an upgrade.
+    pub(crate) fn includes(&self, system: &str) -> bool {
+        self.involving(system).next().is_some()
+    }
+
+    /// Returns the upgrades from or to `system`, oldest first.
+    pub(crate) fn involving(&self, system: &str) -> impl Iterator<Item = &UpgradeRecord> {
+        self.upgrades.iter().filter(move |upgrade| upgrade.counterpart(system).is_some())
+    }
+
+    /// Returns the upgrade that created `system`.
+    pub(crate) fn origin(&self, system: &str) -> Option<&UpgradeRecord> {
+        self.upgrades.iter().find(|upgrade| upgrade.new_system == system)
+    }
+
+    /// Checks whether the cluster had another system identifier when it was last seen. An upgrade
+    /// or its reversal may then be missing here.
+    pub(crate) fn is_outdated(&self, system: &str) -> bool {
+        !self.system.is_empty() && self.system != system
+    }
+}
+
+impl BackupMember {
+    pub(crate) async fn known_upgrades(&self) -> Result<KnownUpgrades, Error> {
+        self.blocking(KnownUpgrades::load).await
+    }
+
+    /// Returns the paths at which the agent keeps the files of an upgrade.
+    pub(crate) async fn upgrade_paths(&self, operation: u64) -> Result<UpgradePaths, Error> {
+        let layout = self.blocking(|member| {
+            // Only the data directory matters here.
+            let other = || member.server.socket_dir.clone();
+            let layout = Layout::new(member.data.clone(), other(), other(), other());
+            layout.and_then(|layout| layout.resolve_symlink()?.for_existing_data())
+        });
+        let layout = layout.await?.map_err(|error| Error::Refused(error.to_string()))?;
+        Ok(UpgradePaths::new(&layout, operation))
+    }
+}

@@ -1,0 +1,126 @@
+//! Selects the backups for a restore among the system identifiers that a cluster has had through
+//! major version upgrades.
+
+use super::BackupContext;
+use super::error::{Error, Refusal, failed};
+use super::restore::RestoreOptions;
+use crate::repositories::OpenRepository;
+use crate::restore::RecoveryTarget;
+use crate::upgrade::UpgradeChain;
+use crate::wal;
+
+/// The backups of one system identifier, from which a restore reaches its target.
+#[derive(Debug)]
+pub struct RestoreSource {
+    pub cluster: String,
+    pub system: String,
+    pub repository: OpenRepository,
+}
+
+impl RestoreSource {
+    /// Opens the backups of the system identifier that the cluster had at the recovery target. An
+    /// explicit `system` is used as it is.
+    pub async fn open(
+        context: &BackupContext,
+        cluster: Option<&str>,
+        system: Option<&str>,
+        options: &RestoreOptions,
+    ) -> Result<Self, Error> {
+        let is_explicit = system.is_some();
+        let (cluster, system) = context.select_cluster(cluster, system).await?;
+        let repository = context.open(&cluster, &system).await?;
+        let source = Self { cluster, system, repository };
+        if is_explicit {
+            return Ok(source);
+        }
+        let chain = context.upgrades(&source.repository).await?;
+        let system = system_at_target(&source.repository, &chain, options).await?;
+        Ok(Self { repository: source.repository.for_system(&system), system, ..source })
+    }
+}
+
+/// Returns the system identifier whose backups and WAL contain the recovery target.
+pub(crate) async fn system_at_target(
+    repository: &OpenRepository,
+    chain: &UpgradeChain,
+    options: &RestoreOptions,
+) -> Result<String, Error> {
+    if chain.upgrades().is_empty() {
+        return Ok(chain.current().to_owned());
+    }
+    if let Some(timeline) = options.timeline {
+        // The first segment after an upgrade can also be stored under the old timeline.
+        for system in chain.systems() {
+            let timelines = wal::timelines(&repository.repositories.for_system(system)).await;
+            if timelines.map_err(failed)?.contains(&timeline) {
+                return Ok(system.to_owned());
+            }
+        }
+    }
+    if let Some(backup) = &options.backup
+        && let Some(system) = system_with_backup(repository, chain, backup).await?
+    {
+        return Ok(system);
+    }
+    refuse_discarded_time(repository, chain, &options.target).await?;
+    let mut system = chain.current();
+    for upgrade in chain.in_effect().into_iter().rev() {
+        let is_before = match &options.target {
+            RecoveryTarget::Time(at) => *at < upgrade.at,
+            RecoveryTarget::Lsn(lsn) => *lsn < upgrade.start,
+            // Transaction IDs continue across an upgrade, and only base backups record them.
+            RecoveryTarget::Transaction(_) => {
+                let catalog = repository.for_system(system).catalog(None).await.map_err(failed)?;
+                catalog.plan(&options.target, None).is_err()
+            }
+            RecoveryTarget::Latest | RecoveryTarget::Name(_) => false,
+        };
+        if !is_before {
+            break;
+        }
+        system = &upgrade.old_system;
+    }
+    Ok(system.to_owned())
+}
+
+/// Returns the system identifier that has the base backup with this name.
+pub(super) async fn system_with_backup(
+    repository: &OpenRepository,
+    chain: &UpgradeChain,
+    backup: &str,
+) -> Result<Option<String>, Error> {
+    let name = format!("backup/{backup}");
+    for system in chain.systems() {
+        let listed = repository.repositories.for_system(system).list("backup", "").await;
+        if listed.map_err(failed)?.iter().any(|object| object.name == name) {
+            return Ok(Some(system.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// Refuses a time between an upgrade and its reversal. The old version's WAL skips that time, and
+/// would silently yield the state at the upgrade.
+async fn refuse_discarded_time(
+    repository: &OpenRepository,
+    chain: &UpgradeChain,
+    target: &RecoveryTarget,
+) -> Result<(), Error> {
+    let RecoveryTarget::Time(at) = target else { return Ok(()) };
+    for upgrade in chain.upgrades() {
+        if !upgrade.reverted || *at < upgrade.at {
+            continue;
+        }
+        let wal = repository.for_system(&upgrade.new_system).latest_wal_range().await;
+        if wal.map_err(failed)?.is_some_and(|wal| *at <= wal.until) {
+            let reason = format!(
+                "{} is after the {upgrade}, which was reverted. To restore the discarded data, \
+                 restore into a directory with --system-id {}",
+                target.describe(),
+                upgrade.new_system
+            );
+            return Err(Refusal::UnreachableTarget { reason, may_be_idle: false }.into());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! Promotion of a member that has not followed a major version upgrade of the primary cluster.
+
+use quorate_types::Timeline;
+
+use super::{LocalClusterMember, PromoteOptions};
+use crate::operations::BackupContext;
+use crate::operations::error::{Error, Refusal, failed};
+use crate::upgrade::{UpgradeChain, UpgradeRecord};
+use crate::{RepositoryOwner, wal};
+
+/// Refuses to promote data of a former system identifier. If it is from before an upgrade and the
+/// operator accepts data loss, only warns.
+pub(super) async fn check_version(
+    context: &BackupContext,
+    local: &LocalClusterMember<'_>,
+    options: &PromoteOptions,
+) -> Result<(), Error> {
+    let system = local.control.system_id.to_string();
+    let chain = context.upgrades(&local.repository).await?;
+    let Some(why) = chain.why_former(&system) else { return Ok(()) };
+    let Some(upgrade) = skipped_upgrade(&chain, &system).filter(|_| options.accept_data_loss)
+    else {
+        return Err(Refusal::FormerVersion { member: local.member.name.to_string(), why }.into());
+    };
+    context.note(&format!(
+        "WARNING: this member's data ends at the {upgrade}. Promoting it LOSES ALL TRANSACTIONS \
+         COMMITTED SINCE THEN. To keep them, do what `hactl status` says and wait until the member \
+         has followed the upgrade. They can also be restored with `hactl restore --system-id {}`",
+        chain.current()
+    ))
+}
+
+fn skipped_upgrade<'a>(chain: &'a UpgradeChain, system: &str) -> Option<&'a UpgradeRecord> {
+    chain.in_effect().into_iter().find(|upgrade| upgrade.old_system == system)
+}
+
+/// If the member's data is from before an upgrade, takes over the upgraded cluster's backups, which
+/// stops that cluster, and records the upgrade as reverted. Returns the newest timeline that an
+/// upgraded cluster has used.
+pub(super) async fn abandon_upgrade(
+    context: &BackupContext,
+    local: &LocalClusterMember<'_>,
+    control_plane: &str,
+) -> Result<Option<Timeline>, Error> {
+    let chain = context.upgrades(&local.repository).await?;
+    let mut newest = None;
+    for upgrade in chain.upgrades() {
+        let repositories = local.repository.repositories.for_system(&upgrade.new_system);
+        newest = newest.max(wal::timelines(&repositories).await.map_err(failed)?.pop_last());
+    }
+    let Some(upgrade) = skipped_upgrade(&chain, &local.control.system_id.to_string()) else {
+        return Ok(newest);
+    };
+    let upgraded = context.open(&local.cluster, chain.current()).await?;
+    let owner =
+        RepositoryOwner { system: chain.current().to_owned(), ..local.owner(control_plane) };
+    let timeline = newest.unwrap_or(upgrade.timeline).0;
+    upgraded.repositories.take_ownership(owner, timeline).await.map_err(failed)?;
+    let reverted = UpgradeRecord { reverted: true, ..upgrade.clone() };
+    reverted.store(&local.repository).await.map_err(failed)?;
+    Ok(newest)
+}
