@@ -1,11 +1,13 @@
 //! Major version upgrades of a member's data. See [`quorate_domain::state::upgrade`].
 
+mod convert;
 mod data_dirs;
 mod slots;
 mod transfer;
 
 use quorate_agent::driver::{Error, MajorUpgrade};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
+use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::{Package, StopCheckpoint};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::tools::controldata;
@@ -14,6 +16,7 @@ use quorate_types::SystemId;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
+pub use convert::Rehearsal;
 pub(crate) use data_dirs::UpgradeState;
 pub(crate) use slots::UpgradeSlotState;
 pub use transfer::{PackageClient, PackageRequest};
@@ -39,6 +42,16 @@ impl PgDatabase {
 
 // Each method delegates to an inherent method in the submodule for its topic.
 impl MajorUpgrade for PgDatabase {
+    async fn convert_catalogs(
+        &self,
+        operation: u64,
+        to: u32,
+        accept_slot_loss: bool,
+        spec: &ClusterSpec,
+    ) -> Result<Package> {
+        Box::pin(self.convert_catalogs(operation, to, accept_slot_loss, spec)).await
+    }
+
     async fn fetch_package(
         &self,
         operation: u64,

@@ -11,3 +11,4 @@ pub mod server_log;
 pub mod shared_memory;
 pub mod sockets;
 pub mod start;
+mod supervisor;

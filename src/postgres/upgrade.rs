@@ -5,6 +5,7 @@
 //! ([`stage`]). After the commit, it exchanges the two directories ([`swap`]).
 
 pub mod cleanup;
+pub mod convert;
 pub mod finalize;
 pub mod installation;
 pub mod inventory;
@@ -13,6 +14,7 @@ pub mod member_files;
 pub mod package;
 pub mod paths;
 mod relation_file;
+pub mod skeleton;
 pub mod stage;
 pub mod swap;
 mod sync;

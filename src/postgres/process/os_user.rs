@@ -301,17 +301,19 @@ pub struct Command {
     stdin: Vec<u8>,
     isolated: bool,
     hidden_dirs: Vec<std::ffi::CString>,
+    supervised: bool,
+    dir: PathBuf,
 }
 
-/// Kills a process group when dropped, unless the program is known to have exited.
-struct KillGroupOnDrop(Option<i32>);
+/// Sends a signal to a process group when dropped, unless the program is known to have exited.
+struct KillGroupOnDrop(Option<i32>, libc::c_int);
 
 impl Drop for KillGroupOnDrop {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // SAFETY: plain system call. The leader has not been reaped, so its PID has not been
             // reused.
-            unsafe { libc::kill(-group, libc::SIGKILL) };
+            unsafe { libc::kill(-group, self.1) };
         }
     }
 }
@@ -328,7 +330,24 @@ impl Command {
             stdin: Vec::new(),
             isolated: false,
             hidden_dirs: Vec::new(),
+            supervised: false,
+            dir: PathBuf::from("/"),
         }
+    }
+
+    /// Also kills the descendants that leave the program's process group, such as servers that it
+    /// starts. None of them outlives the program.
+    #[must_use]
+    pub fn supervised(mut self) -> Self {
+        self.supervised = true;
+        self
+    }
+
+    /// Sets the working directory, which is `/` by default.
+    #[must_use]
+    pub fn current_dir(mut self, dir: &Path) -> Self {
+        dir.clone_into(&mut self.dir);
+        self
     }
 
     /// Runs the program without network access and at low CPU and I/O priority. It fails to start
@@ -436,16 +455,18 @@ impl Command {
         let name = self.name();
         let io = |source| Error::Io { program: name.clone(), source };
         let mut command = tokio::process::Command::new(&self.program);
-        command.args(&self.args).env_clear().envs(&self.env).current_dir("/");
+        command.args(&self.args).env_clear().envs(&self.env).current_dir(&self.dir);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.kill_on_drop(true);
+        command.kill_on_drop(!self.supervised);
+        // A supervisor must survive the signal, to kill the other processes.
+        let signal = if self.supervised { libc::SIGTERM } else { libc::SIGKILL };
         // SAFETY: the function makes a single system call.
         unsafe { command.pre_exec(quorate_host::priority::leave_session) };
-        become_user(&mut command, &self.user, self.isolated, self.hidden_dirs);
+        become_user(&mut command, &self.user, self.isolated, self.hidden_dirs, self.supervised);
         let mut child = command
             .spawn()
             .map_err(|source| Error::Spawn { program: self.program.clone(), source })?;
-        let mut group = KillGroupOnDrop(child.id().and_then(|p| i32::try_from(p).ok()));
+        let mut group = KillGroupOnDrop(child.id().and_then(|p| i32::try_from(p).ok()), signal);
         let (stdin, stdout, stderr) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let input = self.stdin;
@@ -464,7 +485,7 @@ impl Command {
             if let Some(leader) = leader {
                 // SAFETY: plain system call. The leader has not been reaped, so its PID has not
                 // been reused.
-                unsafe { libc::kill(-leader, libc::SIGKILL) };
+                unsafe { libc::kill(-leader, signal) };
             }
             // Killing the group closes the pipes, which completes the other branch.
             std::future::pending::<()>().await;
@@ -499,6 +520,7 @@ fn become_user(
     user: &OsUser,
     isolated: bool,
     hidden: Vec<std::ffi::CString>,
+    supervised: bool,
 ) {
     let (needs_switch, uid, gid, groups) =
         (user.needs_switch, user.uid, user.gid, user.groups.clone());
@@ -511,6 +533,7 @@ fn become_user(
         // SAFETY: only async-signal-safe system calls between fork and exec; the lists were
         // allocated before the fork.
         unsafe {
+            let parent = if supervised { super::supervisor::interpose(parent)? } else { parent };
             libc::umask(0o077);
             if namespaces != 0 && libc::unshare(namespaces | user_namespace) != 0 {
                 return Err(std::io::Error::last_os_error());

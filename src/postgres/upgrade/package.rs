@@ -210,6 +210,14 @@ fn hash_file(path: &Path) -> Result<(String, u64), files::Error> {
     }
 }
 
+/// Returns the manifest and the description of a stored package.
+pub fn describe(path: &Path) -> Result<(Manifest, Package), Error> {
+    let manifest = read_manifest(path)?;
+    let (digest, bytes) = hash_file(path)?;
+    let Manifest { checkpoint, system_id, start, .. } = manifest;
+    Ok((manifest, Package { checkpoint, system_id, start, digest, bytes }))
+}
+
 /// Checks that the file at `path` is `package`.
 pub fn verify(path: &Path, package: &Package) -> Result<(), Error> {
     let (found, _) = hash_file(path)?;

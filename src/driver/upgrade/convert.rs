@@ -1,0 +1,179 @@
+//! Converts a copy of the member's catalogs to another major version, or rehearses that.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use quorate_agent::driver::Error;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::upgrade::Package;
+use quorate_postgres::data_dir::external_dirs;
+use quorate_postgres::files;
+use quorate_postgres::process::os_user::Command;
+use quorate_postgres::process::start;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::upgrade::convert::{self, Converted, InitdbProfile};
+use quorate_postgres::upgrade::package;
+use quorate_postgres::upgrade::skeleton::{self, LIBRARY_SETTINGS, Source};
+use tracing::{debug, info};
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The part of the write pause that a rehearsal cannot measure: shutdown, linking and promotion.
+const UNMEASURED_PAUSE: Duration = Duration::from_secs(1);
+
+/// The result of converting the catalogs of the running server.
+#[derive(Debug)]
+pub struct Rehearsal {
+    /// The converted directory, which stays in the operation's work directory.
+    pub converted: Converted,
+    pub package_bytes: u64,
+    /// Forecast of the whole write pause.
+    pub pause: Duration,
+}
+
+fn failed(error: impl ToString) -> Error {
+    Error::Failed(error.to_string())
+}
+
+impl PgDatabase {
+    /// Runs `initdb` for the conversion while the server is still running.
+    pub async fn prepare_conversion(&self, operation: u64, to: u32) -> Result<()> {
+        let new = self.binaries_for(to).await?;
+        let control = controldata::read(&self.binaries, &self.user, &self.settings.layout.pgdata);
+        let control = control.await.map_err(error::control)?;
+        let mut session = SqlSession::new(self.target(), QUERY_TIMEOUT);
+        let profile = InitdbProfile::query(&mut session).await.map_err(error::sql)?;
+        session.close();
+        let (work_dir, user) = (self.upgrade_paths(operation).work_dir(), self.user.clone());
+        blocking(move || files::ensure_dir(&work_dir, 0o700, &user)).await?.map_err(error::file)?;
+        let dir = self.prepared_dir(operation);
+        convert::prepare(&new, &self.user, &profile, &control, &dir).await.map_err(failed)
+    }
+
+    /// Converts the catalogs of the running primary or standby, and measures how long it takes.
+    pub async fn rehearse(&self, operation: u64, to: u32, spec: &ClusterSpec) -> Result<Rehearsal> {
+        let (new, source) = (self.binaries_for(to).await?, self.conversion_source(spec).await?);
+        let root = self.new_attempt_dir(operation, "rehearsal").await?;
+        let skeleton = Box::pin(skeleton::from_running(&source, &self.target(), &root)).await;
+        let skeleton = skeleton.map_err(failed)?;
+        let converted = Box::pin(convert::run(&skeleton, &new, None)).await.map_err(failed)?;
+        let started = Instant::now();
+        let package = self.write_package(&converted, root.join("package")).await?;
+        let pause = skeleton.elapsed + converted.elapsed + started.elapsed() + UNMEASURED_PAUSE;
+        Ok(Rehearsal { converted, package_bytes: package.bytes, pause })
+    }
+
+    /// See [`quorate_agent::driver::MajorUpgrade::convert_catalogs`].
+    pub(crate) async fn convert_catalogs(
+        &self,
+        operation: u64,
+        to: u32,
+        accept_slot_loss: bool,
+        spec: &ClusterSpec,
+    ) -> Result<Package> {
+        let started = Instant::now();
+        self.ensure_stopped()?;
+        if let Some(package) = self.stored_package(operation, to).await? {
+            return Ok(package);
+        }
+        let (new, source, root) = tokio::try_join!(
+            self.binaries_for(to),
+            self.conversion_source(spec),
+            self.new_attempt_dir(operation, "conversion"),
+        )?;
+        let slots = self.slots_to_carry(accept_slot_loss).await?;
+        let skeleton = skeleton::from_stopped(&source, &root).await.map_err(failed)?;
+        let prepared = self.prepared_dir(operation);
+        let converted = Box::pin(convert::run(&skeleton, &new, Some(&prepared))).await;
+        let mut converted = converted.map_err(failed)?;
+        converted.manifest.slots = slots;
+        let packing = Instant::now();
+        let package =
+            self.write_package(&converted, self.upgrade_paths(operation).package_file()).await?;
+        info!(
+            operation,
+            bytes = package.bytes,
+            package_ms = packing.elapsed().as_millis(),
+            total_ms = started.elapsed().as_millis(),
+            "stored the converted catalogs"
+        );
+        // Files that are deleted now are never written to disk. The upgrade need not wait for it.
+        let user = self.user.clone();
+        tokio::task::spawn_blocking(move || {
+            let removed = files::as_user(&user, &root, || external_dirs::remove_any(&root));
+            debug!(?removed, "removed the scratch directory of the conversion");
+        });
+        Ok(package)
+    }
+
+    /// Returns the package from before a restart, if the data is still stopped at its checkpoint.
+    async fn stored_package(&self, operation: u64, to: u32) -> Result<Option<Package>> {
+        let path = self.upgrade_paths(operation).package_file();
+        let Ok((manifest, package)) = blocking(move || package::describe(&path)).await? else {
+            return Ok(None);
+        };
+        let is_current =
+            manifest.to == to && self.stop_checkpoint().await? == Some(package.checkpoint);
+        Ok(is_current.then_some(package))
+    }
+
+    async fn write_package(&self, converted: &Converted, file: PathBuf) -> Result<Package> {
+        let (dir, manifest) = (converted.dir.clone(), converted.manifest.clone());
+        let user = self.user.clone();
+        blocking(move || package::write(&dir, &manifest, &file, &user)).await?.map_err(failed)
+    }
+
+    fn prepared_dir(&self, operation: u64) -> PathBuf {
+        self.upgrade_paths(operation).work_dir().join("initdb")
+    }
+
+    /// Removes earlier attempts of this kind, and returns the path for the next. It is unique,
+    /// because a canceled attempt may still be copying files.
+    async fn new_attempt_dir(&self, operation: u64, kind: &'static str) -> Result<PathBuf> {
+        static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+        let (work_dir, user) = (self.upgrade_paths(operation).work_dir(), self.user.clone());
+        let attempt = ATTEMPTS.fetch_add(1, Ordering::Relaxed);
+        let dir = work_dir.join(format!("{kind}-{}-{attempt}", std::process::id()));
+        let stale = dir.clone();
+        let clear = move || {
+            files::ensure_dir(&work_dir, 0o700, &user)?;
+            files::as_user(&user, &work_dir, || {
+                for entry in std::fs::read_dir(&work_dir).into_iter().flatten().flatten() {
+                    if entry.file_name().to_string_lossy().starts_with(kind)
+                        && let Err(error) = external_dirs::remove_any(&entry.path())
+                    {
+                        debug!(%error, "could not remove an earlier attempt to convert the catalogs");
+                    }
+                }
+                // A restarted daemon can have the same PID.
+                external_dirs::remove_any(&stale)
+            })
+        };
+        blocking(clear).await?.map_err(error::file)?;
+        Ok(dir)
+    }
+
+    /// Describes the member's data. Libraries are taken from its configuration files, because
+    /// adopted settings and `ALTER SYSTEM` can name them too.
+    async fn conversion_source(&self, spec: &ClusterSpec) -> Result<Source> {
+        let layout = &self.settings.layout;
+        let mut parameters = spec.parameters.clone();
+        for name in LIBRARY_SETTINGS {
+            let output =
+                Command::new(&self.binaries.program("postgres"), &self.user, QUERY_TIMEOUT)
+                    .args(["-C", name])
+                    .args(start::path_arguments(layout))
+                    .run_ok()
+                    .await
+                    .map_err(error::run)?;
+            parameters.retain(|other, _| !other.eq_ignore_ascii_case(name));
+            parameters.insert(name.to_owned(), output.stdout.trim_end().to_owned());
+        }
+        let (binaries, user) = (self.binaries.clone(), self.user.clone());
+        Ok(Source { pgdata: layout.pgdata.clone(), binaries, user, parameters })
+    }
+}
