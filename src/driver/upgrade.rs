@@ -1,14 +1,16 @@
 //! Major version upgrades of a member's data. See [`quorate_domain::state::upgrade`].
 
+mod check;
 mod convert;
 mod data_dirs;
+mod finalize;
 mod slots;
 mod transfer;
 
-use quorate_agent::driver::{Error, MajorUpgrade};
+use quorate_agent::driver::{CheckScope, Error, MajorUpgrade};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::{Package, StopCheckpoint};
+use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::upgrade::paths::UpgradePaths;
@@ -42,6 +44,10 @@ impl PgDatabase {
 
 // Each method delegates to an inherent method in the submodule for its topic.
 impl MajorUpgrade for PgDatabase {
+    async fn check_upgrade(&self, scope: CheckScope, spec: &ClusterSpec) -> Result<MemberCheck> {
+        Box::pin(self.check_upgrade(scope, spec)).await
+    }
+
     async fn convert_catalogs(
         &self,
         operation: u64,
@@ -72,6 +78,10 @@ impl MajorUpgrade for PgDatabase {
 
     async fn restore_upgraded_slots(&self, operation: u64) -> Result<()> {
         Box::pin(self.restore_upgraded_slots(operation)).await
+    }
+
+    async fn finalize_upgrade(&self) -> Result<Vec<String>> {
+        Box::pin(self.finalize_upgrade()).await
     }
 
     async fn remove_upgrade_files(&self, retained: &RetainedFiles) -> Result<()> {

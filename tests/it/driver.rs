@@ -17,3 +17,4 @@ mod rejoin;
 mod settings;
 mod slots;
 mod start_failures;
+mod upgrade_check;

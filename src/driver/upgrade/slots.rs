@@ -263,11 +263,6 @@ impl PgDatabase {
             return Ok(());
         }
         self.running()?;
-        {
-            // The records of `failover_slots` describe copies in the old data.
-            let state = &mut *self.state.lock_unpoisoned();
-            (state.logical_slots, state.upgrade_slots) = Default::default();
-        }
         let started = Instant::now();
         for slot in &manifest.slots {
             let mut created = self.create_logical_slot(slot).await;

@@ -1,0 +1,334 @@
+//! Looks for obstacles to a major version upgrade while the member keeps running.
+//!
+//! A part of the check that fails is itself an obstacle, and the other parts still run, so that the
+//! operator learns everything at once. Texts name no member: equal ones are merged.
+
+mod rehearsal;
+mod sessions;
+mod settings;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_agent::driver::{CheckScope, Error};
+use quorate_agent::steps::slots::SLOT_PREFIX;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::upgrade::MemberCheck;
+use quorate_host::disk;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::upgrade::installation::{ExtensionDirs, NEW_PROGRAMS, OLD_PROGRAMS};
+use quorate_postgres::upgrade::inventory::{self, DatabaseContents, RoleSetting, summarize};
+use quorate_postgres::upgrade::{link, unknown_files};
+
+use crate::error::{self, Result};
+use crate::maintenance::quoted;
+use crate::{PgDatabase, blocking};
+
+/// Timeout of a query. The server cancels a statement after 10 s.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The first major version from which `pg_upgrade` keeps the state of subscriptions.
+const SUBSCRIPTION_STATE_MAJOR: u32 = 17;
+/// Size of a new data directory without WAL, rounded up.
+const EMPTY_CLUSTER_BYTES: u64 = 32 << 20;
+/// WAL segments that each copy of the catalogs may need.
+const SEGMENTS_PER_COPY: u64 = 2;
+
+/// The objects of the running server that depend on the installation.
+#[derive(Default)]
+struct Inventory {
+    databases: BTreeMap<String, DatabaseContents>,
+    role_settings: Vec<RoleSetting>,
+    /// Output plugins by slot.
+    plugins: BTreeMap<String, String>,
+    /// The value of `dynamic_library_path`.
+    library_path: Option<String>,
+}
+
+impl Inventory {
+    fn library_path(&self) -> String {
+        self.library_path.clone().unwrap_or_else(|| "$libdir".to_owned())
+    }
+}
+
+/// Replaces control characters, because names are printed on the operator's terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+fn failed(error: impl ToString) -> Error {
+    Error::Failed(error.to_string())
+}
+
+/// Records a part of the check that failed as an obstacle.
+fn require<T>(check: &mut MemberCheck, what: &str, result: Result<T>) -> Option<T> {
+    result.map_err(|e| check.obstacles.push(format!("could not check {what}: {e}"))).ok()
+}
+
+impl PgDatabase {
+    /// See [`quorate_agent::driver::MajorUpgrade::check_upgrade`].
+    pub(crate) async fn check_upgrade(
+        &self,
+        scope: CheckScope,
+        spec: &ClusterSpec,
+    ) -> Result<MemberCheck> {
+        let mut check = MemberCheck::default();
+        let new = self.check_binaries(scope.to, &mut check).await?;
+        let inventory = match self.take_inventory().await {
+            Ok(inventory) => Some(inventory),
+            Err(error) if scope.is_primary || scope.rehearses => {
+                require(&mut check, "the databases", Err(error))
+            }
+            Err(error) => {
+                check.warnings.push(format!("extensions and libraries are not checked: {error}"));
+                None
+            }
+        };
+        let is_running = inventory.is_some();
+        let inventory = inventory.unwrap_or_default();
+        let result = self.check_data_dir(scope, spec, &inventory, &mut check).await;
+        require(&mut check, "the data directory", result);
+        if is_running {
+            let result = self.list_ending_sessions(scope.is_primary, &mut check).await;
+            require(&mut check, "the client sessions", result);
+        }
+        if is_running && scope.is_primary {
+            let result = self.check_primary(scope, &inventory, &mut check).await;
+            require(&mut check, "the primary", result);
+        }
+        if let Some(new) = &new {
+            let dirs = ExtensionDirs::find(new, &self.user).await.map_err(failed);
+            let dirs = require(&mut check, "extensions and libraries", dirs);
+            if let Some(dirs) = &dirs {
+                check.obstacles.extend(self.find_missing_files(scope.to, dirs, &inventory).await?);
+            }
+            let result = self.check_settings(new, dirs, spec, &inventory, &mut check).await;
+            let accepted = require(&mut check, "the settings", result);
+            if let Some(accepted) = accepted.filter(|_| scope.rehearses && is_running) {
+                Box::pin(self.check_by_rehearsal(scope.operation, new, &accepted, &mut check))
+                    .await;
+            }
+        }
+        if scope.is_primary && !scope.check_only && check.obstacles.is_empty() {
+            match self.prepare_conversion(scope.operation, scope.to).await {
+                Ok(()) => self.expect_upgrade_shutdown(scope.operation, scope.accept_slot_loss),
+                Err(e) => check.obstacles.push(format!("could not prepare the conversion: {e}")),
+            }
+        }
+        for texts in [&mut check.obstacles, &mut check.warnings, &mut check.ending_sessions] {
+            texts.iter_mut().for_each(|text| *text = printable(text));
+        }
+        Ok(check)
+    }
+
+    /// Returns the new binaries if both versions have all programs that a conversion needs.
+    async fn check_binaries(&self, to: u32, check: &mut MemberCheck) -> Result<Option<Binaries>> {
+        let new = match self.binaries_for(to).await {
+            Ok(new) => new,
+            Err(error) => {
+                check.obstacles.push(format!("PostgreSQL {to} is not usable: {error}"));
+                return Ok(None);
+            }
+        };
+        check.version = new.version().full;
+        let before = check.obstacles.len();
+        for (binaries, programs) in [(&new, &NEW_PROGRAMS[..]), (&self.binaries, &OLD_PROGRAMS[..])]
+        {
+            let dir = binaries.dir();
+            let search = move || {
+                let missing = programs.iter().filter(|program| !dir.join(program).is_file());
+                missing.copied().collect::<Vec<_>>()
+            };
+            let missing = blocking(search).await?;
+            if !missing.is_empty() {
+                check.obstacles.push(format!(
+                    "could not find {} in {}; install the server and client packages of \
+                     PostgreSQL {}",
+                    missing.join(", "),
+                    binaries.dir().display(),
+                    binaries.major()
+                ));
+            }
+        }
+        Ok((check.obstacles.len() == before).then_some(new))
+    }
+
+    fn check_session(&self, database: Option<&str>) -> SqlSession {
+        let target = self.target();
+        let target = database.map_or_else(|| target.clone(), |name| target.with_database(name));
+        SqlSession::new(target, QUERY_TIMEOUT)
+    }
+
+    async fn take_inventory(&self) -> Result<Inventory> {
+        self.running()?;
+        let mut session = self.check_session(None);
+        let mut databases = BTreeMap::new();
+        for name in inventory::databases(&mut session).await.map_err(error::sql)? {
+            let contents = inventory::database_contents(&mut self.check_session(Some(&name))).await;
+            let contents =
+                contents.map_err(|e| failed(format!("database {}: {e}", quoted(&name))))?;
+            databases.insert(name, contents);
+        }
+        Ok(Inventory {
+            databases,
+            role_settings: inventory::role_settings(&mut session).await.map_err(error::sql)?,
+            plugins: inventory::output_plugins(&mut session).await.map_err(error::sql)?,
+            library_path: session.setting("dynamic_library_path").await.map_err(error::sql)?,
+        })
+    }
+
+    /// Describes the extensions and libraries that the new installation lacks.
+    async fn find_missing_files(
+        &self,
+        to: u32,
+        dirs: &ExtensionDirs,
+        inventory: &Inventory,
+    ) -> Result<Vec<String>> {
+        let (dirs, pgdata) = (dirs.clone(), self.settings.layout.pgdata.clone());
+        let (databases, plugins) = (inventory.databases.clone(), inventory.plugins.clone());
+        let path = inventory.library_path();
+        blocking(move || {
+            // The databases that need each missing object, and the fix other than installing it.
+            let mut missing: BTreeMap<(String, &str), Vec<String>> = BTreeMap::new();
+            for (database, contents) in &databases {
+                let extensions = contents.extensions.iter().filter(|e| !dirs.has_extension(e));
+                let extensions =
+                    extensions.map(|e| (format!("extension {}", quoted(e)), "drop the extension"));
+                let libraries =
+                    contents.libraries.iter().filter(|l| !dirs.has_library(l, &path, &pgdata));
+                let libraries =
+                    libraries.map(|l| (format!("library {}", quoted(l)), "drop its functions"));
+                for key in extensions.chain(libraries) {
+                    missing.entry(key).or_default().push(quoted(database));
+                }
+            }
+            let objects = missing.iter().map(|((object, fix), databases)| {
+                format!(
+                    "{object} is not installed for PostgreSQL {to}; install its package, or {fix} \
+                     in database {}",
+                    summarize(databases)
+                )
+            });
+            let plugins = plugins.iter().filter(|(_, p)| !dirs.has_library(p, &path, &pgdata));
+            let plugins = plugins.map(|(slot, plugin)| {
+                format!(
+                    "output plugin {} is not installed for PostgreSQL {to}; install its package, \
+                     or drop logical replication slot {slot}",
+                    quoted(plugin)
+                )
+            });
+            objects.chain(plugins).collect()
+        })
+        .await
+    }
+
+    async fn check_data_dir(
+        &self,
+        scope: CheckScope,
+        spec: &ClusterSpec,
+        inventory: &Inventory,
+        check: &mut MemberCheck,
+    ) -> Result<()> {
+        let pgdata = self.settings.layout.pgdata.clone();
+        let inspect = move || {
+            // A member without data is cloned after the upgrade.
+            let has_data = pgdata.join("PG_VERSION").exists();
+            has_data.then(|| (unknown_files::list(&pgdata), disk::space(&pgdata)))
+        };
+        let Some((unknown, space)) = blocking(inspect).await? else { return Ok(()) };
+        let unknown = unknown.map_err(error::file)?;
+        if !unknown.is_empty() {
+            check.obstacles.push(format!(
+                "the data directory has unknown files that the upgrade cannot convert: {}; \
+                 move them elsewhere, or drop the extension that uses them",
+                summarize(&unknown)
+            ));
+        }
+        let catalogs: u64 = inventory.databases.values().map(|d| d.catalog_bytes).sum();
+        let copy =
+            catalogs + EMPTY_CLUSTER_BYTES + SEGMENTS_PER_COPY * spec.initdb.wal_segment_bytes;
+        // Converting needs the skeleton and its result. Linking needs the package and its content.
+        let copies = if scope.is_primary || scope.rehearses { 4 } else { 2 };
+        let space = space.map_err(failed)?;
+        let needed = copies * copy + space.critical_bytes();
+        if space.free_bytes < needed {
+            check.obstacles.push(format!(
+                "the upgrade needs {} MB of disk space beside the data directory, but {} MB are \
+                 free; free some space",
+                needed >> 20,
+                space.free_bytes >> 20
+            ));
+        }
+        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
+        let inspect =
+            move || (link::link_obstacles(&layout, &user), link::can_clone(&layout, &user));
+        let (obstacles, can_clone) = blocking(inspect).await?;
+        check.obstacles.extend(obstacles.map_err(error::file)?);
+        check.can_clone = can_clone;
+        Ok(())
+    }
+
+    async fn check_primary(
+        &self,
+        scope: CheckScope,
+        inventory: &Inventory,
+        check: &mut MemberCheck,
+    ) -> Result<()> {
+        let mut session = self.check_session(None);
+        self.check_primary_objects(&mut session, inventory, check).await.map_err(error::sql)?;
+        self.check_logical_slots(&mut session, scope.accept_slot_loss, check).await
+    }
+
+    async fn check_primary_objects(
+        &self,
+        session: &mut SqlSession,
+        inventory: &Inventory,
+        check: &mut MemberCheck,
+    ) -> std::result::Result<(), connection::Error> {
+        let prepared = inventory::prepared_transactions(session).await?;
+        if !prepared.is_empty() {
+            check.obstacles.push(format!(
+                "there are prepared transactions: {}; run COMMIT PREPARED or ROLLBACK PREPARED",
+                summarize(&prepared)
+            ));
+        }
+        let physical = session.slot_listing().await?.physical.into_keys();
+        let foreign: Vec<_> = physical.filter(|name| !name.starts_with(SLOT_PREFIX)).collect();
+        if !foreign.is_empty() {
+            check.warnings.push(format!(
+                "physical replication slots will be dropped: {}; afterward, recreate them and give \
+                 their clients a new base backup",
+                summarize(&foreign)
+            ));
+        }
+        let subscriptions = inventory::subscriptions(session).await?;
+        if !subscriptions.is_empty() {
+            let names = summarize(&subscriptions);
+            check.warnings.push(match self.binaries.major() {
+                SUBSCRIPTION_STATE_MAJOR.. => {
+                    format!("subscriptions pause during the upgrade and keep their state: {names}")
+                }
+                _ => format!(
+                    "subscriptions will be disabled and lose their table list and progress: \
+                     {names}; stop writes on the publisher and let them catch up first; afterward \
+                     run ALTER SUBSCRIPTION with ENABLE, then with REFRESH PUBLICATION WITH \
+                     (copy_data = false)"
+                ),
+            });
+        }
+        for database in inventory.databases.keys() {
+            let mut session = self.check_session(Some(database));
+            let unlogged = inventory::unlogged_relations(&mut session).await?;
+            if !unlogged.is_empty() {
+                check.warnings.push(format!(
+                    "unlogged tables and sequences in database {} will be reset: {}; to keep \
+                     their contents, run ALTER TABLE with SET LOGGED",
+                    quoted(database),
+                    summarize(&unlogged)
+                ));
+            }
+        }
+        Ok(())
+    }
+}

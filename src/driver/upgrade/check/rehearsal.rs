@@ -1,0 +1,268 @@
+//! Rehearses the conversion, and inspects its result in a temporary server of the new version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_agent::driver::Error;
+use quorate_domain::state::upgrade::MemberCheck;
+use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::config::{conf, pg_settings};
+use quorate_postgres::files;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::Command;
+use quorate_postgres::sql::connection::{self, LocalTarget};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::upgrade::finalize::{self, KEEPS_STATISTICS_MAJOR};
+use quorate_postgres::upgrade::installation::server_errors;
+use quorate_postgres::upgrade::inventory;
+
+use super::settings::AcceptedSettings;
+use super::{QUERY_TIMEOUT, failed, require};
+use crate::error::{self, Result};
+use crate::maintenance::quoted;
+use crate::{PgDatabase, blocking};
+
+/// Limit of the temporary server's lifetime.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(3600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The port only names the socket in the member's private run directory.
+const PORT: u16 = 1;
+const HBA_FILE: &str = "pg_hba.conf";
+const IDENT_FILE: &str = "pg_ident.conf";
+
+/// Settings that keep the temporary server from acting on the outside, from reading user tables,
+/// which are holes, and from taking the memory of the member's own server.
+const OVERRIDES: [&str; 18] = [
+    "archive_mode=off",
+    "autovacuum=off",
+    "external_pid_file=",
+    "fsync=off",
+    "huge_pages=off",
+    "lc_messages=C",
+    "listen_addresses=",
+    "log_destination=stderr",
+    "log_line_prefix=",
+    "log_min_messages=warning",
+    "logging_collector=off",
+    "max_logical_replication_workers=0",
+    "max_worker_processes=0",
+    "shared_buffers=32MB",
+    "ssl=off",
+    "synchronous_standby_names=",
+    "unix_socket_group=",
+    "unix_socket_permissions=0700",
+];
+
+/// Obsolete names that PostgreSQL still accepts but does not list.
+const ALIASES: [&str; 1] = ["ssl_ecdh_curve"];
+
+impl PgDatabase {
+    pub(super) async fn check_by_rehearsal(
+        &self,
+        operation: u64,
+        new: &Binaries,
+        settings: &AcceptedSettings,
+        check: &mut MemberCheck,
+    ) {
+        let to = new.major();
+        match self.rehearse(operation, to, &settings.spec).await {
+            Ok(rehearsal) => {
+                check.pause_ms = Some(rehearsal.pause.as_millis() as u64);
+                check.package_bytes = Some(rehearsal.package_bytes);
+                let dir = &rehearsal.converted.dir;
+                let result = self.inspect_converted(new, dir, settings, check).await;
+                require(check, "the converted catalogs", result);
+            }
+            Err(error) => check.obstacles.push(format!("the rehearsal failed: {error}")),
+        }
+        if to < KEEPS_STATISTICS_MAJOR {
+            check.warnings.push(format!(
+                "PostgreSQL {to} starts without planner statistics, so queries may be slow until \
+                 ANALYZE has run; version {KEEPS_STATISTICS_MAJOR} keeps them"
+            ));
+        }
+        let dir = self.upgrade_paths(operation).work_dir();
+        // After a failure, the end of the operation removes the directory.
+        _ = blocking(move || std::fs::remove_dir_all(dir)).await;
+    }
+
+    /// Runs the temporary server for as long as the inspection takes.
+    async fn inspect_converted(
+        &self,
+        new: &Binaries,
+        dir: &Path,
+        settings: &AcceptedSettings,
+        check: &mut MemberCheck,
+    ) -> Result<()> {
+        let mut text = String::new();
+        if let Some(path) = settings.base_file.as_ref().and_then(|p| conf::quote(p.to_str()?)) {
+            text.push_str(&format!("include {path}\n"));
+        }
+        text.push_str(&conf::render_operator(&settings.spec.parameters).map_err(failed)?);
+        let mut alter_system = settings.alter_system.clone();
+        alter_system.retain(|name, _| !conf::is_managed(name));
+        let quoted_lines = alter_system.iter().filter_map(|(n, v)| Some((n, conf::quote(v)?)));
+        text.extend(quoted_lines.map(|(name, value)| format!("{name} = {value}\n")));
+        let trust = "local all all trust\n".to_owned();
+        let contents =
+            vec![("postgresql.conf", text), (HBA_FILE, trust), (IDENT_FILE, String::new())];
+        self.write_scratch_files(dir, contents).await?;
+
+        let socket_dir = self.settings.layout.run_dir.clone();
+        let paths = [
+            ("data_directory", dir.to_owned()),
+            ("hba_file", dir.join(HBA_FILE)),
+            ("ident_file", dir.join(IDENT_FILE)),
+            ("unix_socket_directories", socket_dir.clone()),
+        ];
+        let paths = paths.map(|(name, path)| {
+            let mut argument = OsString::from(format!("--{name}="));
+            argument.push(path);
+            argument
+        });
+        let server = Command::new(&new.program("postgres"), &self.user, SERVER_TIMEOUT)
+            .arg("-D")
+            .arg(dir)
+            .arg(format!("--port={PORT}"))
+            .args(paths)
+            .args(OVERRIDES.map(|setting| format!("--{setting}")));
+        let fallback = LoginFallback::new(new.major());
+        let target = LocalTarget { socket_dir, port: PORT, fallback, ..self.target() };
+        let mut server = Box::pin(server.run());
+        let inspected = tokio::select! {
+            exited = &mut server => {
+                let why = server_errors(&exited.map_err(error::run)?.stderr);
+                return Err(failed(format!(
+                    "PostgreSQL {} does not run with the cluster's settings: {why}",
+                    new.major()
+                )));
+            }
+            inspected = self.inspect_server(&target, new.major(), dir, settings, check) => inspected,
+        };
+        // Killing the server would leak its shared memory segment.
+        let stop = Command::new(&new.program("pg_ctl"), &self.user, STOP_TIMEOUT);
+        let stop = stop.args(["stop", "--no-wait", "--mode=immediate", "-D"]).arg(dir);
+        if stop.run_ok().await.is_ok() {
+            _ = tokio::time::timeout(STOP_TIMEOUT, server).await;
+        }
+        inspected
+    }
+
+    async fn write_scratch_files(
+        &self,
+        dir: &Path,
+        contents: Vec<(&'static str, String)>,
+    ) -> Result<()> {
+        let (dir, user) = (dir.to_owned(), self.user.clone());
+        let write = move || {
+            files::as_user(&user, &dir, || {
+                // Extensions can be updated only on a primary.
+                files::remove_if_exists(&dir.join("standby.signal"))?;
+                contents.iter().try_for_each(|(name, text)| {
+                    files::write_atomic(&dir.join(name), text.as_bytes(), 0o600, &user)
+                })
+            })
+        };
+        blocking(write).await?.map_err(error::file)
+    }
+
+    async fn inspect_server(
+        &self,
+        target: &LocalTarget,
+        to: u32,
+        dir: &Path,
+        settings: &AcceptedSettings,
+        check: &mut MemberCheck,
+    ) -> Result<()> {
+        let mut session = SqlSession::new(target.clone(), QUERY_TIMEOUT);
+        let databases = loop {
+            match inventory::databases(&mut session).await.map_err(error::sql) {
+                Err(Error::NotReady(_)) => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                result => break result?,
+            }
+        };
+        // The server parses these files for each query, but uses them only after a reload.
+        let lines = |lines: &[String]| lines.iter().map(|line| format!("{line}\n")).collect();
+        let (hba, ident) = (lines(&settings.spec.hba), lines(&settings.spec.ident));
+        self.write_scratch_files(dir, vec![(HBA_FILE, hba), (IDENT_FILE, ident)]).await?;
+        for error in pg_settings::file_errors(&mut session, to).await.map_err(error::sql)? {
+            // Files that a rule refers to are in the member's own data directory.
+            let is_rule = ["hba", "ident"].contains(&error.setting.as_str());
+            if is_rule && !error.is_warning() && !error.error.starts_with("could not open") {
+                check.obstacles.push(format!(
+                    "PostgreSQL {to} rejects a rule of the cluster's {} option: {}; change it with \
+                     `hactl config edit`",
+                    error.setting, error.error
+                ));
+            }
+        }
+        self.compare_settings(&mut session, to, check).await.map_err(error::sql)?;
+        for database in databases {
+            let result = self.inspect_database(&target.with_database(&database), to, check).await;
+            result.map_err(|e| failed(format!("database {}: {e}", quoted(&database))))?;
+        }
+        Ok(())
+    }
+
+    /// Warns about the parameters that a session can set only in the old version.
+    async fn compare_settings(
+        &self,
+        new: &mut SqlSession,
+        to: u32,
+        check: &mut MemberCheck,
+    ) -> std::result::Result<(), connection::Error> {
+        let new = pg_settings::catalog(new).await?;
+        let known: BTreeSet<&str> = new.iter().map(|s| s.name.as_str()).chain(ALIASES).collect();
+        let old = pg_settings::catalog(&mut self.check_session(None)).await?;
+        let removed = old.iter().filter(|s| ["user", "superuser"].contains(&s.context.as_str()));
+        let removed: Vec<&str> = removed
+            .map(|setting| setting.name.as_str())
+            .filter(|name| !name.contains('.') && !known.contains(name))
+            .collect();
+        if !removed.is_empty() {
+            check.warnings.push(format!(
+                "PostgreSQL {to} no longer has the parameters {}; a session that has set one will \
+                 be terminated",
+                removed.join(", ")
+            ));
+        }
+        Ok(())
+    }
+
+    async fn inspect_database(
+        &self,
+        target: &LocalTarget,
+        to: u32,
+        check: &mut MemberCheck,
+    ) -> std::result::Result<(), connection::Error> {
+        let database = quoted(&target.dbname);
+        let old =
+            inventory::collation_versions(&mut self.check_session(Some(&target.dbname))).await?;
+        let new: BTreeMap<String, String> =
+            inventory::collation_versions(&mut SqlSession::new(target.clone(), QUERY_TIMEOUT))
+                .await?;
+        for (collation, before) in old {
+            if let Some(after) = new.get(&collation).filter(|after| **after != before) {
+                check.warnings.push(format!(
+                    "collation {collation} in database {database} changes from library version \
+                     {before} to {after}, so its indexes may return wrong results; install a \
+                     PostgreSQL {to} built with the same library, or REINDEX them right after the \
+                     upgrade"
+                ));
+            }
+        }
+        for (extension, why) in finalize::update_extensions(target).await? {
+            check.warnings.push(format!(
+                "extension {} in database {database} may have to be updated manually; the update \
+                 failed in the rehearsal, which has no table data: {why}",
+                quoted(&extension)
+            ));
+        }
+        Ok(())
+    }
+}
