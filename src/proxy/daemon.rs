@@ -16,6 +16,7 @@ mod open_files;
 mod reload;
 mod report_clients;
 mod translate;
+mod upgrade_routes;
 mod watch_routes;
 
 use std::path::PathBuf;

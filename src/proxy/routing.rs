@@ -6,3 +6,4 @@ pub(crate) mod read_classifier;
 pub(crate) mod read_consistency;
 pub(crate) mod routes;
 pub(crate) mod siblings;
+mod upgrade_pause;

@@ -8,6 +8,7 @@ mod reader_move;
 pub(crate) mod registry;
 pub(crate) mod relay;
 pub(crate) mod snapshot;
+mod upgrade_move;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +31,8 @@ use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::frontend::tls_passthrough::TlsTunnel;
 use crate::message_stream::MessageStream;
 use crate::pool::{self, Pools};
-use crate::routing::cluster::{ClusterHandle, LoadGuard};
+use crate::routing::cluster::{ClusterHandle, LoadGuard, ReadTarget, RouteSnapshot};
+use crate::routing::routes::ServerEndpoint;
 use crate::session::commit_guard::CommitGuard;
 use crate::session::registry::{ConnectionSlot, SessionRegistration, SessionRegistry, signals};
 use crate::session::relay::{Relay, RelayEvent, Row};
@@ -90,9 +92,10 @@ pub(crate) enum StandbyRouting {
 
 impl ProxyPort {
     /// Returns the deadline for a wait for a server that starts now. Time spent paused for a
-    /// switchover does not count.
+    /// switchover or a major version upgrade does not count.
     pub(crate) fn deadline(&self) -> Instant {
-        self.cluster.snapshot().gate.unwrap_or_else(Instant::now) + self.wait_timeout
+        let routes = self.cluster.snapshot();
+        routes.upgrade_hold.or(routes.gate).unwrap_or_else(Instant::now) + self.wait_timeout
     }
 
     /// Checks whether this is the read-only port.
@@ -134,7 +137,26 @@ pub(crate) struct ChosenBackend {
     pub(crate) address: String,
     /// The server's epoch (its term number as primary); `None` for a standby.
     pub(crate) epoch: Option<u64>,
-    pub(crate) _load: Option<LoadGuard>,
+    /// See [`RouteSnapshot::generation`].
+    pub(crate) generation: u64,
+    _load: Option<LoadGuard>,
+}
+
+impl ChosenBackend {
+    fn primary(
+        ServerEndpoint { name, address }: ServerEndpoint,
+        epoch: u64,
+        generation: u64,
+    ) -> Self {
+        Self { name, address, epoch: Some(epoch), generation, _load: None }
+    }
+}
+
+impl From<ReadTarget> for ChosenBackend {
+    fn from(ReadTarget { server, epoch, generation, load_guard }: ReadTarget) -> Self {
+        let ServerEndpoint { name, address } = server;
+        Self { name, address, epoch, generation, _load: Some(load_guard) }
+    }
 }
 
 /// Serves one client.
@@ -377,9 +399,8 @@ pub(crate) async fn choose_backend(
 ) -> Option<ChosenBackend> {
     match port.kind {
         PortKind::Rw => {
-            let (server, epoch) = port.cluster.wait_for_primary(deadline).await?;
-            let (name, address, epoch) = (server.name, server.address, Some(epoch));
-            Some(ChosenBackend { name, address, epoch, _load: None })
+            let (server, epoch, generation) = port.cluster.wait_for_primary(deadline).await?;
+            Some(ChosenBackend::primary(server, epoch, generation))
         }
         PortKind::Ro => {
             let mut reader = port.cluster.choose_read_server(&port.cluster.snapshot(), tried);
@@ -389,14 +410,7 @@ pub(crate) async fn choose_backend(
                     .wait_for(deadline, |now| port.cluster.choose_read_server(now, tried));
                 reader = found.await;
             }
-            let reader = reader?;
-            let (name, address) = (reader.server.name, reader.server.address);
-            Some(ChosenBackend {
-                name,
-                address,
-                epoch: reader.epoch,
-                _load: Some(reader.load_guard),
-            })
+            reader.map(ChosenBackend::from)
         }
     }
 }
@@ -505,6 +519,16 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 signals = signals::CHECK_ROUTES;
                 continue;
             }
+            // Data from before an upgrade must not answer even an open transaction.
+            if session.backend.epoch.is_none() && session.backend.generation != snapshot.generation
+            {
+                match Box::pin(upgrade_move::migrate_reader(session, port)).await {
+                    Some(moved) => session = moved,
+                    None => return,
+                }
+                signals = signals::CHECK_ROUTES;
+                continue;
+            }
             if session.backend.epoch.is_none()
                 && let Some(epoch) = snapshot.cluster.primary_epoch_at(&session.backend.address)
             {
@@ -529,7 +553,11 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                     !snapshot.cluster.departing.is_empty() && !snapshot.holds_statements();
                 session.registration.control.status.needs_primary(may_follow);
             }
-            session.relay.wants_move = reader_move::should_move(&session, port, &snapshot);
+            session.prepare_for_upgrade(port, &snapshot);
+            session.relay.wants_move = match upgrade_move::must_leave(&session, &snapshot) {
+                true => migration::unmovable_reason(&session, port).is_none(),
+                false => reader_move::should_move(&session, port, &snapshot),
+            };
             session.relay.is_held = session.relay.wants_move
                 || (snapshot.holds_statements() && session.backend.epoch.is_some());
             session.relay.offer_barrier();
@@ -545,7 +573,29 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             RelayEvent::StateQueried(rows) => {
                 session.record_state(rows);
                 session.publish_mobility(port);
+                session.prepare_for_upgrade(port, &port.cluster.snapshot());
                 0
+            }
+            RelayEvent::DescriptionDue => {
+                session.describe_statements();
+                0
+            }
+            RelayEvent::Described(types) => {
+                (session.state_deadline, session.relay.is_description_due) = (None, false);
+                if let Some(state) = session.migration.as_mut().and_then(|m| m.state.as_mut()) {
+                    state.set_result_types(types);
+                }
+                0
+            }
+            RelayEvent::ReadyToMove
+                if upgrade_move::must_leave(&session, &port.cluster.snapshot())
+                    && migration::unmovable_reason(&session, port).is_none() =>
+            {
+                match Box::pin(upgrade_move::migrate_reader(session, port)).await {
+                    Some(moved) => session = moved,
+                    None => return,
+                }
+                signals::CHECK_ROUTES
             }
             RelayEvent::ReadyToMove => {
                 let moved = Box::pin(reader_move::move_reader(&mut session, port)).await;
@@ -558,6 +608,15 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 return session.relay.terminate(&error.encode()).await;
             }
             RelayEvent::ClientClosed => return Box::pin(session.relay.close()).await,
+            RelayEvent::ServerClosed | RelayEvent::ServerFatal
+                if upgrade_move::explains_loss(&session, &port.cluster.snapshot()) =>
+            {
+                match Box::pin(upgrade_move::migrate_reader(session, port)).await {
+                    Some(moved) => session = moved,
+                    None => return,
+                }
+                signals::CHECK_ROUTES
+            }
             RelayEvent::ServerClosed | RelayEvent::ServerFatal => {
                 match Box::pin(migration::migrate_session(session, port, false)).await {
                     Some(moved) => session = moved,
@@ -632,8 +691,31 @@ impl DedicatedSession {
 
     /// Publishes in the session's status whether it can migrate to a new primary.
     fn publish_mobility(&self, port: &ProxyPort) {
-        let bound = self.backend.epoch.and_then(|_| migration::unmovable_reason(self, port));
+        let must_move =
+            self.backend.epoch.is_some() || port.cluster.snapshot().upgrade_hold.is_some();
+        let bound = must_move.then(|| migration::unmovable_reason(self, port)).flatten();
         self.registration.control.status.unmovable_reason(bound);
+    }
+
+    /// Has the result types of the prepared statements read while the old major version still runs.
+    fn prepare_for_upgrade(&mut self, port: &ProxyPort, routes: &RouteSnapshot) {
+        let state = self.migration.as_ref().and_then(|migration| migration.state.as_ref());
+        self.relay.is_description_due =
+            routes.upgrade_hold.is_some() && state.is_some_and(SessionSnapshot::lacks_result_types);
+        if port.kind == PortKind::Ro {
+            self.publish_mobility(port);
+        }
+    }
+
+    fn describe_statements(&mut self) {
+        match self.migration.as_ref().and_then(|migration| migration.state.as_ref()) {
+            Some(state) if state.lacks_result_types() => {
+                let (messages, count) = state.describe_messages();
+                self.relay.describe_statements(messages, count);
+                self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
+            }
+            _ => self.relay.is_description_due = false,
+        }
     }
 
     fn query_state(&mut self) {

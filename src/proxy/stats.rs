@@ -193,6 +193,14 @@ impl SessionStatus {
         !self.needs_primary.load(Ordering::SeqCst)
     }
 
+    /// Checks whether the session could migrate, but is still on a server for whose address
+    /// `is_leaving` holds.
+    pub(crate) fn has_yet_to_leave(&self, is_leaving: impl Fn(&str) -> bool) -> bool {
+        let is_there =
+            self.backend.lock_unpoisoned().as_ref().is_some_and(|(at, _)| is_leaving(at));
+        is_there && self.unmovable_reason.lock_unpoisoned().is_none()
+    }
+
     pub(crate) fn is_waiting(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) != 0
     }

@@ -683,7 +683,13 @@ async fn finish_startup(
     }
     let mut role = reported.role(start.reads_only);
     if role == ServerRole::Unknown && start.replication != ReplicationMode::Physical {
-        role = detect_role(&mut server, &mut startup_messages, &lost).await?;
+        role = match detect_role(&mut server, &mut startup_messages, &lost).await {
+            // The server may be shutting down.
+            Err(LoginFailure::ServerError(error)) if keys.is_some() => {
+                return Err(classify_server_error(error));
+            }
+            detected => detected?,
+        };
     }
     Ok(AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys })
 }

@@ -10,6 +10,7 @@ use quorate_pgwire::protocol::{backend, field, frontend, target};
 use crate::auth::login::parse_data_row;
 use crate::session::commit_guard::Barrier;
 use crate::session::relay::{MAX_RESPONSE_BYTES, Row};
+use crate::session::snapshot::{ResultTypes, result_types};
 
 /// Why the proxy runs a query of its own on a client's server connection.
 enum QueryPurpose {
@@ -19,6 +20,11 @@ enum QueryPurpose {
     /// Close message.
     Cleanup,
     Barrier(Barrier),
+    /// Reads the result types of prepared statements, each in a batch of its own.
+    Describe {
+        described: Vec<Option<ResultTypes>>,
+        current: Option<ResultTypes>,
+    },
 }
 
 /// Outcome of parsing the response received so far to one of the proxy's own queries.
@@ -32,6 +38,8 @@ pub(crate) enum QueryProgress {
     /// The query for the session's state is complete, with its rows, or `None` if it failed.
     State(Option<Vec<Row>>),
     BarrierComplete,
+    /// The result types of each statement, or `None` for one that the server could not describe.
+    Described(Vec<Option<ResultTypes>>),
 }
 
 pub(crate) struct OwnQuery {
@@ -54,6 +62,11 @@ impl OwnQuery {
 
     pub(crate) fn barrier(barrier: Barrier) -> Self {
         Self::new(QueryPurpose::Barrier(barrier), Barrier::READY_COUNT)
+    }
+
+    /// Starts tracking the responses to `count` batches that each describe a prepared statement.
+    pub(crate) fn describe(count: usize) -> Self {
+        Self::new(QueryPurpose::Describe { described: Vec::new(), current: None }, count)
     }
 
     fn new(purpose: QueryPurpose, awaited: usize) -> Self {
@@ -93,8 +106,16 @@ impl OwnQuery {
                 }
                 _ => {}
             }
-            if let QueryPurpose::Barrier(barrier) = &mut self.purpose {
-                barrier.observe(tag, body);
+            match &mut self.purpose {
+                QueryPurpose::Barrier(barrier) => barrier.observe(tag, body),
+                QueryPurpose::Describe { described, current } => match tag {
+                    backend::ROW_DESCRIPTION | backend::NO_DATA => {
+                        *current = Some(result_types(body));
+                    }
+                    backend::READY_FOR_QUERY => described.push(current.take()),
+                    _ => {}
+                },
+                QueryPurpose::State(_) | QueryPurpose::Cleanup => {}
             }
             at += length;
         }
@@ -113,6 +134,7 @@ impl OwnQuery {
             QueryPurpose::State(_) => QueryProgress::State(Some(std::mem::take(&mut self.rows))),
             QueryPurpose::Cleanup => QueryProgress::State(None),
             QueryPurpose::Barrier(_) => QueryProgress::BarrierComplete,
+            QueryPurpose::Describe { described, .. } => QueryProgress::Described(described.clone()),
         }
     }
 }

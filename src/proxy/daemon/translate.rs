@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_pb::v1::{self, MemberRole, OperationKind, OperationState, Reachability, TenureStage};
 use quorate_types::ZoneName;
 
+use super::upgrade_routes::WritePause;
 use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, parse_lsn};
 
 /// Status text of a primary that runs a checkpoint ahead of its shutdown for a switchover. That can
@@ -20,6 +21,8 @@ pub(super) struct RouteBuilder {
     /// Lease duration of each cluster whose primary has only best-effort fencing, and so may keep
     /// running after its lease expires.
     unfenced: BTreeMap<String, Duration>,
+    /// The clusters whose writes an upgrade has paused.
+    pauses: BTreeMap<String, WritePause>,
     /// Zone of the proxy.
     zone: Option<ZoneName>,
 }
@@ -33,6 +36,7 @@ impl RouteBuilder {
     /// clock.
     pub(super) fn routes(&mut self, status: &v1::Status, now_ms: u64) -> Routes {
         self.lags.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
+        self.pauses.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
         self.unfenced.clear();
         let clusters = status.clusters.iter();
         let clusters = clusters.map(|c| (c.name.clone(), self.cluster(c, now_ms))).collect();
@@ -49,6 +53,8 @@ impl RouteBuilder {
             let ttl = cluster.timing.as_ref().map_or(0, |timing| timing.ttl_ms);
             self.unfenced.insert(cluster.name.clone(), Duration::from_millis(ttl));
         }
+        let pause = WritePause::update(self.pauses.remove(&cluster.name), cluster, now_ms);
+        self.pauses.extend(pause.map(|pause| (cluster.name.clone(), pause)));
         let lag = self.lags.entry(cluster.name.clone()).or_default();
         if let Some(flush_lsn) = holder.and_then(|m| parse_lsn(&m.flush_lsn)) {
             lag.record(now_ms, flush_lsn);
@@ -60,22 +66,37 @@ impl RouteBuilder {
                 && cluster.members.iter().any(departs)
         });
         let is_target = |m: &v1::Member| switchover.is_some_and(|op| op.target == m.name);
+        // The holder of the tenure is, or is likely to be, promoted. That terminates its sessions.
+        let stops_for_upgrade = |m: &v1::Member| {
+            cluster.upgrade_stops_standbys || (pause.is_some() && m.name == tenure.member)
+        };
         let serves_reads = |m: &&v1::Member| {
             // A standby that is sealed for a failover still serves the data it has.
             matches!(m.role(), MemberRole::Standby | MemberRole::Sealed)
                 && m.reachability() == Reachability::Reporting
                 && !m.leaving
                 && !is_target(m)
+                && !m.former_data
+                && !stops_for_upgrade(m)
                 && m.following.is_none_or(|following| following.serves_reads)
         };
+        // An upgrade leaves no primary to compare with, and no WAL that a member could lack unless
+        // another has it.
+        let current = cluster.members.iter().filter(|m| !m.former_data);
+        let wal_end = current.filter_map(|m| parse_lsn(&m.flush_lsn)).max();
+        let wal_end =
+            wal_end.filter(|_| pause.is_some() && (!is_active || tenure.closed.is_some()));
         let standby = |m: &v1::Member| {
             let tags = m.tags.clone().unwrap_or_default();
+            let missing = wal_end.zip(parse_lsn(&m.replay_lsn));
+            let missing = missing.map(|(end, replayed)| end.saturating_sub(replayed));
             StandbyRoute {
                 server: server(m),
-                lag_bytes: m.replay_lag_bytes,
+                lag_bytes: missing.or(m.replay_lag_bytes),
                 lag_ms: m
                     .following
                     .map(|following| following.lag_ms)
+                    .or(missing.filter(|bytes| *bytes == 0))
                     .or_else(|| lag.lag_ms(now_ms, parse_lsn(&m.replay_lsn)?)),
                 noloadbalance: tags.noloadbalance || tags.delay_ms > 0,
             }
@@ -92,7 +113,7 @@ impl RouteBuilder {
             primary: holder.map(server),
             switchover_pending: is_active
                 && !is_checkpointing
-                && cluster.operation.as_ref().is_some_and(stops),
+                && (pause.is_some() || cluster.operation.as_ref().is_some_and(stops)),
             primary_isolated: false,
             failover_slots: cluster.sync_policy.as_ref().is_some_and(|p| p.failover_slots),
             standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
@@ -101,6 +122,10 @@ impl RouteBuilder {
             promotion: switchover.zip(target).map(|(op, m)| (op.epoch, m.address.clone())),
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
+            system_id: cluster.system_id.clone(),
+            upgrade_pause: pause.map(|pause| pause.limit),
+            reader_drain_epoch: pause.and_then(|pause| pause.reader_drain_epoch(cluster)),
+            reverted_upgrade: cluster.upgrade.as_ref().filter(|u| u.reverted).map(|u| u.operation),
         }
     }
 
@@ -243,6 +268,100 @@ mod tests {
             c.members[0].problems = vec![format!("{PRE_CHECKPOINT_MESSAGE}, for 7 s by now")];
         });
         assert!(!writes.switchover_pending);
+    }
+
+    fn operation(kind: OperationKind) -> Option<v1::Operation> {
+        let (kind, state) = (kind.into(), OperationState::Running.into());
+        Some(v1::Operation { kind, epoch: 3, state, ..Default::default() })
+    }
+
+    fn start_pause(cluster: &mut v1::Cluster) {
+        cluster.operation = operation(OperationKind::Upgrade);
+        cluster.upgrade_pause_limit_ms = Some(90_000);
+    }
+
+    fn set_tenure(cluster: &mut v1::Cluster, epoch: u64, member: &str, stage: Option<TenureStage>) {
+        let closed = stage.is_none().then(v1::Closed::default);
+        let (member, stage) = (member.into(), stage.unwrap_or(TenureStage::Active).into());
+        cluster.epoch = epoch;
+        cluster.tenure = Some(v1::Tenure { epoch, member, stage, closed, stopped: false });
+    }
+
+    /// Returns a function that changes one cluster's status and translates it, a second later.
+    fn successive_routes() -> impl FnMut(&dyn Fn(&mut v1::Cluster)) -> ClusterRoutes {
+        let (mut builder, mut now_ms) = (RouteBuilder::default(), 0);
+        let mut status = status(TenureStage::Active);
+        move |change: &dyn Fn(&mut v1::Cluster)| {
+            change(&mut status.clusters[0]);
+            now_ms += 1000;
+            builder.routes(&status, now_ms).clusters["main"].clone()
+        }
+    }
+
+    fn readers(routes: &ClusterRoutes) -> String {
+        routes.standbys.iter().map(|standby| standby.server.name.as_str()).collect()
+    }
+
+    #[test]
+    fn clients_pause_for_an_upgrade_only_after_its_check() {
+        for kind in [OperationKind::UpgradeCheck, OperationKind::Upgrade] {
+            let checking = translated(|c| c.operation = operation(kind));
+            assert!(!checking.switchover_pending && checking.upgrade_pause.is_none());
+        }
+        let stopping = translated(start_pause);
+        assert!(stopping.switchover_pending);
+        assert_eq!(stopping.upgrade_pause, Some(Duration::from_secs(90)));
+        let reverting = translated(|c| c.operation = operation(OperationKind::RevertUpgrade));
+        assert!(reverting.switchover_pending && reverting.upgrade_pause.is_some());
+    }
+
+    #[test]
+    fn standbys_serve_reads_during_an_upgrade_only_with_current_data() {
+        let mut next = successive_routes();
+        next(&start_pause);
+        let converting = next(&|c| {
+            set_tenure(c, 3, "a", None);
+            c.members = ["a", "b", "c"].map(|name| member(name, MemberRole::Sealed, "1/90")).into();
+            c.members.iter_mut().for_each(|m| m.replay_lag_bytes = None);
+            c.members[2].replay_lsn = "1/80".into();
+        });
+        assert_eq!((readers(&converting).as_str(), converting.reader_drain_epoch), ("bc", None));
+        let lags: Vec<_> = converting.standbys.iter().map(|standby| standby.lag_bytes).collect();
+        assert_eq!(lags, [Some(0), Some(16)]);
+        let linking = next(&|c| c.upgrade_stops_standbys = true);
+        assert_eq!((readers(&linking).as_str(), linking.reader_drain_epoch), ("", Some(4)));
+        let committed = next(&|c| {
+            set_tenure(c, 4, "a", None);
+            (c.upgrade_stops_standbys, c.members[2].former_data) = (false, true);
+        });
+        assert_eq!((readers(&committed).as_str(), committed.reader_drain_epoch), ("b", None));
+        assert!(committed.upgrade_pause.is_some());
+        // The operation is still running.
+        let open = next(&|c| {
+            set_tenure(c, 5, "a", Some(TenureStage::Active));
+            c.members[0].role = MemberRole::Primary.into();
+        });
+        assert!(open.upgrade_pause.is_none() && !open.switchover_pending);
+        assert_eq!(readers(&open), "b");
+    }
+
+    #[test]
+    fn pause_outlasts_an_aborted_upgrade() {
+        let abort = |c: &mut v1::Cluster| (c.operation, c.upgrade_pause_limit_ms) = (None, None);
+        let mut next = successive_routes();
+        next(&start_pause);
+        assert!(next(&abort).switchover_pending, "the primary may be shutting down already");
+        let resumed = next(&|_| {});
+        assert!(!resumed.switchover_pending && resumed.upgrade_pause.is_none());
+
+        next(&start_pause);
+        next(&|c| set_tenure(c, 3, "a", None));
+        next(&abort);
+        assert_eq!(next(&|_| {}).upgrade_pause, Some(Duration::from_secs(90)));
+        let promoting = next(&|c| set_tenure(c, 4, "b", Some(TenureStage::Granted)));
+        assert_eq!((readers(&promoting).as_str(), promoting.reader_drain_epoch), ("", Some(4)));
+        let open = next(&|c| set_tenure(c, 4, "b", Some(TenureStage::Active)));
+        assert_eq!((open.upgrade_pause, open.reader_drain_epoch), (None, None));
     }
 
     #[test]

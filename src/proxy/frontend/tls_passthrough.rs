@@ -99,7 +99,10 @@ impl TlsTunnel {
             if signals & signals::CHECK_ROUTES != 0 {
                 is_held = is_cut_off();
             }
+            let is_replaced = signals & signals::CHECK_ROUTES != 0
+                && port.cluster.snapshot().generation != self.backend.generation;
             let ends = signals & signals::TERMINATE != 0
+                || is_replaced
                 || !is_held
                     && (forward(cx, server, &mut down, client).is_ready()
                         || forward(cx, client, &mut up, server).is_ready());

@@ -91,7 +91,7 @@ pub(super) struct Attachment<'a> {
     /// another server connection.
     replay: Option<Vec<u8>>,
     /// Whether new transactions must wait, because the primary is about to stop or is cut off from
-    /// its cluster.
+    /// its cluster, or because an upgrade is about to stop the standby.
     is_held: bool,
     /// Whether the open transaction is read-only on a standby, and can still move to another server
     /// between two batches of messages.
@@ -213,6 +213,11 @@ impl<'a> Attachment<'a> {
     /// Restores the client's session state on the backend, pipelined with the client's first batch
     /// if possible.
     async fn attach(&mut self) -> Result<(), AttachmentEnd> {
+        // The client's first batch would be sent before its signals are handled.
+        let control = &self.client.open.control;
+        if control.is_reverted() {
+            return Err(control.termination_error().into());
+        }
         self.mark_uninspected();
         if self.is_held || self.is_epoch_over() {
             return Err(AttachmentEnd::Release);
@@ -304,6 +309,7 @@ impl<'a> Attachment<'a> {
         self.client.open.control.status.needs_primary(is_needed);
         let routes = self.port.cluster.snapshot();
         if self.server.epoch.is_none()
+            && self.server.generation == routes.generation
             && let Some(epoch) = routes.cluster.primary_epoch_at(&self.server.slot.pool.address)
         {
             // The standby has been promoted. Statements there may now write, and the attachment
@@ -312,14 +318,20 @@ impl<'a> Attachment<'a> {
             self.client.guard.attach(Some(epoch));
             return self.refresh_routing();
         }
-        self.is_held = routes.holds_statements() && self.server.epoch.is_some();
+        self.is_held = match self.server.epoch {
+            Some(_) => routes.holds_statements(),
+            None => {
+                routes.is_standby_leaving(&self.server.slot.pool.address, self.server.generation)
+            }
+        };
     }
 
-    /// Whether this connection's server was the primary, and its epoch (term as primary) has ended.
+    /// Whether this connection's server was the primary and its epoch (term as primary) has ended,
+    /// or an upgrade has replaced the server's data.
     fn is_epoch_over(&self) -> bool {
-        self.server
-            .epoch
-            .is_some_and(|epoch| self.port.cluster.snapshot().cluster.has_epoch_ended(epoch))
+        let routes = self.port.cluster.snapshot();
+        routes.generation != self.server.generation
+            || self.server.epoch.is_some_and(|epoch| routes.cluster.has_epoch_ended(epoch))
     }
 
     /// Whether all of the client's requests are answered and the replies delivered.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{self, first_batch_end, message};
 use quorate_pgwire::protocol::{backend, frontend, transaction_status};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
 
 use super::attachment::Attachment;
@@ -36,6 +36,8 @@ pub(super) const READ_AHEAD: usize = 64 * 1024;
 pub(super) const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
 /// Number of failed reads on standbys after which a client's statements go only to the primary.
 const STANDBY_FAILURES_MAX: u8 = 3;
+/// Interval at which a read tries the standbys again while an upgrade has stopped the primary.
+const STANDBY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Assumed duration of the query for a backend's session state, until one has been measured.
 const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
 
@@ -88,6 +90,8 @@ pub(super) struct PooledClient {
     pub(super) is_eager: bool,
     /// Number of consecutive connections on which restoring the session state failed.
     pub(super) reset_failures: u8,
+    /// The generation of the cluster's data at the client's login.
+    pub(super) login_generation: u64,
     /// Tracks the LSN that a standby must have replayed to serve this client. `None` if its reads
     /// never go to a standby.
     pub(super) watermark: Option<Arc<Mutex<ReadWatermark>>>,
@@ -102,7 +106,7 @@ pub(super) struct PooledClient {
 /// Serves a client until it disconnects.
 pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: AdmittedClient) {
     let Some(sharing) = &port.pooling else { return };
-    let AdmittedClient { class, keys, open, membership, session } = admitted;
+    let AdmittedClient { class, generation, keys, open, membership, session } = admitted;
     let own_watermark = || (sharing.standby_routing != StandbyRouting::Nothing).then(Arc::default);
     let mut client = PooledClient {
         id: sharing.pools.next_id(),
@@ -118,11 +122,17 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         handoff_cost: INITIAL_HANDOFF_COST,
         is_eager: false,
         reset_failures: 0,
+        login_generation: generation,
         watermark: port.cluster.user_watermark(&class.start).or_else(own_watermark),
         needs_primary: false,
         standby_failures: 0,
         lsns_requested_at: None,
-        connector: PoolConnector::new(sharing.pools.clone(), membership.0.clone(), class, keys),
+        connector: PoolConnector::new(
+            sharing.pools.clone(),
+            membership.0.clone(),
+            (class, generation),
+            keys,
+        ),
         _membership: membership,
     };
     let failure = loop {
@@ -295,12 +305,17 @@ impl PooledClient {
         }
     }
 
-    /// Waits for a connection to the primary. `None` if the client cancels its request.
+    /// Waits for a connection to the primary. `None` if the client cancels its request, or if a
+    /// standby may be able to answer it sooner.
     async fn acquire_primary(
         &mut self,
         port: &ProxyPort,
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         loop {
+            let routes = port.cluster.snapshot();
+            let retries_standbys = routes.upgrade_hold.is_some()
+                && routes.primary().is_none()
+                && self.may_use_standby(port);
             let Self { connector, wire, open, to_client, .. } = self;
             open.control.status.waiting(true);
             let signals =
@@ -309,7 +324,7 @@ impl PooledClient {
                     signals => Poll::Ready(signals),
                 });
             let disconnects = async {
-                poll_fn(|cx| {
+                let closes = poll_fn(|cx| {
                     // Replies to earlier requests are delivered without waiting for the next one.
                     let _ = to_client.flush(&mut wire.stream, cx);
                     READ_BUFFER.with_borrow_mut(|buffer| {
@@ -322,19 +337,24 @@ impl PooledClient {
                         }
                         Poll::Pending
                     })
-                })
-                .await;
+                });
+                if !retries_standbys {
+                    closes.await;
+                } else if timeout(STANDBY_RETRY_INTERVAL, closes).await.is_err() {
+                    return Ok(None);
+                }
                 sleep(DISCONNECT_GRACE).await;
+                Err(LoginFailure::ClientClosed)
             };
             let obtained = tokio::select! {
                 biased;
-                server = connector.primary(port) => Ok(server),
+                server = connector.primary(port) => Ok(server.map(Some)),
                 signals = signals => Err(signals),
-                () = disconnects => Ok(Err(LoginFailure::ClientClosed)),
+                outcome = disconnects => Ok(outcome),
             };
             open.control.status.waiting(false);
             match obtained {
-                Ok(server) => return server.map(Some),
+                Ok(server) => return server,
                 Err(signals) if self.handle_signals_while_waiting(signals).await? => {
                     return Ok(None);
                 }
@@ -410,15 +430,19 @@ impl PooledClient {
         lagging_standbys(&port.cluster, self.watermark.as_ref()?).await
     }
 
+    /// Checks whether the client's next batch of messages may run on a standby that has caught up.
+    fn may_use_standby(&self, port: &ProxyPort) -> bool {
+        !matches!(self.resume, Some(ResumeTransaction::Lost(_) | ResumeTransaction::Failed))
+            && !self.connector.pools.is_paused(&self.connector.group)
+            && self.route(port, self.resume.is_some()) != Route::Primary
+    }
+
     /// Acquires a connection to a standby, if one can answer the client's next batch of messages.
     async fn acquire_standby(
         &mut self,
         port: &ProxyPort,
     ) -> Option<(Box<PooledServer>, LoadGuard)> {
-        if matches!(self.resume, Some(ResumeTransaction::Lost(_) | ResumeTransaction::Failed))
-            || self.connector.pools.is_paused(&self.connector.group)
-            || self.route(port, self.resume.is_some()) == Route::Primary
-        {
+        if !self.may_use_standby(port) {
             return None;
         }
         let lagging = self.lagging_standbys(port).await?;
@@ -426,7 +450,7 @@ impl PooledClient {
             .cluster
             .choose_read_server(&port.cluster.snapshot(), &lagging)
             .filter(|reader| reader.epoch.is_none())?;
-        match self.connector.standby(port, &reader.server.address).await {
+        match self.connector.standby(port, &reader.server.address, reader.generation).await {
             Ok(server) => Some((server?, reader.load_guard)),
             Err(reason) => {
                 debug!(server = reader.server.name, %reason, "standby is not available; routing the read to the primary");

@@ -50,6 +50,8 @@ pub(super) struct PoolConnector {
     pub(super) pools: Arc<Pools>,
     pub(super) group: Arc<PoolGroup>,
     pub(super) class: Arc<ConnectionClass>,
+    /// The generation of the cluster's data in which `class` was read.
+    generation: u64,
     pub(super) keys: ScramKeys,
     /// The connection pools that the client has used, each with the ID of the server connection
     /// that it last had from that pool.
@@ -63,10 +65,10 @@ impl PoolConnector {
     pub(super) fn new(
         pools: Arc<Pools>,
         group: Arc<PoolGroup>,
-        class: Arc<ConnectionClass>,
+        (class, generation): (Arc<ConnectionClass>, u64),
         keys: ScramKeys,
     ) -> Self {
-        Self { pools, group, class, keys, used: Vec::new(), needs_unused: false }
+        Self { pools, group, class, generation, keys, used: Vec::new(), needs_unused: false }
     }
 
     fn pool(&mut self, address: &str) -> (Arc<Pool>, Option<u64>) {
@@ -111,10 +113,11 @@ impl PoolConnector {
         port: &ProxyPort,
     ) -> Result<Box<PooledServer>, LoginFailure> {
         let (mut deadline, mut last_error) = (port.deadline(), None);
-        while let Some((primary, epoch)) = port.cluster.wait_for_primary(deadline).await {
+        while let Some((primary, epoch, generation)) = port.cluster.wait_for_primary(deadline).await
+        {
             let obtained = tokio::select! {
                 biased;
-                obtained = self.obtain(port, &primary.address, Some(epoch), deadline) => obtained,
+                obtained = self.obtain(port, &primary.address, Some(epoch), generation, deadline) => obtained,
                 () = port.cluster.wait_for_epoch_end(epoch) => {
                     deadline = deadline.max(port.deadline());
                     continue;
@@ -146,8 +149,10 @@ impl PoolConnector {
         &mut self,
         port: &ProxyPort,
         address: &str,
+        generation: u64,
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
-        let obtain = self.obtain(port, address, None, Instant::now() + STANDBY_RELEASE_TIMEOUT);
+        let deadline = Instant::now() + STANDBY_RELEASE_TIMEOUT;
+        let obtain = self.obtain(port, address, None, generation, deadline);
         timeout(STANDBY_TIMEOUT, obtain).await.unwrap_or(Ok(None))
     }
 
@@ -172,6 +177,7 @@ impl PoolConnector {
         port: &ProxyPort,
         address: &str,
         epoch: Option<u64>,
+        generation: u64,
         deadline: Instant,
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         let (pool, previous) = self.pool(address);
@@ -189,8 +195,11 @@ impl PoolConnector {
                 if can_open { deadline } else { deadline.min(Instant::now() + LOGIN_BACKOFF) };
             let slot = match timeout_at(until, self.pools.acquire(&pool, request)).await {
                 Ok(Some(Allocation::Server(server))) => match server.claim_on_this_thread().await {
-                    Some(server) => return Ok(Some(server)),
-                    None => continue,
+                    Some(server) if server.generation == generation => {
+                        self.generation = generation;
+                        return Ok(Some(server));
+                    }
+                    _ => continue,
                 },
                 Ok(Some(Allocation::Slot(slot))) => slot,
                 Err(_) if until < deadline => {
@@ -204,6 +213,7 @@ impl PoolConnector {
                 connector: &port.connector,
                 address,
                 epoch,
+                generation,
                 start: &start,
                 keys: &self.keys,
             };
@@ -213,6 +223,11 @@ impl PoolConnector {
             }
             let is_full = is_too_many_connections(&opened);
             let failure = match opened.map(|session| PooledServer::new(session, target, slot)) {
+                // An upgrade may give the database another OID. The login has checked the role's.
+                Ok(server) if self.generation != generation => {
+                    (self.class, self.generation) = (server.class.clone(), generation);
+                    return Ok(Some(server));
+                }
                 Ok(server) if server.class == self.class => return Ok(Some(server)),
                 // The defaults of the role or the database have changed since the client logged in.
                 Ok(server) if epoch.is_some() && server.class.objects == self.class.objects => {

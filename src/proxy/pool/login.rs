@@ -91,6 +91,8 @@ pub(super) struct LoginTicket {
 /// A client that has been authenticated and admitted to a connection pool.
 pub(crate) struct AdmittedClient {
     pub(super) class: Arc<ConnectionClass>,
+    /// The generation of the cluster's data in which `class` was read.
+    pub(super) generation: u64,
     pub(super) keys: ScramKeys,
     pub(super) open: SessionRegistration,
     pub(super) membership: GroupMembership,
@@ -177,6 +179,7 @@ async fn finish_login(
     mut messages: Vec<u8>,
 ) -> Result<AdmittedClient, LoginFailure> {
     let LoginOutcome { class, mut parameters, isolation } = admission;
+    let generation = port.cluster.snapshot().generation;
     let application =
         startup.application.map(|name| clean_application_name(&name, parameters.major_version()));
     if let Some(name) = &application {
@@ -196,7 +199,7 @@ async fn finish_login(
     messages.extend(message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
     wire.send(&messages).await.map_err(|_| LoginFailure::ClientClosed)?;
     let session = SessionState::new(parameters, application, isolation);
-    Ok(AdmittedClient { class, keys, open, membership, session })
+    Ok(AdmittedClient { class, generation, keys, open, membership, session })
 }
 
 /// Sanitizes an `application_name` as PostgreSQL does. The result is ASCII, and so valid in every
@@ -219,11 +222,12 @@ async fn admit(
     keys: &ScramKeys,
 ) -> Result<LoginOutcome, LoginFailure> {
     let (deadline, mut last_error) = (port.deadline(), None);
-    while let Some((primary, epoch)) = port.cluster.wait_for_primary(deadline).await {
+    while let Some((primary, epoch, generation)) = port.cluster.wait_for_primary(deadline).await {
         let target = ConnectTarget {
             connector: &port.connector,
             address: &primary.address,
             epoch: Some(epoch),
+            generation,
             start,
             keys,
         };

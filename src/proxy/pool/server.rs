@@ -105,6 +105,8 @@ pub(super) struct ConnectTarget<'a> {
     pub(super) address: &'a str,
     /// The server's epoch (its term number as primary); `None` for a standby.
     pub(super) epoch: Option<u64>,
+    /// See [`crate::routing::cluster::RouteSnapshot::generation`].
+    pub(super) generation: u64,
     pub(super) start: &'a Arc<StartupMessage>,
     pub(super) keys: &'a ScramKeys,
 }
@@ -176,6 +178,8 @@ pub(super) struct PooledServer {
     pub(super) class: Arc<ConnectionClass>,
     /// The server's epoch (its term number as primary); `None` for a standby.
     pub(super) epoch: Option<u64>,
+    /// See [`crate::routing::cluster::RouteSnapshot::generation`].
+    pub(super) generation: u64,
     pub(super) cancel_key: Option<CancelKey>,
     pub(super) keys: ScramKeys,
     pub(super) initial_role: Vec<u8>,
@@ -206,6 +210,7 @@ impl PooledServer {
             is_tainted: identity.has_login_trigger || identity.class.objects.is_empty(),
             class: identity.class,
             epoch: target.epoch,
+            generation: target.generation,
             cancel_key: authenticated.key,
             keys: target.keys.clone(),
             initial_role: identity.role,

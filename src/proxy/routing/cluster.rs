@@ -5,6 +5,9 @@
 //! 2. When none is open or the drain timeout expires, the leader is notified and the primary stops.
 //! 3. When its epoch is over, its sessions end and new clients wait.
 //! 4. When the next primary accepts writes, the waiting clients are routed to it.
+//!
+//! A major version upgrade takes the same steps, but clients wait for as long as it lasts. Its
+//! standbys stop too, after their read sessions have left between two transactions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -21,6 +24,7 @@ use crate::frontend::startup::StartupMessage;
 use crate::routing::read_consistency::{LsnTracker, ReadWatermark};
 use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
 use crate::routing::siblings::Siblings;
+use crate::routing::upgrade_pause::UpgradeHold;
 use crate::session::commit_guard::ReplyGate;
 use crate::session::registry::{SessionRegistry, signals};
 use crate::settings::ClusterSettings;
@@ -41,6 +45,11 @@ pub(crate) struct RouteSnapshot {
     pub(crate) cluster: ClusterRoutes,
     /// Latest time until which new transactions wait because the primary is about to stop.
     pub(crate) gate: Option<Instant>,
+    /// Latest time until which clients wait for a major version upgrade, while one pauses writes.
+    pub(crate) upgrade_hold: Option<Instant>,
+    /// Number of times that an upgrade or its reversal has replaced the cluster's data. A server
+    /// connection from an earlier generation must not be used.
+    pub(crate) generation: u64,
 }
 
 impl RouteSnapshot {
@@ -52,6 +61,29 @@ impl RouteSnapshot {
     /// Whether new transactions on the primary have to wait.
     pub(crate) fn holds_statements(&self) -> bool {
         self.gate.is_some() || self.cluster.primary_isolated
+    }
+
+    /// Checks whether an upgrade is pausing writes, or has replaced the data of `generation`.
+    pub(crate) fn is_upgrading_since(&self, generation: u64) -> bool {
+        self.upgrade_hold.is_some() || self.generation != generation
+    }
+
+    /// Checks whether an upgrade requires sessions to leave the standby at `address`, to which they
+    /// connected in `generation`.
+    pub(crate) fn is_standby_leaving(&self, address: &str, generation: u64) -> bool {
+        self.generation != generation
+            || (self.upgrade_hold.is_some() && !self.cluster.has_standby(address))
+    }
+
+    /// Checks whether `next` shows a reversal of an upgrade that these routes do not.
+    fn is_reverted_by(&self, next: &ClusterRoutes) -> bool {
+        next.reverted_upgrade.is_some() && next.reverted_upgrade != self.cluster.reverted_upgrade
+    }
+
+    /// Checks whether an upgrade or its reversal lies between these routes and `next`.
+    fn is_replaced_by(&self, next: &ClusterRoutes) -> bool {
+        let (old, new) = (&self.cluster.system_id, &next.system_id);
+        (!old.is_empty() && !new.is_empty() && old != new) || self.is_reverted_by(next)
     }
 }
 
@@ -150,13 +182,15 @@ impl ClusterHandle {
         found
     }
 
-    /// Waits for a primary that accepts writes and is not about to stop. Returns it with its epoch.
+    /// Waits for a primary that accepts writes and is not about to stop. Returns it with its epoch,
+    /// and the generation of its data.
     pub(crate) async fn wait_for_primary(
         &self,
         deadline: Instant,
-    ) -> Option<(ServerEndpoint, u64)> {
-        let open =
-            |snapshot: &RouteSnapshot| Some((snapshot.primary()?.clone(), snapshot.cluster.epoch));
+    ) -> Option<(ServerEndpoint, u64, u64)> {
+        let open = |snapshot: &RouteSnapshot| {
+            Some((snapshot.primary()?.clone(), snapshot.cluster.epoch, snapshot.generation))
+        };
         self.wait_for(deadline, open).await
     }
 
@@ -188,15 +222,27 @@ impl ClusterHandle {
         let is_primary = snapshot.cluster.primary.as_ref() == Some(&server);
         let epoch = is_primary.then_some(snapshot.cluster.epoch);
         let load_guard = LoadGuard { cluster: self.clone(), address: server.address.clone() };
-        Some(ReadTarget { server, epoch, load_guard })
+        Some(ReadTarget { server, epoch, generation: snapshot.generation, load_guard })
     }
 
     /// Stores new routing state. Returns whether sessions must be woken to check it.
-    fn update_routes(&self, cluster: ClusterRoutes, gate: Option<Instant>) -> bool {
+    fn update_routes(
+        &self,
+        cluster: ClusterRoutes,
+        gate: Option<Instant>,
+        upgrade_hold: Option<Instant>,
+    ) -> bool {
         let before = self.snapshot();
-        if before.cluster == cluster && before.gate == gate {
+        if before.cluster == cluster && (before.gate, before.upgrade_hold) == (gate, upgrade_hold) {
             return false;
         }
+        let is_replaced = before.is_replaced_by(&cluster);
+        if is_replaced {
+            self.lsns.forget_samples();
+        }
+        let upgrade_changed = is_replaced
+            || before.upgrade_hold.is_some() != upgrade_hold.is_some()
+            || (upgrade_hold.is_some() && !before.cluster.servers().eq(cluster.servers()));
         let state = |c: &ClusterRoutes| (c.epoch, c.ended, c.primary_isolated);
         let must_wake = state(&before.cluster) != state(&cluster)
             || before.cluster.primary != cluster.primary
@@ -216,8 +262,10 @@ impl ClusterHandle {
         if must_wake {
             self.replies.apply_cluster_state(&cluster);
         }
-        self.snapshot.send_replace(Arc::new(RouteSnapshot { cluster, gate }));
-        must_wake
+        let generation = before.generation + u64::from(is_replaced);
+        let snapshot = RouteSnapshot { cluster, gate, upgrade_hold, generation };
+        self.snapshot.send_replace(Arc::new(snapshot));
+        must_wake || upgrade_changed
     }
 }
 
@@ -226,6 +274,8 @@ pub(crate) struct ReadTarget {
     pub(crate) server: ServerEndpoint,
     /// The chosen server's epoch (its term number as primary); `None` for a standby.
     pub(crate) epoch: Option<u64>,
+    /// See [`RouteSnapshot::generation`].
+    pub(crate) generation: u64,
     pub(crate) load_guard: LoadGuard,
 }
 
@@ -273,6 +323,19 @@ impl SwitchoverGate {
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
+    /// Computes the wait for the read sessions of standbys that an upgrade stops. Keeps `before` if
+    /// it belongs to the same epoch.
+    fn for_readers(
+        before: Option<Self>,
+        cluster: &ClusterRoutes,
+        now: Instant,
+        drain: Duration,
+    ) -> Option<Self> {
+        let epoch = cluster.reader_drain_epoch?;
+        let new = Self { epoch, drain_deadline: now + drain, is_drained: false };
+        Some(before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
+    }
+
     /// Returns until when new transactions are paused for the switchover, or `None` if they are not
     /// paused at `now`.
     fn closed_until(self, now: Instant) -> Option<Instant> {
@@ -285,6 +348,14 @@ impl SwitchoverGate {
     }
 }
 
+/// The waits of one cluster that span several route updates.
+#[derive(Debug, Clone, Copy, Default)]
+struct GateStates {
+    writes: Option<SwitchoverGate>,
+    reads: Option<SwitchoverGate>,
+    hold: UpgradeHold,
+}
+
 /// Applies route updates to the clusters and wakes their sessions. Signals `drain_changed` once a
 /// primary can stop. Returns when the sender of the routes is dropped.
 pub(crate) async fn watch_routes(
@@ -294,26 +365,42 @@ pub(crate) async fn watch_routes(
     drain_timeout: Duration,
     drain_changed: watch::Sender<()>,
 ) {
-    let mut gates: Vec<Option<SwitchoverGate>> = vec![None; handles.len()];
+    let mut states = vec![GateStates::default(); handles.len()];
     loop {
         let latest = routes.borrow_and_update().clone();
-        let now = Instant::now();
-        for (handle, gate) in handles.iter().zip(&mut gates) {
+        let (now, mut next) = (Instant::now(), None);
+        for (handle, GateStates { writes, reads, hold }) in handles.iter().zip(&mut states) {
             let name = &handle.settings.name;
             let cluster = latest.clusters.get(name).cloned().unwrap_or_default();
-            *gate = SwitchoverGate::for_cluster(*gate, &cluster, now, drain_timeout);
-            if handle.update_routes(cluster, gate.and_then(|gate| gate.closed_until(now))) {
+            *writes = SwitchoverGate::for_cluster(*writes, &cluster, now, drain_timeout);
+            *reads = SwitchoverGate::for_readers(*reads, &cluster, now, drain_timeout);
+            let hold = hold.update(&cluster, now, drain_timeout);
+            // An upgrade is aborted if its primary does not stop, so the gate need not guess.
+            let closed_until = writes.and_then(|gate| hold.or(gate.closed_until(now)));
+            // Before the routes are published, so that no session gets to use the old data.
+            if handle.snapshot().is_reverted_by(&cluster) {
+                sessions.terminate_reverted(name);
+            }
+            if handle.update_routes(cluster, closed_until, hold) {
                 sessions.signal_cluster(name, signals::CHECK_ROUTES);
             }
-            if let Some(gate) = gate.as_mut().filter(|gate| !gate.is_drained) {
+            if let Some(gate) = writes.as_mut().filter(|gate| !gate.is_drained) {
                 gate.is_drained = now >= gate.drain_deadline || sessions.are_drained(name);
             }
+            if let Some(gate) = reads.as_mut().filter(|gate| !gate.is_drained) {
+                let routes = handle.snapshot();
+                let is_leaving = |address: &str| !routes.cluster.has_standby(address);
+                gate.is_drained =
+                    now >= gate.drain_deadline || sessions.have_left(name, is_leaving);
+            }
+            let gate = writes.or(*reads);
             let drained = gate.filter(|gate| gate.is_drained).map(|gate| gate.epoch);
             if std::mem::replace(&mut *handle.drained_epoch.lock_unpoisoned(), drained) != drained {
                 drain_changed.send_replace(());
             }
+            let check = gate.and_then(|gate| gate.next_check(now));
+            next = [next, check, hold].into_iter().flatten().min();
         }
-        let next = gates.iter().flatten().filter_map(|gate| gate.next_check(now)).min();
         let opens = async {
             match next {
                 Some(until) => sleep_until(until).await,

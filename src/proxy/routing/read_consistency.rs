@@ -72,6 +72,8 @@ struct LsnSample {
 #[derive(Debug)]
 pub(crate) struct LsnTracker {
     samples: watch::Sender<BTreeMap<String, LsnSample>>,
+    /// The last sample of a primary, with its epoch. It outlasts the primary's shutdown.
+    last_primary_sample: Mutex<Option<(u64, LsnSample)>>,
     demand: Mutex<PollDemand>,
     wake: Notify,
     /// Signals that a read is waiting for a new sample.
@@ -105,6 +107,7 @@ impl Default for LsnTracker {
         let demand = Mutex::new(PollDemand { until: Instant::now(), user: None });
         Self {
             samples: watch::Sender::default(),
+            last_primary_sample: Mutex::default(),
             demand,
             wake: Notify::new(),
             urgent: watch::Sender::default(),
@@ -137,6 +140,19 @@ impl LsnTracker {
     fn lsn_sampled_after(&self, address: &str, at: Instant) -> Option<u64> {
         let sample = self.samples.borrow();
         sample.get(address).filter(|sample| sample.queried_at > at).map(|sample| sample.lsn)
+    }
+
+    /// Returns the LSN of the primary of `epoch` if it was sampled after `at`, even if that server
+    /// has stopped since.
+    fn final_lsn_after(&self, epoch: u64, at: Instant) -> Option<u64> {
+        let (of, sample) = (*self.last_primary_sample.lock_unpoisoned())?;
+        (of == epoch && sample.queried_at > at).then_some(sample.lsn)
+    }
+
+    /// Discards all samples, because the servers' data was replaced and LSNs may go backward.
+    pub(crate) fn forget_samples(&self) {
+        self.samples.send_modify(BTreeMap::clear);
+        *self.last_primary_sample.lock_unpoisoned() = None;
     }
 
     fn has_reached(&self, address: &str, min_lsn: u64) -> bool {
@@ -178,7 +194,7 @@ async fn poll_server(
     connector: Arc<BackendConnector>,
     address: String,
 ) {
-    let tracker = &handle.lsns;
+    let (tracker, generation) = (&handle.lsns, handle.snapshot().generation);
     let user = tracker.demand.lock_unpoisoned().user.clone();
     let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
     let PollLogin { start, keys, may_connect } = &*user;
@@ -206,9 +222,15 @@ async fn poll_server(
         else {
             break;
         };
-        tracker.samples.send_modify(|samples| {
-            samples.insert(address.clone(), LsnSample { queried_at, lsn, flushed });
-        });
+        let (routes, sample) = (handle.snapshot(), LsnSample { queried_at, lsn, flushed });
+        if routes.generation != generation {
+            break;
+        }
+        if let Some(epoch) = routes.cluster.primary_epoch_at(&address).filter(|_| flushed.is_some())
+        {
+            *tracker.last_primary_sample.lock_unpoisoned() = Some((epoch, sample));
+        }
+        tracker.samples.send_modify(|samples| _ = samples.insert(address.clone(), sample));
         if timeout(POLL_INTERVAL, urgent.changed()).await.is_ok() {
             sleep_until(queried_at + URGENT_POLL_INTERVAL).await;
         }
@@ -294,7 +316,10 @@ impl ReadWatermark {
         }
         if let Some(at) = self.primary {
             let primary = cluster.primary.as_ref();
-            match primary.and_then(|primary| tracker.lsn_sampled_after(&primary.address, at)) {
+            let sampled = primary.and_then(|p| tracker.lsn_sampled_after(&p.address, at));
+            // The standbys continue to serve reads while an upgrade has stopped the primary.
+            let last = || cluster.upgrade_pause.and(tracker.final_lsn_after(cluster.epoch, at));
+            match sampled.or_else(last) {
                 Some(lsn) => {
                     (self.min_lsn, self.primary) = (self.min_lsn.max(lsn), None);
                 }
@@ -369,8 +394,7 @@ pub(crate) async fn wait_for_catch_up(
     limit: Duration,
 ) -> bool {
     let (mut before, started) = (lock_watermark(handle, watermark).clone(), Instant::now());
-    let is_standby =
-        || handle.snapshot().cluster.standbys.iter().any(|s| s.server.address == address);
+    let is_standby = || handle.snapshot().cluster.has_standby(address);
     let is_acceptable =
         |lagging: &Vec<String>| is_standby() && !lagging.iter().any(|o| o == address);
     let mut is_flushed = false;
@@ -490,6 +514,29 @@ mod tests {
             EligibleStandbys::NoneYet,
             "c may be behind b"
         );
+    }
+
+    #[test]
+    fn watermark_follows_an_upgrade_and_its_reversal() {
+        let (tracker, mut watermark) = (LsnTracker::default(), ReadWatermark::default());
+        let upgrade_pause = Some(Duration::from_secs(60));
+        let paused = |epoch| ClusterRoutes { upgrade_pause, ended: true, ..cluster(epoch) };
+        watermark.record_primary_use();
+        assert_eq!(watermark.advance(&tracker, &paused(1)), EligibleStandbys::NoneYet);
+        let sample = LsnSample { queried_at: Instant::now(), lsn: 100, flushed: Some(100) };
+        *tracker.last_primary_sample.lock_unpoisoned() = Some((1, sample));
+        assert_eq!(watermark.advance(&tracker, &paused(1)), EligibleStandbys::From(100));
+        assert_eq!(watermark.advance(&tracker, &paused(2)), EligibleStandbys::NoneYet);
+        assert_eq!(watermark.advance(&tracker, &cluster(3)), EligibleStandbys::NoneYet);
+        record_sample(&tracker, "a", 9000);
+        record_sample(&tracker, "b", 9000);
+        assert_eq!(watermark.advance(&tracker, &cluster(3)), EligibleStandbys::From(9000));
+        // The reversal. A sample of the discarded data must not vouch for the old data.
+        tracker.forget_samples();
+        assert_eq!(watermark.advance(&tracker, &cluster(4)), EligibleStandbys::NoneYet);
+        record_sample(&tracker, "a", 120);
+        assert_eq!(watermark.advance(&tracker, &cluster(4)), EligibleStandbys::From(120));
+        assert!(!tracker.has_reached("b", 120));
     }
 
     #[test]

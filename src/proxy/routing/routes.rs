@@ -1,6 +1,7 @@
 //! The routing table, and pure functions that choose a server from it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_config::PrimaryReads;
 
@@ -46,6 +47,16 @@ pub struct ClusterRoutes {
     /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None`
     /// if unknown.
     pub hba: Option<Vec<String>>,
+    /// PostgreSQL's system identifier, which a major version upgrade changes; empty if unknown.
+    pub system_id: String,
+    /// Set while an upgrade or its reversal pauses writes, and until a primary accepts them again:
+    /// the time after which the upgrade is aborted.
+    pub upgrade_pause: Option<Duration>,
+    /// Set while a standby waits for its read sessions to leave during an upgrade: the epoch to
+    /// report as drained once they have. Such a standby is not in `standbys`.
+    pub reader_drain_epoch: Option<u64>,
+    /// ID of the last upgrade operation, if it was reverted.
+    pub reverted_upgrade: Option<u64>,
 }
 
 /// Name and address of a PostgreSQL server.
@@ -85,6 +96,11 @@ impl ClusterRoutes {
     /// Returns all servers that clients can be routed to: the standbys, then the primary.
     pub(crate) fn servers(&self) -> impl Iterator<Item = &ServerEndpoint> {
         self.standbys.iter().map(|standby| &standby.server).chain(&self.primary)
+    }
+
+    /// Checks whether the server at `address` is one of the standbys.
+    pub(crate) fn has_standby(&self, address: &str) -> bool {
+        self.standbys.iter().any(|standby| standby.server.address == address)
     }
 
     /// Explains why no server accepts writes.

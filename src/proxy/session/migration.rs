@@ -19,7 +19,8 @@ use tracing::debug;
 use crate::auth::login::{self, LoginFailure, ServerRole};
 use crate::frontend::startup::StartupMessage;
 use crate::routing::cluster::RouteSnapshot;
-use crate::session::relay::{MigrationLoss, enter_failed_transaction, run_internal_query};
+use crate::session::registry::{SessionControl, signals};
+use crate::session::relay::{MigrationLoss, Relay, enter_failed_transaction, run_internal_query};
 use crate::session::snapshot::SessionSnapshot;
 use crate::session::{ChosenBackend, DedicatedSession, MigrationState, ProxyPort, no_server_error};
 use crate::settings::PortKind;
@@ -31,7 +32,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// Without one, the session was terminated on purpose.
 const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for logging in at the new primary and restoring the session state.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Migrates a session to the next primary. `has_epoch_ended` means that its epoch is known to be
 /// over. Otherwise its server has disconnected or is terminating the session. Returns `None` if the
@@ -42,6 +43,7 @@ pub(crate) async fn migrate_session(
     is_over: bool,
 ) -> Option<DedicatedSession> {
     session.registration.control.status.needs_primary(false);
+    session.registration.control.status.backend(None);
     let server_error = session.relay.fatal_error().to_vec();
     // PostgreSQL sends no error when it terminates a backend that waits for standbys.
     let may_have_committed = !is_over && server_error.is_empty() && session.relay.may_commit();
@@ -160,13 +162,16 @@ async fn end_with_unknown_outcome(session: DedicatedSession, port: &ProxyPort) {
 }
 
 /// Returns what is needed to migrate a session. One of the read-only port migrates only if its
-/// server's node is drained or shutting down.
+/// server's node is drained or shutting down, or for a major version upgrade.
 fn migration_state<'a>(
     session: &'a DedicatedSession,
     port: &ProxyPort,
 ) -> Option<&'a MigrationState> {
-    let is_departing =
-        || port.cluster.snapshot().cluster.departing.contains(&session.backend.address);
+    let is_departing = || {
+        let routes = port.cluster.snapshot();
+        routes.cluster.departing.contains(&session.backend.address)
+            || routes.is_upgrading_since(session.backend.generation)
+    };
     session
         .migration
         .as_deref()
@@ -180,8 +185,8 @@ pub(crate) fn unmovable_reason<'a>(
 ) -> Option<&'a str> {
     let Some(migration) = migration_state(session, port) else {
         return Some(match port.kind {
-            PortKind::Rw => "the proxy cannot log in on its behalf",
-            PortKind::Ro => "it is connected to the read-only port",
+            PortKind::Ro if session.migration.is_some() => "it is connected to the read-only port",
+            PortKind::Rw | PortKind::Ro => "the proxy cannot log in on its behalf",
         });
     };
     let pinned = session.relay.tracker.as_ref().and_then(|trace| trace.pin_reason);
@@ -193,7 +198,7 @@ pub(crate) fn unmovable_reason<'a>(
 
 /// Returns why a session cannot migrate right now, including state changes that were not captured
 /// yet.
-fn migration_obstacle(session: &DedicatedSession, port: &ProxyPort) -> Option<String> {
+pub(super) fn migration_obstacle(session: &DedicatedSession, port: &ProxyPort) -> Option<String> {
     match unmovable_reason(session, port) {
         Some(reason) => Some(reason.to_owned()),
         None if !session.relay.is_state_dirty() => None,
@@ -241,31 +246,28 @@ async fn reconnect_to_primary(
     let mut last_error = None;
     loop {
         let found = tokio::select! {
+            biased;
+            end = wait_for_interruption(&mut session.relay, &session.registration.control) => return Err(end),
             found = port.cluster.wait_for_primary(deadline) => found,
-            () = session.relay.wait_for_client_close() => return Err(None),
         };
-        let Some((server, epoch)) = found else {
+        let Some((server, epoch, generation)) = found else {
             return Err(Some(no_server_error(port, last_error)));
         };
         // Limit concurrent logins, because a new primary is already busy.
         let Ok(_permit) = port.cluster.login_permits.acquire().await else { return Err(None) };
         let Some(migration) = &session.migration else { return Err(None) };
+        let (role, is_upgraded) = (ServerRole::Primary, generation != session.backend.generation);
         let attempt = timeout(
             RESTORE_TIMEOUT,
-            restore_session(port, &server.address, migration, loss, ServerRole::Primary),
+            restore_session(port, &server.address, migration, loss, role, is_upgraded),
         );
         let authenticated = tokio::select! {
             authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("timed out".to_owned()))),
             () = port.cluster.wait_for_epoch_end(epoch) => continue,
         };
         match authenticated {
-            Ok((authenticated, messages)) => {
-                session.relay.switch_server(authenticated.server, messages, loss);
-                session.cancel_key = authenticated.key;
-                session.awaits_promotion = false;
-                let (name, address) = (server.name, server.address);
-                session.backend = ChosenBackend { name, address, epoch: Some(epoch), _load: None };
-                session.record_backend();
+            Ok(restored) => {
+                session.adopt(ChosenBackend::primary(server, epoch, generation), restored, loss);
                 return Ok(());
             }
             Err(LoginFailure::TryNextServer(reason)) => {
@@ -286,40 +288,82 @@ async fn reconnect_to_primary(
     }
 }
 
-/// Logs in at one server and restores the session state. Also returns the messages to send to the
-/// client.
+/// Handles cancel requests while a session has no server. Returns the error with which the session
+/// is terminated, or `None` once the client has disconnected.
+pub(super) async fn wait_for_interruption(
+    relay: &mut Relay,
+    control: &SessionControl,
+) -> Option<ErrorResponse> {
+    tokio::select! {
+        biased;
+        () = control.wait_for_signal(signals::TERMINATE) => Some(control.termination_error()),
+        () = relay.wait_for_client_close() => None,
+    }
+}
+
+/// A server connection on which a session's state has been restored.
+pub(super) struct RestoredSession {
+    pub(super) backend: login::AuthenticatedBackend,
+    for_client: Vec<u8>,
+    /// The session's state, if restoring it on another major version may have changed it.
+    state: Option<SessionSnapshot>,
+}
+
+impl DedicatedSession {
+    /// Continues the session on the server connection that it was restored on.
+    pub(super) fn adopt(
+        &mut self,
+        target: ChosenBackend,
+        restored: RestoredSession,
+        loss: MigrationLoss,
+    ) {
+        let RestoredSession { backend, for_client, state } = restored;
+        self.relay.switch_server(backend.server, for_client, loss);
+        if let (Some(migration), Some(state)) = (&mut self.migration, state) {
+            migration.state = Some(state);
+        }
+        (self.backend, self.cancel_key) = (target, backend.key);
+        (self.awaits_promotion, self.state_deadline) = (false, None);
+        self.record_backend();
+    }
+}
+
+/// Logs in at one server and restores the session state. `is_upgraded` means that the server runs
+/// another major version than the session's last one.
 pub(super) async fn restore_session(
     port: &ProxyPort,
     address: &str,
     migration: &MigrationState,
     loss: MigrationLoss,
     role: ServerRole,
-) -> Result<(login::AuthenticatedBackend, Vec<u8>), LoginFailure> {
+    is_upgraded: bool,
+) -> Result<RestoredSession, LoginFailure> {
     let server = port.connector.connect_and_start(address, &migration.startup).await?;
-    let mut authenticated =
-        login::reauthenticate(server, &migration.startup, &migration.keys).await?;
-    if authenticated.role != role {
+    let mut backend = login::reauthenticate(server, &migration.startup, &migration.keys).await?;
+    if backend.role != role {
         return Err(LoginFailure::TryNextServer(
             "the server does not accept writes yet".to_owned(),
         ));
     }
-    let mut for_client = std::mem::take(&mut authenticated.startup_messages);
-    let (messages, answers) =
-        migration.state.as_ref().map(SessionSnapshot::restore_messages).unwrap_or_default();
-    let restored =
-        run_internal_query(&mut authenticated.server, &messages, answers, &mut for_client).await;
-    match restored {
-        Ok(Some(_)) if loss == MigrationLoss::Nothing => Ok((authenticated, for_client)),
-        Ok(Some(_)) => {
-            enter_failed_transaction(&mut authenticated.server)
-                .await
-                .map_err(login::server_lost)?;
-            Ok((authenticated, for_client))
+    let (mut for_client, server) =
+        (std::mem::take(&mut backend.startup_messages), &mut backend.server);
+    let state = match &migration.state {
+        Some(state) if is_upgraded => {
+            Some(state.restore_on_new_version(server, &mut for_client).await?)
         }
-        Ok(None) => {
-            let text = "could not restore the session's state on the new primary";
-            Err(ErrorResponse::primary_changed(text.to_owned()).into())
+        state => {
+            let (messages, answers) =
+                state.as_ref().map(SessionSnapshot::restore_messages).unwrap_or_default();
+            let restored = run_internal_query(server, &messages, answers, &mut for_client).await;
+            if restored.map_err(login::server_lost)?.is_none() {
+                let text = "could not restore the session's state on the new primary";
+                return Err(ErrorResponse::primary_changed(text.to_owned()).into());
+            }
+            None
         }
-        Err(error) => Err(login::server_lost(error)),
+    };
+    if loss != MigrationLoss::Nothing {
+        enter_failed_transaction(server).await.map_err(login::server_lost)?;
     }
+    Ok(RestoredSession { backend, for_client, state })
 }

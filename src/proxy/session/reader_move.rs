@@ -18,7 +18,7 @@ use crate::routing::cluster::RouteSnapshot;
 use crate::routing::read_consistency::parse_lsn;
 use crate::session::migration::{restore_session, unmovable_reason};
 use crate::session::relay::{MigrationLoss, run_internal_query};
-use crate::session::{ChosenBackend, DedicatedSession, MigrationState, ProxyPort};
+use crate::session::{DedicatedSession, MigrationState, ProxyPort};
 use crate::settings::PortKind;
 use crate::stats::increment;
 
@@ -93,38 +93,38 @@ async fn try_move(session: &mut DedicatedSession, port: &ProxyPort) -> Option<()
     let seen = last_replayed(port, &session.backend.address, migration).await;
     let routes = port.cluster.snapshot();
     let mut tried = routes.cluster.departing.clone();
-    let (target, authenticated, messages) = loop {
+    if routes.generation != session.backend.generation {
+        return None;
+    }
+    let (target, restored) = loop {
         let target = port.cluster.choose_read_server(&routes, &tried)?;
         let address = &target.server.address;
         tried.push(address.clone());
         let role = if target.epoch.is_some() { ServerRole::Primary } else { ServerRole::Standby };
-        let restored = restore_session(port, address, migration, MigrationLoss::Nothing, role);
-        let Ok((mut authenticated, messages)) = restored.await else { continue };
+        let restored =
+            restore_session(port, address, migration, MigrationLoss::Nothing, role, false);
+        let Ok(mut restored) = restored.await else { continue };
         // If the old server's LSN is unknown, only the primary is certain to be as far.
         let is_current = match (target.epoch, seen) {
             (Some(_), _) => true,
-            (None, Some(lsn)) => catches_up(&mut authenticated.server, lsn).await,
+            (None, Some(lsn)) => catches_up(&mut restored.backend.server, lsn).await,
             (None, None) => false,
         };
         if is_current {
-            break (target, authenticated, messages);
+            break (target, restored);
         }
     };
-    session.relay.switch_server(authenticated.server, messages, MigrationLoss::Nothing);
-    session.cancel_key = authenticated.key;
-    session.backend = ChosenBackend {
-        name: target.server.name,
-        address: target.server.address,
-        epoch: target.epoch,
-        _load: Some(target.load_guard),
-    };
-    session.record_backend();
+    session.adopt(target.into(), restored, MigrationLoss::Nothing);
     Some(())
 }
 
 /// Reads a standby's replay LSN on a connection of its own, so that the client's session is
 /// untouched if it stays.
-async fn last_replayed(port: &ProxyPort, address: &str, migration: &MigrationState) -> Option<u64> {
+pub(super) async fn last_replayed(
+    port: &ProxyPort,
+    address: &str,
+    migration: &MigrationState,
+) -> Option<u64> {
     let server = port.connector.connect_and_start(address, &migration.startup).await.ok()?;
     let login = login::reauthenticate(server, &migration.startup, &migration.keys);
     let mut server = login.await.ok()?.server;
@@ -133,7 +133,7 @@ async fn last_replayed(port: &ProxyPort, address: &str, migration: &MigrationSta
     lsn
 }
 
-async fn catches_up(server: &mut MessageStream, lsn: u64) -> bool {
+pub(super) async fn catches_up(server: &mut MessageStream, lsn: u64) -> bool {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         match replay_lsn(server).await {

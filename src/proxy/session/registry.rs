@@ -44,6 +44,8 @@ pub(crate) struct SessionControl {
     cancelled: Notify,
     /// Whether an administrator has terminated the session.
     killed: AtomicBool,
+    /// Whether the reversal of an upgrade has discarded the data that the session has used.
+    reverted: AtomicBool,
     /// The session's published status.
     pub(crate) status: SessionStatus,
 }
@@ -76,8 +78,18 @@ impl SessionControl {
         .await;
     }
 
+    /// Checks whether the session must not run another statement, because an upgrade was reverted.
+    pub(crate) fn is_reverted(&self) -> bool {
+        self.reverted.load(Ordering::SeqCst)
+    }
+
     /// The error with which the session ends after [`order::TERMINATE`].
     pub(crate) fn termination_error(&self) -> ErrorResponse {
+        if self.is_reverted() {
+            let message = "terminating connection because the major version upgrade was reverted";
+            let hint = "All transactions since the upgrade were discarded. Reconnect.".to_owned();
+            return ErrorResponse { hint, ..ErrorResponse::primary_changed(message.to_owned()) };
+        }
         if !self.killed.load(Ordering::SeqCst) {
             return ErrorResponse::shutting_down();
         }
@@ -208,6 +220,24 @@ impl SessionRegistry {
             .open
             .values()
             .all(|entry| entry.control.status.is_drained() || *entry.cluster != *cluster)
+    }
+
+    /// Checks whether every session that can migrate has left the servers for whose address
+    /// `is_leaving` holds.
+    pub(crate) fn have_left(&self, cluster: &str, is_leaving: impl Fn(&str) -> bool) -> bool {
+        let inner = self.lock();
+        let mut in_cluster = inner.open.values().filter(|entry| *entry.cluster == *cluster);
+        !in_cluster.any(|entry| entry.control.status.has_yet_to_leave(&is_leaving))
+    }
+
+    /// Terminates the sessions of a cluster whose upgrade was reverted. They would otherwise
+    /// continue as if their commits still existed.
+    pub(crate) fn terminate_reverted(&self, cluster: &str) {
+        let inner = self.lock();
+        for entry in inner.open.values().filter(|entry| *entry.cluster == *cluster) {
+            entry.control.reverted.store(true, Ordering::SeqCst);
+            entry.control.send_signal(signals::TERMINATE);
+        }
     }
 
     /// Terminates all sessions, including those still starting.

@@ -26,6 +26,7 @@ use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
 use crate::session::protocol_state::ProtocolState;
 use crate::session::registry::{SessionControl, signals};
+use crate::session::snapshot::ResultTypes;
 use crate::sql::statement_effects::{SessionTracker, is_rollback};
 use crate::stream::Stream;
 
@@ -60,6 +61,10 @@ pub(crate) enum RelayEvent {
     StateQueryDue,
     /// The proxy's query for the session state has returned these rows; `None` if it failed.
     StateQueried(Option<Vec<Row>>),
+    /// The session is idle, and the result types of its prepared statements must be read.
+    DescriptionDue,
+    /// The server has described the session's prepared statements.
+    Described(Vec<Option<ResultTypes>>),
     /// The session [wants to move](Relay::wants_move), is idle, and its state is known.
     ReadyToMove,
     /// The commit guard has held back the server's replies for too long. The session ends with this
@@ -213,6 +218,8 @@ pub(crate) struct Relay {
     /// Whether the proxy must query the session's state before the next transaction, however soon
     /// that starts.
     pub(crate) is_state_query_due: bool,
+    /// Whether the result types of the prepared statements must be read before the server stops.
+    pub(crate) is_description_due: bool,
     /// Whether the relay has already told the session that its state, such as settings, may have
     /// changed and must be queried.
     is_change_reported: bool,
@@ -252,6 +259,7 @@ impl Relay {
             watermark: None,
             is_canceled: false,
             is_state_query_due: false,
+            is_description_due: false,
             is_change_reported,
             is_transaction_lost,
             guard,
@@ -295,6 +303,9 @@ impl Relay {
             }
             if self.is_state_query_due && self.can_run_internal_query() {
                 return Poll::Ready(RelayEvent::StateQueryDue);
+            }
+            if self.is_description_due && !self.is_state_dirty() && self.can_run_internal_query() {
+                return Poll::Ready(RelayEvent::DescriptionDue);
             }
             if self.is_paused()
                 && self.to_server.read_ahead(&mut self.client, cx, buffer)
@@ -361,7 +372,8 @@ impl Relay {
             if !got_replies && !sent_requests {
                 self.control.status.open(!self.protocol.is_idle());
                 let is_dirty = self.is_state_dirty();
-                if self.is_paused() && !is_dirty && !self.withholds_replies() {
+                let is_captured = !is_dirty && !self.is_description_due;
+                if self.is_paused() && is_captured && !self.withholds_replies() {
                     self.control.status.needs_primary(false);
                     if self.wants_move && self.can_run_internal_query() {
                         return Poll::Ready(RelayEvent::ReadyToMove);
@@ -485,6 +497,7 @@ impl Relay {
             }
             QueryProgress::Fatal => Err(RelayEvent::ServerFatal),
             QueryProgress::BarrierComplete => Ok(()),
+            QueryProgress::Described(types) => Err(RelayEvent::Described(types)),
             QueryProgress::State(rows) => {
                 self.tracker.iter_mut().for_each(|trace| trace.is_dirty = false);
                 (self.is_change_reported, self.is_state_query_due) = (false, false);
@@ -524,6 +537,12 @@ impl Relay {
     /// has the result.
     pub(crate) fn query_state(&mut self, messages: Vec<u8>) {
         self.start_internal_query(OwnQuery::state(&messages), messages);
+    }
+
+    /// Starts to describe `count` prepared statements, after [`RelayEvent::DescriptionDue`].
+    /// [`RelayEvent::Described`] has the result.
+    pub(crate) fn describe_statements(&mut self, messages: Vec<u8>, count: usize) {
+        self.start_internal_query(OwnQuery::describe(count), messages);
     }
 
     /// Runs a barrier (a synchronous commit that proves earlier WAL is replicated) on the session's

@@ -4,12 +4,21 @@
 //! The state query schema-qualifies every name. It runs as a named prepared statement, so that the
 //! client's unnamed statement survives.
 
+mod new_version;
+
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::quote;
 
 use crate::sql::prepared;
 use crate::sql::setting_names::SettingNames;
+
+pub(crate) use new_version::{result_types, unrestorable};
+
+/// The type OIDs of a statement's result columns.
+pub(crate) type ResultTypes = Vec<u32>;
+/// A statement prepared through the extended protocol: name, text and parameter type OIDs.
+type ParsedStatement = (String, String, Vec<u32>);
 
 /// Name of the prepared statement and portal with which the proxy queries a session's state.
 const STATEMENT_NAME: &str = "quorate_proxy";
@@ -72,8 +81,9 @@ pub(crate) struct SessionSnapshot {
     role: Option<String>,
     /// The SQL `PREPARE` statements.
     sql: Vec<String>,
-    /// Statements prepared through the extended protocol: name, text and parameter type OIDs.
-    statements: Vec<(String, String, Vec<u32>)>,
+    statements: Vec<ParsedStatement>,
+    /// The result types of `statements`, which are read only before a major version upgrade.
+    result_types: Vec<Option<ResultTypes>>,
     channels: Vec<String>,
     /// Reason why the state cannot be restored on another server.
     pub(crate) pin_reason: Option<String>,
@@ -140,11 +150,17 @@ impl SessionSnapshot {
     /// Returns the messages that restore this state in a new session, and the number of
     /// ReadyForQuery replies to expect.
     pub(crate) fn restore_messages(&self) -> (Vec<u8>, usize) {
-        let (mut out, mut ready_count) = (Vec::new(), 0);
-        let mut run = |sql: &str| {
-            out.extend(message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat()));
-            ready_count += 1;
-        };
+        let queries = [self.setup_queries(), self.sql.clone()].concat();
+        let mut out: Vec<u8> = queries.iter().flat_map(|sql| query_message(sql)).collect();
+        out.extend(self.statements.iter().flat_map(parse_message));
+        if !self.statements.is_empty() {
+            out.extend(message(frontend::SYNC, b""));
+        }
+        (out, queries.len() + usize::from(!self.statements.is_empty()))
+    }
+
+    /// Returns the queries that restore everything but the prepared statements.
+    fn setup_queries(&self) -> Vec<String> {
         let set = |name: &str, value: &str| {
             format!(
                 "SELECT pg_catalog.set_config({}, {}, false)",
@@ -153,24 +169,22 @@ impl SessionSnapshot {
             )
         };
         let channels = self.channels.iter().map(|c| format!("LISTEN {}", quote::identifier(c)));
-        channels.for_each(|sql| run(&sql));
-        self.settings.iter().for_each(|(name, value)| run(&set(name, value)));
+        let settings = self.settings.iter().map(|(name, value)| set(name, value));
         // The role comes after the settings, which it may lack the privilege to set, and before the
         // statements, which may need it.
-        self.role.iter().for_each(|role| run(&set("role", role)));
-        self.sql.iter().for_each(|sql| run(sql));
-        for (name, sql, types) in &self.statements {
-            let count = (types.len() as u16).to_be_bytes();
-            let types: Vec<u8> = types.iter().flat_map(|t| t.to_be_bytes()).collect();
-            let parse = [name.as_bytes(), b"\0", sql.as_bytes(), b"\0", &count, &types].concat();
-            out.extend(message(frontend::PARSE, &parse));
-        }
-        if !self.statements.is_empty() {
-            out.extend(message(frontend::SYNC, b""));
-            ready_count += 1;
-        }
-        (out, ready_count)
+        channels.chain(settings).chain(self.role.iter().map(|role| set("role", role))).collect()
     }
+}
+
+fn query_message(sql: &str) -> Vec<u8> {
+    message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat())
+}
+
+fn parse_message((name, sql, types): &ParsedStatement) -> Vec<u8> {
+    let count = (types.len() as u16).to_be_bytes();
+    let types: Vec<u8> = types.iter().flat_map(|t| t.to_be_bytes()).collect();
+    let parse = [name.as_bytes(), b"\0", sql.as_bytes(), b"\0", &count, &types].concat();
+    message(frontend::PARSE, &parse)
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::migration::accepts_logins;
+use crate::session::snapshot::unrestorable;
 use crate::stats::increment;
 
 /// Number of consecutive connections on which restoring the session state may fail before the
@@ -31,6 +32,8 @@ const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const ADMIN_SHUTDOWN: &str = "57P01";
 const CRASH_SHUTDOWN: &str = "57P02";
+const UNDEFINED_OBJECT: &str = "42704";
+const INVALID_PARAMETER_VALUE: &str = "22023";
 pub(super) const QUERY_CANCELED: &str = "57014";
 
 pub(super) fn sqlstate(error: &[u8]) -> &str {
@@ -127,6 +130,12 @@ impl Attachment<'_> {
             session.settings.retain(is_kept);
             session.custom_settings.clear();
             return AttachmentEnd::Discard;
+        }
+        // No retry helps with a setting that the new major version lacks, or a value that it rejects.
+        if self.server.generation != client.login_generation
+            && matches!(sqlstate(&error), UNDEFINED_OBJECT | INVALID_PARAMETER_VALUE)
+        {
+            return unrestorable(&LoginFailure::ServerError(error).to_string()).into();
         }
         // Running the statement without the session's role or settings could expose another
         // tenant's rows.
