@@ -18,6 +18,8 @@ pub const PASSWORD: &str = "an-application-of-tests";
 pub struct Postgres {
     pub port: u16,
     name: &'static str,
+    /// Directory of its programs.
+    bin: PathBuf,
     dir: PathBuf,
     _root: tempfile::TempDir,
 }
@@ -44,8 +46,8 @@ pub fn server_uid() -> Option<u32> {
     (id(&["-u"]) == 0).then(|| id(&["-u", "postgres"]))
 }
 
-fn run(name: &str, arguments: &[&str]) {
-    let mut command = Command::new(pg_binary(name));
+fn run(bin: &Path, name: &str, arguments: &[&str]) {
+    let mut command = Command::new(bin.join(name));
     command.args(arguments).current_dir("/").stdin(Stdio::null());
     if let Some(user) = server_uid() {
         command.uid(user).gid(user);
@@ -102,9 +104,18 @@ fn path_str(path: &Path) -> &str {
 impl Postgres {
     /// Starts a new primary with the ordinary user.
     pub fn primary() -> Postgres {
+        Postgres::primary_from(pg_binary(""))
+    }
+
+    /// Starts a new primary with the programs in `bin`.
+    pub fn primary_from(bin: PathBuf) -> Postgres {
         let (root, dir, port) = temp_data_dir();
-        Template::new(&pg_binary("postgres"), "proxied").copy_or_create(&dir, || {
-            run("initdb", &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
+        Template::new(&bin.join("postgres"), "proxied").copy_or_create(&dir, || {
+            run(
+                &bin,
+                "initdb",
+                &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "--no-sync"],
+            );
         });
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\
                    host replication all all trust\n";
@@ -113,14 +124,14 @@ impl Postgres {
         let encryption = "password_encryption = 'scram-sha-256'\n";
         std::fs::write(dir.join("postgresql.auto.conf"), encryption)
             .expect("write postgresql.auto.conf");
-        let primary = Postgres { port, name: "a", dir, _root: root };
+        let primary = Postgres { port, name: "a", bin, dir, _root: root };
         primary.start();
         let make = format!(
             "CREATE ROLE {USER} LOGIN PASSWORD '{PASSWORD}'; GRANT CREATE ON SCHEMA public TO {USER}"
         );
         let port = port.to_string();
         let to = ["-h", path_str(primary._root.path()), "-p", &port, "-U", "postgres", "-X", "-q"];
-        run("psql", &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", &make]].concat());
+        run(&primary.bin, "psql", &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", &make]].concat());
         primary
     }
 
@@ -130,19 +141,24 @@ impl Postgres {
         let (root, dir, port) = temp_data_dir();
         let from = self.port.to_string();
         let to = ["-h", "127.0.0.1", "-p", &from, "-U", "postgres", "-D", path_str(&dir)];
-        run("pg_basebackup", &[&to[..], &["-R", "-c", "fast", "--no-sync"]].concat());
-        let standby = Postgres { port, name: "b", dir, _root: root };
+        run(&self.bin, "pg_basebackup", &[&to[..], &["-R", "-c", "fast", "--no-sync"]].concat());
+        let standby = Postgres { port, name: "b", bin: self.bin.clone(), dir, _root: root };
         standby.start();
         let streams = "DO $$BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_replication \
                        WHERE application_name = 'walreceiver' AND state = 'streaming') \
                        LOOP PERFORM pg_sleep(0.01), pg_stat_clear_snapshot(); END LOOP; END$$";
         let to = ["-h", path_str(self._root.path()), "-p", &from, "-U", "postgres", "-X", "-q"];
         let limit = "SET statement_timeout = '60s'";
-        run("psql", &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", limit, "-c", streams]].concat());
+        run(
+            &self.bin,
+            "psql",
+            &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", limit, "-c", streams]].concat(),
+        );
         standby
     }
 
-    fn start(&self) {
+    /// Starts the server, or starts it again after [`Self::stop`].
+    pub fn start(&self) {
         let options = format!(
             "-p {} -c listen_addresses=127.0.0.1 -c unix_socket_directories={} -c fsync=off \
              -c shared_buffers=16MB -c max_connections=400",
@@ -151,6 +167,7 @@ impl Postgres {
         );
         let log = self._root.path().join("log");
         run(
+            &self.bin,
             "pg_ctl",
             &["-D", path_str(&self.dir), "-l", path_str(&log), "-o", &options, "-w", "start"],
         );
@@ -171,7 +188,7 @@ impl Postgres {
         let conf = self.dir.join("postgresql.conf");
         let settings = std::fs::read_to_string(&conf).expect("postgresql.conf");
         std::fs::write(&conf, settings + "\nssl = on\n").expect("postgresql.conf");
-        run("pg_ctl", &["-D", path_str(&self.dir), "reload"]);
+        run(&self.bin, "pg_ctl", &["-D", path_str(&self.dir), "reload"]);
     }
 
     /// Changes the connection type of the ordinary user's `pg_hba.conf` rule.
@@ -180,11 +197,11 @@ impl Postgres {
         let rules = std::fs::read_to_string(&file).expect("pg_hba.conf");
         let rules = rules.replace(&format!("{before} all app"), &format!("{kind} all app"));
         std::fs::write(file, rules).expect("pg_hba.conf");
-        run("pg_ctl", &["-D", path_str(&self.dir), "reload"]);
+        run(&self.bin, "pg_ctl", &["-D", path_str(&self.dir), "reload"]);
     }
 
     pub fn promote(&self) {
-        run("pg_ctl", &["-D", path_str(&self.dir), "-w", "promote"]);
+        run(&self.bin, "pg_ctl", &["-D", path_str(&self.dir), "-w", "promote"]);
     }
 
     /// Connects as the superuser.
@@ -198,12 +215,12 @@ impl Postgres {
 
     /// Fast shutdown, as in a switchover.
     pub fn stop(&self) {
-        run("pg_ctl", &["-D", path_str(&self.dir), "-m", "fast", "-w", "stop"]);
+        run(&self.bin, "pg_ctl", &["-D", path_str(&self.dir), "-m", "fast", "-w", "stop"]);
     }
 
     /// Immediate shutdown, which simulates a crash.
     pub fn crash(&self) {
-        run("pg_ctl", &["-D", path_str(&self.dir), "-m", "immediate", "-w", "stop"]);
+        run(&self.bin, "pg_ctl", &["-D", path_str(&self.dir), "-m", "immediate", "-w", "stop"]);
     }
 
     /// Returns the server log.
@@ -229,7 +246,7 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         if self.dir.join("postmaster.pid").exists() {
             let stop = ["-D", path_str(&self.dir), "-m", "immediate", "-w", "stop"];
-            let mut command = Command::new(pg_binary("pg_ctl"));
+            let mut command = Command::new(self.bin.join("pg_ctl"));
             command.args(stop).stdout(Stdio::null()).stderr(Stdio::null()).current_dir("/");
             if let Some(user) = server_uid() {
                 command.uid(user).gid(user);

@@ -9,6 +9,7 @@ mod commits;
 mod drivers;
 mod faults;
 mod logins;
+mod major_versions;
 mod pgbouncer;
 mod pool;
 mod pool_disconnects;
