@@ -49,10 +49,17 @@ struct Bounds {
     keep_back: bool,
     /// Number of machine crashes.
     crashes: u8,
+    /// Whether an operator may finish or revert the upgrade.
+    has_operator: bool,
 }
 
-const EXACT: Bounds =
-    Bounds { wal_ends: [WAL_END; 3], clones: [false; 3], keep_back: false, crashes: 0 };
+const EXACT: Bounds = Bounds {
+    wal_ends: [WAL_END; 3],
+    clones: [false; 3],
+    keep_back: false,
+    crashes: 0,
+    has_operator: true,
+};
 /// One standby lacks an acknowledged commit.
 const INEXACT: Bounds = Bounds { wal_ends: [WAL_END, WAL_END, Lsn(200)], ..EXACT };
 const CLONES: Bounds = Bounds { clones: [false, true, false], ..INEXACT };
@@ -62,11 +69,13 @@ const NONE_EXACT: Bounds = Bounds { wal_ends: [WAL_END, COMMIT_END, Lsn(200)], .
 
 /// Runs the explorations one at a time, because the mutant switch is process-wide.
 pub fn run(scale: Scale) -> Vec<ExplorationResult> {
-    let crashes = if scale == Scale::Quick { 1 } else { 2 };
+    let crashes = u8::from(scale == Scale::Full);
+    let crash = Bounds { crashes: crashes + 1, has_operator: false, ..INEXACT };
     let cases = [
-        ("upgrade-exact", None, Bounds { crashes: crashes - 1, ..EXACT }),
+        ("upgrade-crash", None, crash),
+        ("upgrade-exact", None, Bounds { has_operator: scale == Scale::Full, ..EXACT }),
         ("upgrade-inexact", None, Bounds { crashes, ..INEXACT }),
-        ("upgrade-none-exact", None, Bounds { crashes, ..NONE_EXACT }),
+        ("upgrade-none-exact", None, Bounds { crashes: crashes + 1, ..NONE_EXACT }),
         ("upgrade-clones", None, Bounds { crashes, ..CLONES }),
         ("upgrade-keep-back", None, Bounds { crashes, ..KEEP_BACK }),
         ("upgrade-without-exactness", Some(Mutant::InexactIsLinked), INEXACT),

@@ -19,7 +19,7 @@ use crate::report::{Counterexample, Expected, ExplorationResult};
 type Id = u32;
 
 /// Number of states at which a search is abandoned as incomplete.
-const STATES_MAX: usize = 5_000_000;
+const STATES_MAX: usize = 20_000_000;
 
 /// Numbers distinct values.
 struct Table<T> {
@@ -63,6 +63,7 @@ struct Step<T> {
 }
 
 struct Explorer {
+    has_operator: bool,
     controls: Table<ControlState>,
     members: Table<Member>,
     reports: Table<Reports>,
@@ -110,6 +111,9 @@ impl Explorer {
         let reports = key.1.map(|id| self.reports.get(id));
         let mut steps: Vec<Step<Id>> = Vec::new();
         for decision in leader::decisions(self.controls.get(state.control), &reports) {
+            if !decision.is_automatic && !self.has_operator {
+                continue;
+            }
             let next = decision.result.map(|control| self.controls.id(control));
             if steps.iter().all(|step| step.next != next) {
                 let label = format!("the leader {}", decision.label).into();
@@ -187,6 +191,7 @@ impl Explorer {
 pub fn explore(name: &str, bounds: Bounds, expected: Expected) -> ExplorationResult {
     let started = Instant::now();
     let mut explorer = Explorer {
+        has_operator: bounds.has_operator,
         controls: Table::new(),
         members: Table::new(),
         reports: Table::new(),
