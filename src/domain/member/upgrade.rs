@@ -130,7 +130,14 @@ pub fn upgrade_task(
             _ => {}
         }
     }
-    let DataDirState::Present { system_id } = local.data else { return None };
+    let DataDirState::Present { system_id } = local.data else {
+        // A clone is refused as long as the record names another system identifier.
+        let is_former = record.system_id.is_some_and(|id| state.is_former_system(id));
+        let is_due = local.data != DataDirState::Unknown
+            && matches!(desired, DesiredState::Follow(_))
+            && !holds_epoch;
+        return (is_former && is_due).then_some(UpgradeTask::Discard);
+    };
     if holds_epoch {
         return None;
     }

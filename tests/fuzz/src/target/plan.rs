@@ -193,7 +193,10 @@ fn check_upgrade_task(
         Some(UpgradeTask::Swap(swap)) => {
             local.record.swap == Some(*swap) || state.system_id == Some(swap.system_id)
         }
-        Some(UpgradeTask::Discard) => is_former && matches!(desired_state, DesiredState::Follow(_)),
+        Some(UpgradeTask::Discard) => {
+            let is_lost = matches!(local.data, DataDirState::Empty | DataDirState::Incomplete);
+            (is_former || is_lost) && matches!(desired_state, DesiredState::Follow(_))
+        }
         Some(_) => true,
         // Without a task, `reconcile` would start the data.
         None => is_primary || !is_former || local.record.data == DataMark::Replacing,
