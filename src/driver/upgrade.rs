@@ -18,7 +18,6 @@ use quorate_types::SystemId;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
-pub use convert::Rehearsal;
 pub(crate) use data_dirs::UpgradeState;
 pub(crate) use slots::UpgradeSlotState;
 pub use transfer::{PackageClient, PackageRequest};

@@ -8,3 +8,4 @@ mod server;
 mod checks;
 mod promotion;
 mod standby;
+mod upgrade;
