@@ -91,7 +91,7 @@ pub fn is_exact(checkpoint: Option<StopCheckpoint>, package: &Package) -> bool {
 
 /// Checks whether a sealed standby has replayed the shutdown checkpoint, which is the last record
 /// of its epoch.
-fn has_replayed(sealed: &SealedState, package: &Package) -> bool {
+pub(crate) fn has_replayed(sealed: &SealedState, package: &Package) -> bool {
     (sealed.wal_epoch == package.checkpoint.epoch && sealed.lsn > package.checkpoint.lsn)
         || mutant::without(Mutant::InexactIsLinked)
 }

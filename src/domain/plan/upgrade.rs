@@ -10,6 +10,7 @@ use quorate_types::{BootTime, MemberName};
 use super::version::is_outdated;
 use super::{Finding, PlanPass, fresh_report};
 use crate::apply::{check_ready, check_revert_start, check_upgrade_start, package_problem};
+use crate::member::upgrade::has_replayed;
 use crate::protocol::catch_up::{self, CatchUp};
 use crate::state::command::{Change, Rejection};
 use crate::state::feature_level::FeatureLevel;
@@ -111,9 +112,28 @@ impl PlanPass<'_> {
     fn upgrade_failure(&self, op: &Operation, member: &MemberName) -> Option<String> {
         match self.upgrade_step(op.id, member) {
             Some(MemberStep::Failed { why }) => Some(format!("{member}: {why}")),
-            _ => (self.unreachable_for(member) >= PAUSED_REPORT_TIMEOUT)
-                .then(|| format!("{member} is not reporting")),
+            _ if self.unreachable_for(member) >= PAUSED_REPORT_TIMEOUT => {
+                Some(format!("{member} is not reporting"))
+            }
+            _ => self
+                .cannot_become_exact(member)
+                .then(|| format!("{member} did not receive all WAL of the old primary")),
         }
+    }
+
+    /// Checks whether a standby lacks the shutdown checkpoint and no server is left to send it.
+    /// Such a standby never tries to link, so it reports no failure.
+    fn cannot_become_exact(&self, member: &MemberName) -> bool {
+        let stage = self.state.pending_upgrade().map(|(_, upgrade)| &upgrade.stage);
+        let (Some(UpgradeStage::Linking(package)), Some(observed)) =
+            (stage, self.fresh_report(member))
+        else {
+            return false;
+        };
+        let MemberCondition::Standby(view) = &observed.report.condition else { return false };
+        let is_behind = view.sealed.as_ref().is_some_and(|sealed| !has_replayed(sealed, package));
+        let has_source = || self.quorum_evidence().iter().any(|other| has_replayed(other, package));
+        !view.counts || (is_behind && !has_source())
     }
 
     fn plan_commit(

@@ -254,6 +254,17 @@ fn a_standby_that_missed_the_checkpoint_fetches_it_during_the_conversion() {
 }
 
 #[test]
+fn a_needed_standby_that_can_no_longer_get_the_checkpoint_aborts_the_upgrade() {
+    let (mut bench, mut leader) = linking(Some("c"));
+    leader.receive("c", sealed_report(&old_seal("c", 3, 400)));
+    step(&mut bench, &mut leader);
+    assert!(bench.state().catch_up.is_some(), "b still runs, and has the checkpoint");
+    leader.receive("b", at_step(ended_report("b", 0, false), MemberStep::Ready(readiness("b"))));
+    step(&mut bench, &mut leader);
+    assert!(failure(&bench).starts_with("c did not receive all WAL"), "{}", failure(&bench));
+}
+
+#[test]
 fn a_member_swaps_its_data_only_after_the_commit() {
     let ready = || Some(MemberStep::Ready(readiness("c")));
     let sealed_at = |lsn| LocalState {
