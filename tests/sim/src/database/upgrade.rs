@@ -163,7 +163,7 @@ impl MajorUpgrade for SimDatabase {
         let converted =
             inner.host.server.dir().and_then(|d| ConvertedCatalogs::new(d, system_id, to));
         let Some(catalogs) = converted else {
-            return failed("the WAL does not end with a shutdown checkpoint");
+            return failed("PostgreSQL was not shut down cleanly as a primary");
         };
         let package = describe(&catalogs);
         inner.upgrade_files(operation).package = Some(catalogs);

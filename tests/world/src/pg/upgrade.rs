@@ -4,7 +4,7 @@
 use quorate_domain::state::upgrade::StopCheckpoint;
 use quorate_types::{Lsn, SystemId, Timeline};
 
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, DbState};
 use super::wal::{RecordKind, SEGMENT_SIZE, Wal, WalRecord, segment_start};
 
 /// Offset of the first record in a WAL segment.
@@ -39,12 +39,10 @@ impl DataDir {
 }
 
 impl ConvertedCatalogs {
-    /// Converts the catalogs of `old`. Returns `None` unless its WAL ends with the shutdown
-    /// checkpoint that its control file names.
+    /// Converts the catalogs of `old`. Returns `None` unless it was shut down as a primary.
     pub fn new(old: &DataDir, system_id: SystemId, major: u32) -> Option<Self> {
         let (checkpoint, last) = (old.stop_checkpoint()?, old.last_record()?);
-        let is_shutdown = matches!(last.kind, RecordKind::Checkpoint { shutdown: true, .. });
-        if !is_shutdown || last.start != checkpoint.lsn {
+        if old.control.state != DbState::ShutDown {
             return None;
         }
         let start = Lsn(segment_start(last.end).0 + SEGMENT_SIZE);
@@ -78,7 +76,6 @@ impl ConvertedCatalogs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pg::DbState;
 
     #[test]
     fn only_exact_data_links_without_a_mismatch() {

@@ -64,6 +64,10 @@ pub(super) fn plan(seed: u64) -> FaultPlan {
         if wipes && round == 0 {
             script.wipe_standby();
         }
+        if !wipes && script.rng.percent(20) {
+            // The reversal interrupts the first start of the new version.
+            script.act_at(&[(TriggerEvent::Upgraded, 1000)], OperatorAction::RevertUpgrade);
+        }
         script.upgrade(members > 2 && !wipes);
         match script.rng.below(10) {
             0..=4 if !wipes => script.revert(),
@@ -135,26 +139,32 @@ impl UpgradeScript {
         }
         self.aim_faults(UPGRADE_STAGES);
         if self.rng.percent(15) {
-            self.cancel_at(&UPGRADE_STAGES[..CANCELABLE_STAGES]);
+            self.act_at(&UPGRADE_STAGES[..CANCELABLE_STAGES], OperatorAction::Cancel);
         }
         let keep_back = (may_keep_back && self.rng.percent(40)).then(|| self.standby());
         self.act(OperatorAction::Upgrade { keep_back, check_only: false }, 16_000);
-        if let Some(node) = keep_back.filter(|_| self.rng.percent(20)) {
-            self.act(OperatorAction::Reinitialise { node }, 8000);
+        if let Some(node) = keep_back.filter(|_| self.rng.percent(30)) {
+            let what = match self.rng.below(4) {
+                0 => OperatorAction::Reinitialise { node },
+                1 => OperatorAction::Leave { node, away_ms: self.rng.log_uniform(200, 8000) },
+                2 => OperatorAction::Failover { target: Some(node), accept_data_loss: true },
+                _ => OperatorAction::Roll,
+            };
+            self.act(what, 8000);
         }
     }
 
     fn revert(&mut self) {
         self.aim_faults(REVERT_STAGES);
         if self.rng.percent(15) {
-            self.cancel_at(&REVERT_STAGES[..2]);
+            self.act_at(&REVERT_STAGES[..2], OperatorAction::Cancel);
         }
         self.act(OperatorAction::RevertUpgrade, 16_000);
     }
 
-    fn cancel_at(&mut self, stages: &[(TriggerEvent, u64)]) {
+    fn act_at(&mut self, stages: &[(TriggerEvent, u64)], what: OperatorAction) {
         let (at_ms, on) = (self.at_ms, Some(self.trigger(stages)));
-        self.plan.operations.push(PlannedOperation { at_ms, on, what: OperatorAction::Cancel });
+        self.plan.operations.push(PlannedOperation { at_ms, on, what });
     }
 
     /// Makes a standby miss the end of the old WAL.
@@ -183,7 +193,8 @@ impl UpgradeScript {
             let standby = self.standby();
             let node = *self.rng.pick(&[NodeSelector::Holder, NodeSelector::Leader, standby]);
             let disk = DiskSelector::Data;
-            let what = match self.rng.below(12) {
+            let links = Links { from: Vec::new(), to: vec![node], traffic: Traffic::Session };
+            let what = match self.rng.below(15) {
                 0..=2 => FaultKind::CrashMachine { node, torn: self.rng.percent(50) },
                 3..=5 => FaultKind::CrashDaemon { node },
                 6 => FaultKind::KillGuard { node },
@@ -191,6 +202,9 @@ impl UpgradeScript {
                 8 => FaultKind::Suspend { node },
                 9 => FaultKind::FailingUpgrade { node },
                 10 => FaultKind::FailingDisk { node, disk },
+                // The member keeps acting on a stale state.
+                11 | 12 => FaultKind::Cut { links },
+                13 => FaultKind::SlowDisk { node, disk, sync_ms: self.rng.log_uniform(50, 2000) },
                 _ => FaultKind::FullDisk { node, disk },
             };
             let for_ms = what.lasts().then(|| self.rng.log_uniform(100, 20_000));
