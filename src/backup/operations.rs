@@ -6,6 +6,7 @@
 
 pub mod configuration;
 mod context;
+pub mod conversion;
 pub mod copy;
 mod error;
 mod external_restore;

@@ -9,6 +9,7 @@
 
 pub(crate) mod backfill;
 pub(crate) mod backup_label;
+mod old_wal;
 pub(crate) mod retry;
 pub(crate) mod wal_retention;
 

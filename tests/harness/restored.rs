@@ -142,10 +142,15 @@ pub fn rows(_dir: &Path, data: &str) -> BTreeSet<i64> {
 
 /// Starts a restored data directory with plain `pg_ctl`, runs `sql`, and stops it.
 pub fn query(data: &str, sql: &str) -> String {
+    query_with(data, sql, |program| postgres_program(program).into())
+}
+
+/// Like [`query`], with the path of each PostgreSQL program from `find`.
+pub fn query_with(data: &str, sql: &str, find: impl Fn(&str) -> std::ffi::OsString) -> String {
     let log = format!("{data}/test.log");
     let run = |program: &str, arguments: &[&str]| {
         let mut command = Command::new("runuser");
-        command.args(["-u", "postgres", "--"]).arg(postgres_program(program)).args(arguments);
+        command.args(["-u", "postgres", "--"]).arg(find(program)).args(arguments);
         isolate(&mut command, Some(Path::new(data)));
         command.current_dir("/").output().expect(program)
     };

@@ -35,6 +35,7 @@ mod links;
 mod logs;
 mod maintenance;
 mod major_upgrade;
+mod major_upgrade_backups;
 mod manual_changes;
 mod marathon;
 mod members;

@@ -46,7 +46,7 @@ pub enum Refusal {
     #[error("{reason}")]
     UnreachableTarget { reason: String, may_be_idle: bool },
 
-    #[error("cannot restore data of another major version in place: {why}")]
+    #[error("cannot restore a backup of another major version in place: {why}")]
     InPlaceAcrossUpgrade { why: String },
     #[error("the data of member {member} lacks the primary cluster's latest commits: {why}")]
     FormerVersion { member: String, why: String },

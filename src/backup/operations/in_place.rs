@@ -59,6 +59,13 @@ impl<'a> InPlaceRestore<'a> {
         }
         let selection =
             RestoreSelection::resolve(options, context, (&cluster, &system), &repository).await?;
+        if let Some(conversion) = &selection.conversion {
+            let why = format!(
+                "the target is before the first base backup after the {}",
+                conversion.upgrade
+            );
+            return Err(Refusal::InPlaceAcrossUpgrade { why }.into());
+        }
         let layout = member_layout(member)?;
         check_disk_space(&layout, selection.plan.backup.data_bytes)?;
         Ok(Self { context, options, member, user, layout, repository, selection })
@@ -94,6 +101,7 @@ impl<'a> InPlaceRestore<'a> {
             user,
             bin_dir: options.bin_dir.clone().or_else(|| member.bin_dir.clone()),
             end_state: RestoreEndState::Member,
+            replaces: None,
             settings: options.settings.clone(),
         };
         restore_and_replay(options, context, &repository, &selection, &destination, reporter)

@@ -11,9 +11,10 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::timeline_history;
-use quorate_types::{Timeline, WallMillis, shell};
+use quorate_types::{SystemId, Timeline, WallMillis, shell};
 use serde::Serialize;
 
+use super::conversion::Conversion;
 use super::error::{Error, Refusal, failed};
 use super::paused::PausedRestore;
 use super::recover::{
@@ -104,6 +105,7 @@ pub(super) enum RestoreEndState {
 }
 
 /// The destination of a restore and the state in which it is left.
+#[derive(Clone)]
 pub(super) struct RestoreDestination {
     pub(super) data: PathBuf,
     /// New locations of `pg_wal` and tablespaces, if they differ from the original ones.
@@ -112,6 +114,8 @@ pub(super) struct RestoreDestination {
     pub(super) bin_dir: Option<PathBuf>,
     pub(super) end_state: RestoreEndState,
     pub(super) settings: SetOverrides,
+    /// A system identifier other than the backup's whose data may be overwritten.
+    pub(super) replaces: Option<SystemId>,
 }
 
 /// A directory that is restored as a standalone server.
@@ -162,6 +166,7 @@ impl StandaloneDestination {
             user: OsUser::resolve(self.run_as.as_deref()).map_err(failed)?,
             bin_dir: options.bin_dir.clone(),
             end_state: self.end_state,
+            replaces: None,
             settings: options.settings.clone(),
         };
         let RestoreOutcome { binaries, incomplete } =
@@ -179,6 +184,8 @@ pub(super) async fn archived_wal_range(repository: &OpenRepository) -> Result<Wa
 pub struct RestoreSelection {
     pub plan: RestorePlan,
     pub catalog: Catalog,
+    /// Set if the backup is of the major version before an upgrade, and the target after it.
+    pub conversion: Option<Conversion>,
 }
 
 impl RestoreSelection {
@@ -216,6 +223,7 @@ impl RestoreSelection {
             catalog = context.catalog(repository, cluster_id.0, None).await?;
             catalog.extend_until(until);
         }
+        let conversion = Conversion::find(context, repository, &mut catalog).await?;
         let plan = catalog.plan(&target, options.backup.as_deref()).map_err(|error| {
             let is_after_end = match target {
                 RecoveryTarget::Lsn(lsn) => catalog.wal_end().is_some_and(|(_, end)| lsn > end),
@@ -227,9 +235,9 @@ impl RestoreSelection {
                     "{error}. The data of system identifier {} is not current: {why}",
                     cluster_id.1
                 ),
-                (None, Some(upgrade)) if !is_after_end => format!(
+                (None, Some(upgrade)) if !is_after_end && conversion.is_none() => format!(
                     "{error}. Times from the {upgrade} to the end of the next base backup cannot \
-                     be restored. For the last state before the upgrade, add --system-id {}",
+                     be restored without its package and the old version's backup and WAL. For the last state before the upgrade, add --system-id {}",
                     upgrade.old_system
                 ),
                 _ => error.to_string(),
@@ -248,7 +256,8 @@ impl RestoreSelection {
                 upgrade.old_system
             ))?;
         }
-        Ok(Self { plan, catalog })
+        let conversion = conversion.filter(|_| !catalog.backups.readable.contains(&plan.backup));
+        Ok(Self { plan, catalog, conversion })
     }
 
     /// Explains why the files were not restored, and names a backup that does not need the damaged
@@ -349,16 +358,21 @@ pub(super) async fn restore_and_replay(
         owner: Some((user.uid(), user.gid())),
         user: Some(user.clone()),
         threads: context.backup.threads,
+        replaces: to.replaces,
         ..restore::RestoreJob::default()
     };
     if can_continue(options, selection, to, &binaries).await {
         context.note("continuing the paused restore")?;
     } else {
-        let progress = Arc::new(Progress::default());
-        let restored =
-            restore::restore(&job, &repository.repositories, &repository.cipher, &progress);
-        if let Err(error) = reporter.track(restored, Step::RestoreFiles(&progress)).await {
-            return Err(selection.explain_failure(repository, &target, &error).await);
+        if let Some(conversion) = &selection.conversion {
+            conversion.restore(options, context, repository, to, reporter).await?;
+        } else {
+            let progress = Arc::new(Progress::default());
+            let restored =
+                restore::restore(&job, &repository.repositories, &repository.cipher, &progress);
+            if let Err(error) = reporter.track(restored, Step::RestoreFiles(&progress)).await {
+                return Err(selection.explain_failure(repository, &target, &error).await);
+            }
         }
         if to.end_state != RestoreEndState::Member {
             let warnings =

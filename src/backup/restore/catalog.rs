@@ -40,6 +40,9 @@ pub struct Catalog {
     suspect: BTreeSet<String>,
     /// The highest LSN known to have been archived, for detecting that the newest WAL is missing.
     expected: Option<TimelineLsn>,
+    /// The data at the start of an upgraded cluster's WAL, described as a backup. It has the name
+    /// of the old version's backup from which it can be converted.
+    conversion: Option<BackupSummary>,
 }
 
 /// A range of time that can be restored.
@@ -252,6 +255,7 @@ impl Catalog {
             broken: known_damage.broken.clone(),
             suspect: known_damage.broken.clone(),
             expected,
+            conversion: None,
         })
     }
 
@@ -307,6 +311,12 @@ impl Catalog {
         }
     }
 
+    /// Lets restores start from the converted data of an upgrade, if no backup reaches the target.
+    pub(crate) fn add_conversion(&mut self, conversion: BackupSummary) {
+        self.suspect.insert(conversion.id.clone());
+        self.conversion = Some(conversion);
+    }
+
     /// Records that the WAL ends at `upgrade`. If all of it is archived, it restores every time up
     /// to the upgrade, whenever it was uploaded. Otherwise its end is a gap.
     pub fn end_at_upgrade(&mut self, upgrade: &UpgradeRecord) {
@@ -349,7 +359,8 @@ impl Catalog {
     }
 
     fn intact_backups(&self) -> Vec<BackupSummary> {
-        self.backups.readable.iter().filter(|b| !self.is_broken(&b.id)).cloned().collect()
+        let all = self.conversion.iter().chain(&self.backups.readable);
+        all.filter(|b| !self.is_broken(&b.id)).cloned().collect()
     }
 
     /// The ranges that can be restored along a timeline, newest first.
@@ -389,9 +400,9 @@ impl Catalog {
         backup: Option<&str>,
     ) -> Result<RestorePlan, UnreachableTarget> {
         let followed = self.target_timeline().ok_or(UnreachableTarget::NoWal)?;
-        let all = &self.backups.readable[..];
+        let all: Vec<_> = self.conversion.iter().chain(&self.backups.readable).cloned().collect();
         let candidates = match backup {
-            None => all,
+            None => &all[..],
             Some(id) => {
                 let named = all.iter().find(|backup| backup.id == id);
                 std::slice::from_ref(

@@ -5,8 +5,10 @@ use std::io::Read as _;
 use std::path::Path;
 
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::upgrade::package;
 use quorate_types::hex;
 use ring::digest;
+use tokio::io::AsyncWriteExt as _;
 use tokio::task::spawn_blocking;
 
 use super::{UpgradeRecord, create};
@@ -79,4 +81,34 @@ pub(crate) async fn upload(
         create(repository, name, &part).await?;
     }
     Ok(())
+}
+
+/// Downloads the package as the new file `file`, which belongs to `user`.
+pub(crate) async fn download(
+    repository: &OpenRepository,
+    upgrade: &UpgradeRecord,
+    file: &Path,
+    user: &OsUser,
+) -> Result<(), Error> {
+    let failed = |error: std::io::Error| {
+        Error::Refused(format!("could not write {}: {error}", file.display()))
+    };
+    let (path, user) = (file.to_owned(), user.clone());
+    let create = move || package::create_partial(&path, &user).map_err(std::io::Error::other);
+    let created = spawn_blocking(create).await.map_err(std::io::Error::other);
+    let (partial, output) = created.flatten().map_err(failed)?;
+    let mut output = tokio::fs::File::from_std(output);
+    let mut hash = digest::Context::new(&digest::SHA256);
+    for name in upgrade.part_names() {
+        let read =
+            repository.repositories.read_decrypted(&repository.cipher, &name, PART_BYTES as usize);
+        let Some(part) = read.await? else {
+            return Err(Error::Damaged { name, reason: "the object is missing".to_owned() });
+        };
+        hash.update(&part);
+        output.write_all(&part).await.map_err(failed)?;
+    }
+    upgrade.check_digest(hash, upgrade.folder())?;
+    output.flush().await.map_err(failed)?;
+    tokio::fs::rename(partial, file).await.map_err(failed)
 }

@@ -332,6 +332,8 @@ async fn old_backups_expire_once_the_new_version_satisfies_the_policy() {
     assert!(!package::is_stored(&new.repositories, &other).await.unwrap());
     fs::write(&file, PACKAGE).unwrap();
     package::upload(&new, &first, &file, &a.user).await.unwrap();
+    package::download(&new, &first, &fixture.path("copy"), &a.user).await.unwrap();
+    assert_eq!(fs::read(fixture.path("copy")).unwrap(), PACKAGE);
 
     // Runs retention on this day and the next, and returns the number of old backups.
     let expire = async |day: u64, backups: usize| {

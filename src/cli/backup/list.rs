@@ -3,6 +3,7 @@
 use quorate_backup::base::BackupSummary;
 use quorate_backup::check::{CheckReport, RepositoryReport, TimeRange};
 use quorate_backup::member::node_config;
+use quorate_backup::operations::conversion::Conversion;
 use quorate_backup::restore::RangeEnd;
 use quorate_backup::test_restore::TestRestoreRecord;
 use quorate_backup::upgrade::UpgradeRecord;
@@ -66,7 +67,8 @@ pub(super) async fn list(
             continue;
         }
         let chain = backup_context.upgrades(&opened).await?;
-        let catalog = backup_context.catalog(&opened, &cluster, None).await?;
+        let mut catalog = backup_context.catalog(&opened, &cluster, None).await?;
+        Conversion::find(backup_context, &opened, &mut catalog).await?;
         let ranges = catalog.ranges().into_iter().map(TimeRange::from);
         let (last, before_gaps): (Vec<_>, _) =
             ranges.partition(|one| one.end == RangeEnd::EndOfWal);

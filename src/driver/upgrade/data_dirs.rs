@@ -1,6 +1,7 @@
 //! Builds, installs and removes the data directories of an upgrade.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
 use quorate_domain::member::data_identity::{DataAbsence, classify_absence};
@@ -18,6 +19,10 @@ use quorate_types::lock::MutexExt;
 use super::transfer::PackageClient;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
+
+/// Time for which the old data waits for its WAL to be archived before that is reported.
+const OLD_WAL_TIMEOUT: Duration = Duration::from_secs(120);
+const OLD_WAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The driver's state for upgrades.
 #[derive(Default)]
@@ -118,9 +123,21 @@ impl PgDatabase {
 
     /// See [`quorate_agent::driver::MajorUpgrade::remove_upgrade_files`].
     pub(crate) async fn remove_upgrade_files(&self, retained: &RetainedFiles) -> Result<()> {
-        let retained = retained.clone();
-        self.change_upgrade_dirs(move |layout, user| cleanup::remove_files(layout, &retained, user))
-            .await
+        let started = Instant::now();
+        loop {
+            let unarchived = self.unarchived_old_wal(retained).await?;
+            let mut retained = retained.clone();
+            retained.all.extend(unarchived.keys());
+            self.change_upgrade_dirs(move |layout, user| {
+                cleanup::remove_files(layout, &retained, user)
+            })
+            .await?;
+            match unarchived.into_values().next() {
+                None => return Ok(()),
+                Some(why) if started.elapsed() > OLD_WAL_TIMEOUT => return Err(Error::Failed(why)),
+                Some(_) => tokio::time::sleep(OLD_WAL_POLL_INTERVAL).await,
+            }
+        }
     }
 
     /// Checks, for a data directory that is missing or unusable, whether an upgrade has data beside

@@ -4,7 +4,7 @@
 
 mod crashes;
 mod dataset;
-mod fixture;
+pub(super) mod fixture;
 mod layouts;
 mod standbys;
 

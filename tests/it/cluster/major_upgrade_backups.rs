@@ -1,0 +1,293 @@
+//! Backups, PITR and standby clusters across a major version upgrade.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, HactlOutput, Options, hactl_bin, restored, until, write_file,
+};
+use quorate_testkit::majors;
+use serde_json::Value;
+
+use super::major_upgrade::fixture::Fixture;
+
+const MARKS: &str = "SELECT current_setting('server_version_num')::int / 10000 || ':' || \
+                     string_agg(name, ' ' ORDER BY at) FROM marks";
+
+/// A cluster that is backed up to a directory, and its key as exported before any upgrade.
+struct BackedUpCluster {
+    fixture: Fixture,
+    dir: tempfile::TempDir,
+}
+
+impl BackedUpCluster {
+    async fn start(name: &str, options: Options) -> Option<Self> {
+        let dir = restored::repository_dir();
+        let member = vec![restored::backup_section(dir.path(), 24)];
+        let fixture = Fixture::start(name, Options { member, ..options }).await?;
+        let this = Self { fixture, dir };
+        this.sql("CREATE TABLE marks (name text, at timestamptz DEFAULT now())").await;
+        // The dataset creates a tablespace, which needs a backup that starts after it.
+        this.must(&["backup", "now"]).await;
+        write_file(&this.key_file(), &this.must(&["backup", "key"]).await.stdout, 0o600);
+        Some(this)
+    }
+
+    fn cluster(&self) -> &Cluster {
+        &self.fixture.cluster
+    }
+
+    fn key_file(&self) -> PathBuf {
+        self.dir.path().join("key")
+    }
+
+    async fn sql(&self, sql: &str) -> String {
+        self.cluster().superuser(self.cluster().primary().await.index).await.must(sql).await
+    }
+
+    /// Commits a mark, and returns a time just after it.
+    async fn mark(&self, name: &str) -> String {
+        self.sql(&format!("INSERT INTO marks VALUES ('{name}')")).await;
+        self.sql("SELECT clock_timestamp()::text").await
+    }
+
+    /// Runs `hactl` as on the primary's node.
+    async fn hactl(&self, arguments: &[&str]) -> HactlOutput {
+        let config = self.cluster().primary().await.config();
+        let config = ["--config", config.to_str().expect("UTF-8")];
+        self.cluster().hactl(&[arguments, &config].concat()).await
+    }
+
+    async fn must(&self, arguments: &[&str]) -> HactlOutput {
+        let output = self.hactl(arguments).await;
+        assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
+        output
+    }
+
+    async fn list(&self) -> Value {
+        self.must(&["backup", "list", "-o", "json"]).await.json().expect("JSON")
+    }
+
+    /// Waits for the automatic base backup after an upgrade, and returns the list of backups.
+    async fn wait_for_new_backup(&self) -> Value {
+        until("the new version has a base backup", HEAL_TIMEOUT, || async {
+            let list = self.list().await;
+            let has_backup = list[0]["backups"][0].is_object() && list[0]["to_unix_ms"].is_u64();
+            (list[0]["created_by"].is_object() && has_backup).then_some(list)
+        })
+        .await
+    }
+
+    /// Restores from the repository `site` with only the exported key, on a host with `versions`.
+    fn try_restore(
+        &self,
+        site: &str,
+        name: &str,
+        versions: &[u32],
+        target: &[&str],
+    ) -> Result<PathBuf, String> {
+        let path = |name: &str| self.dir.path().join(name);
+        let config = format!("[[backup.repository]]\naddress = {:?}\n", path(site));
+        write_file(&path("restore.toml"), &config, 0o600);
+        let mut command = restored::isolated_command(hactl_bin());
+        command.arg("restore").args(target).args(["--bin-dir", &majors::bin_template(versions)]);
+        command.arg("--into").arg(path(name)).arg("--config").arg(path("restore.toml"));
+        command.arg("--tablespaces").arg(path(&format!("{name}-tablespaces")));
+        let output = command.arg("--key-file").arg(self.key_file()).output().expect("run hactl");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        output.status.success().then(|| path(name)).ok_or(stderr)
+    }
+
+    /// Restores a target, and returns the result of each query.
+    fn restore(&self, site: &str, name: &str, target: &[&str], queries: &[&str]) -> String {
+        let versions = [self.fixture.from, self.fixture.to];
+        let restored = self.try_restore(site, name, &versions, target);
+        query(&restored.unwrap_or_else(|stderr| panic!("{target:?}: {stderr}")), queries)
+    }
+}
+
+/// Starts a restored data directory with the binaries of its version, and runs the queries.
+fn query(data: &Path, queries: &[&str]) -> String {
+    let major = fs::read_to_string(data.join("PG_VERSION")).expect("read PG_VERSION");
+    let bin = majors::bin_dir(major.trim().parse().expect("a version")).expect("binaries");
+    let answer = |sql: &&str| {
+        restored::query_with(data.to_str().expect("UTF-8"), sql, |name| bin.join(name).into())
+    };
+    queries.iter().map(answer).collect::<Vec<_>>().join("\n")
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_else(|| panic!("{value} is not a string"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_key_restores_times_before_and_after_an_upgrade() {
+    let options = Options { nodes: 2, ..Options::long_lease() };
+    let Some(this) = BackedUpCluster::start("upgrade_backups", options).await else { return };
+    let (cluster, from, to) = (this.cluster(), this.fixture.from, this.fixture.to);
+
+    eprintln!("-- the backup processes miss the last commit and the whole upgrade");
+    let mut processes = Vec::new();
+    for node in cluster.member_nodes() {
+        let process = node.backup_scheduler().expect("the backup process runs");
+        process.freeze().await;
+        processes.push(process);
+    }
+    let before = this.mark("before").await;
+    this.fixture.must_upgrade(&[]).await;
+    let after = this.mark("after").await;
+    this.mark("last").await;
+    this.fixture.wait_for_finalization().await;
+    processes.iter().for_each(|process| process.thaw());
+
+    eprintln!("-- a base backup follows, and the recovery window has no gap");
+    let list = this.wait_for_new_backup().await;
+    restored::wait_for_archive(cluster).await;
+    let (new, old) = (&list[0], &list[1]);
+    let upgraded_at = &new["created_by"]["at"];
+    assert_eq!((&old["to_unix_ms"], &old["current"]), (upgraded_at, &Value::Bool(false)), "{list}");
+    until("the package is stored", HEAL_TIMEOUT, || async {
+        (this.list().await[0]["from_unix_ms"] == *upgraded_at).then_some(())
+    })
+    .await;
+    let key = fs::read_to_string(this.key_file()).expect("read the key");
+    assert_eq!(this.must(&["backup", "key"]).await.stdout, key);
+
+    eprintln!("-- each time restores the version that ran then");
+    let time = |at| ["--time", at];
+    assert_eq!(this.restore("site", "old", &time(&before), &[MARKS]), format!("{from}:before"));
+    assert_eq!(this.restore("site", "new", &[], &[MARKS]), format!("{to}:before after last"));
+    let sums = this.sql(restored::CHECKSUMS).await;
+    let others = |sums: &str| {
+        sums.split(' ').filter(|sum| !sum.starts_with("public.marks=")).collect::<String>()
+    };
+    // This time is before the first base backup of the new version.
+    let converted = this.restore("site", "between", &time(&after), &[MARKS, restored::CHECKSUMS]);
+    let (marks, converted_sums) = converted.split_once('\n').expect("two results");
+    assert_eq!((marks, others(converted_sums)), (&*format!("{to}:before after"), others(&sums)));
+    let missing = this.try_restore("site", "none", &[to], &time(&before)).expect_err("no binaries");
+    assert!(missing.contains(&format!("/{from}/bin")), "{missing}");
+    let in_place = this.hactl(&["restore", "--in-place", "--yes", "--time", &before]).await;
+    assert!(in_place.stderr.contains("another major version in place"), "{in_place:?}");
+
+    eprintln!("-- both versions are checked, and the old backups can expire");
+    this.must(&["backup", "check"]).await;
+    let kept = this.must(&["backup", "retention"]).await.stdout;
+    assert!(kept.contains(text(&new["backups"][0]["id"])), "{kept}");
+    for backup in this.list().await[1]["backups"].as_array().expect("backups") {
+        assert!(kept.contains(text(&backup["id"])), "{kept}");
+        this.must(&["backup", "expire", text(&backup["id"]), "--yes"]).await;
+    }
+    let list = this.list().await;
+    assert!(list[1].is_null() && list[0]["from_unix_ms"] != *upgraded_at, "{list}");
+    let gone = this.try_restore("site", "none", &[from, to], &time(&after)).expect_err("expired");
+    assert!(gone.contains("cannot be restored"), "{gone}");
+}
+
+mod major_upgrade {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "run by make test-majors"]
+    async fn backups_continue_on_the_old_version_after_a_reversal() {
+        let started = BackedUpCluster::start("upgrade_backups_back", Options::long_lease());
+        let Some(this) = started.await else { return };
+        let (cluster, from, to) = (this.cluster(), this.fixture.from, this.fixture.to);
+        this.mark("before").await;
+        let primary = cluster.primary().await.index;
+        let standby = cluster.nodes.iter().find(|node| node.index != primary).expect("a standby");
+        this.fixture.must_upgrade(&["--keep-back", &standby.member]).await;
+        let list = this.wait_for_new_backup().await;
+        let discarded = this.mark("discarded").await;
+        this.mark("later").await;
+        restored::wait_for_archive(cluster).await;
+
+        this.fixture.must_revert().await;
+        this.mark("back").await;
+        restored::wait_for_archive(cluster).await;
+        assert_eq!(this.restore("site", "old", &[], &[MARKS]), format!("{from}:before back"));
+        let target = ["--time", &discarded, "--system-id", text(&list[0]["system"])];
+        let refused = this.try_restore("site", "none", &[from, to], &target[..2]);
+        assert!(refused.as_ref().is_err_and(|text| text.contains("reverted")), "{refused:?}");
+        assert_eq!(
+            this.restore("site", "new", &target, &[MARKS]),
+            format!("{to}:before discarded")
+        );
+        cluster.wait_healthy().await;
+        this.must(&["backup", "now"]).await;
+        this.must(&["backup", "check"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "run by make test-majors"]
+    async fn standby_cluster_follows_once_it_has_the_binaries() {
+        let Some((from, to)) = majors::available_upgrade_pair() else { return };
+        let dir = restored::repository_dir();
+        let (key, backup) = (dir.path().join("key"), restored::backup_section(dir.path(), 24));
+        let options = |control_plane, member| Options {
+            control_plane,
+            nodes: 2,
+            member: vec![member],
+            isolated: true,
+            major: Some(from),
+            ..Options::long_lease()
+        };
+        let follows = backup.replace("[backup]", &format!("[backup]\nkey_file = {key:?}"));
+        let one = options("one", backup);
+        let two = options("two", format!("standby_cluster = true\n{follows}"));
+        let first = Cluster::prepare("upgrade_primary_cluster", &one);
+        let second = Cluster::prepare("upgrade_standby_cluster", &two);
+        let on_node = async |cluster: &Cluster, arguments: &[&str]| {
+            let config = cluster.nodes[0].config();
+            let config = ["--config", config.to_str().expect("UTF-8")];
+            cluster.hactl(&[arguments, &config].concat()).await
+        };
+        let sql = async |cluster: &Cluster, sql: &str| {
+            cluster.superuser(cluster.primary().await.index).await.must(sql).await
+        };
+        let wait_for_status = async |what: &str, wanted: &dyn Fn(&Value) -> bool| {
+            until(what, 2 * HEAL_TIMEOUT, || async {
+                wanted(second.status().await?.cluster()).then_some(())
+            })
+            .await;
+        };
+        let is_replaying = |cluster: &Value| cluster["members"][0]["following"].is_object();
+
+        first.bring_up(&one).await;
+        sql(&first, "CREATE TABLE marks AS SELECT 'before' AS name, now() AS at").await;
+        assert_eq!(on_node(&first, &["backup", "now"]).await.code, 0);
+        write_file(&key, &on_node(&first, &["backup", "key"]).await.stdout, 0o600);
+        second.nodes.iter().for_each(|node| node.start());
+        wait_for_status("the standby cluster replays WAL", &is_replaying).await;
+
+        eprintln!("-- without the new binaries, the standby cluster says what to do");
+        first.install_postgres(to);
+        let upgrade = ["--timeout", "300s", "upgrade", "--yes", "--to", &to.to_string()];
+        let upgraded = first.hactl(&upgrade).await;
+        assert_eq!(upgraded.code, 0, "{upgraded:?}");
+        sql(&first, "INSERT INTO marks VALUES ('after', now())").await;
+        restored::wait_for_archive(&first).await;
+        let hint = format!("install PostgreSQL {to}");
+        wait_for_status("the status has a hint", &|cluster| cluster.to_string().contains(&hint))
+            .await;
+        let promote = ["cluster", "promote", "main", "--yes", "--accept-data-loss", "--dry-run"];
+        let warned = on_node(&second, &promote).await;
+        assert!(warned.stderr.contains("LOSES ALL TRANSACTIONS"), "{warned:?}");
+        let refused = on_node(&second, &promote[..4]).await;
+        assert!(refused.code != 0 && refused.stderr.contains("ends at the upgrade"), "{refused:?}");
+
+        eprintln!("-- with them it follows, and can be promoted");
+        second.install_postgres(to);
+        wait_for_status("the standby cluster replays the new version", &|cluster| {
+            let is_new = second.nodes.iter().all(|node| node.data_major() == Some(to));
+            is_new && is_replaying(cluster) && !cluster.to_string().contains(&hint)
+        })
+        .await;
+        for node in first.member_nodes() {
+            node.kill_everything().await;
+        }
+        let promoted = on_node(&second, &promote[..5]).await;
+        assert!(promoted.code == 0 && !promoted.stderr.contains("LOSES"), "{promoted:?}");
+        assert_eq!(sql(&second, MARKS).await, format!("{to}:before after"));
+    }
+}
