@@ -152,6 +152,12 @@ impl Node {
         quorate_testkit::majors::install(&config::install_root(&self.root, &self.name), major);
     }
 
+    /// Removes a PostgreSQL major version from this node.
+    pub fn uninstall_postgres(&self, major: u32) {
+        let dir = config::install_root(&self.root, &self.name).join(major.to_string());
+        std::fs::remove_dir_all(dir).expect("remove the link to the installation");
+    }
+
     /// Returns the major version of the data directory, or `None` if there is no data.
     pub fn data_major(&self) -> Option<u32> {
         std::fs::read_to_string(self.data_dir().join("PG_VERSION")).ok()?.trim().parse().ok()

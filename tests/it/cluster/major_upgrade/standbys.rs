@@ -45,6 +45,26 @@ async fn crashed_standby_that_returns_after_a_switchover_is_recloned() {
     assert_eq!(fixture.recloned(), [late.member.as_str()]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-majors"]
+async fn clones_use_the_primarys_version_whatever_else_is_installed() {
+    let Some(fixture) = Fixture::start("clone_binaries", options()).await else { return };
+    let late = fixture.cluster.standbys().await[1];
+    eprintln!("-- without data, the newest installed version is not the primary's");
+    late.stop().await;
+    std::fs::remove_dir_all(late.data_dir()).expect("remove the data directory");
+    late.start();
+    fixture.verify(fixture.from).await;
+
+    eprintln!("-- the binaries of the member's data are uninstalled while it is down");
+    late.stop().await;
+    fixture.write_rows().await;
+    fixture.must_upgrade(&[]).await;
+    late.uninstall_postgres(fixture.from);
+    late.start();
+    fixture.verify(fixture.to).await;
+}
+
 /// The standby may fetch the missing WAL or be re-cloned, but must not be linked as it is.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: make test-majors"]
