@@ -29,8 +29,8 @@ use serde::{Deserialize, Serialize};
 use crate::PgDatabase;
 use crate::error::{self, Result};
 use acquire::{Acquisition, Obstacle};
-pub(crate) use jobs::SlotJobs;
 use jobs::{Job, JobKind};
+pub(crate) use jobs::{SlotJobs, force_drop};
 
 /// Timeout of each query to the primary.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

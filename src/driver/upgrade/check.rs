@@ -277,6 +277,15 @@ impl PgDatabase {
     ) -> Result<()> {
         let mut session = self.check_session(None);
         self.check_primary_objects(&mut session, inventory, check).await.map_err(error::sql)?;
+        let cascading =
+            inventory::cascading_subscriptions(&mut session).await.map_err(error::sql)?;
+        if !cascading.is_empty() && !scope.accept_slot_loss {
+            check.obstacles.push(format!(
+                "subscriptions would write during the upgrade, and the logical replication slots \
+                 of their databases would miss that: {}; disable them until the upgrade is complete",
+                summarize(&cascading)
+            ));
+        }
         self.check_logical_slots(&mut session, scope.accept_slot_loss, check).await
     }
 

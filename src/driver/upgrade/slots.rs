@@ -18,13 +18,14 @@ use quorate_postgres::files;
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
-use quorate_postgres::upgrade::package::{self, LogicalSlot};
+use quorate_postgres::upgrade::package::{self, LogicalSlot, Manifest};
 use quorate_postgres::wal::logical_changes::{ChangeScan, WalSource};
 use quorate_types::Lsn;
 use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
+use crate::slots::logical::force_drop;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 /// How long the shutdown waits for consumers. A walsender asks for a reply after 5 s.
@@ -275,10 +276,41 @@ impl PgDatabase {
                 self.note_dropped_slot(&slot.name, &error.to_string());
             }
         }
+        if let Err(error) = self.drop_overtaken_slots(&manifest).await {
+            let text = format!(
+                "could not verify that no change preceded the logical replication slots of the \
+                 upgrade: {error}; check their consumers"
+            );
+            warn!("{text}");
+            self.queue_notice(NoticeCode::SlotDropped, text);
+        }
         info!(elapsed = ?started.elapsed(), "created the logical slots from before the upgrade");
         let owner = self.owner.clone();
         let save = move || files::write_atomic(&marker, &done, 0o600, &owner);
         blocking(save).await?.map_err(error::file)
+    }
+
+    /// Drops the new slots that have missed a change. Background workers, and sessions that
+    /// override the read-only default, can write before the slots exist.
+    async fn drop_overtaken_slots(&self, manifest: &Manifest) -> Result<()> {
+        let mut session = SqlSession::new(self.target(), CREATE_TIMEOUT);
+        let created = session.slot_listing().await.map_err(error::sql)?.logical;
+        let row = session.row(WAL_END_SQL).await.map_err(error::sql)?;
+        let segment_bytes = row.parse("segment_bytes").map_err(error::sql)?;
+        for slot in manifest.slots.iter().filter_map(|slot| created.get(&slot.name)) {
+            // A consumer that has already resumed may have confirmed later changes.
+            let (start, until) = (manifest.start, slot.restart);
+            let dir = self.settings.layout.wal_dir();
+            let wal = WalSource { dir, segment_bytes, major: manifest.to };
+            let mut scan = ChangeScan::new(slot.database_oid);
+            let read = move || scan.advance(&wal, start, start, until).map(|()| scan);
+            let scan = blocking(read).await?.map_err(|e| Error::Failed(e.to_string()))?;
+            if scan.has_unread(start) {
+                force_drop(&mut session, &slot.name).await.map_err(error::sql)?;
+                self.note_dropped_slot(&slot.name, "a write preceded its creation");
+            }
+        }
+        Ok(())
     }
 
     async fn create_logical_slot(

@@ -36,6 +36,12 @@ const SUBSCRIPTIONS_SQL: &str = "\
 SELECT format('%I in database %I', subname, datname) AS name
 FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid ORDER BY 1";
 
+const CASCADING_SQL: &str = "\
+SELECT format('%I in database %I', subname, datname) AS name
+FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
+WHERE subenabled AND subdbid IN (SELECT datoid FROM pg_get_replication_slots()
+ WHERE NOT temporary) ORDER BY 1";
+
 const PLUGINS_SQL: &str = "\
 SELECT slot_name AS name, plugin AS value FROM pg_get_replication_slots()
 WHERE plugin IS NOT NULL AND NOT temporary";
@@ -128,6 +134,11 @@ pub async fn prepared_transactions(session: &mut SqlSession) -> Result<Vec<Strin
 /// Describes each subscription.
 pub async fn subscriptions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, SUBSCRIPTIONS_SQL).await
+}
+
+/// Describes each enabled subscription whose database has a logical slot.
+pub async fn cascading_subscriptions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, CASCADING_SQL).await
 }
 
 /// Returns the output plugin of each logical slot.

@@ -184,7 +184,8 @@ async fn check_names_every_obstacle_and_passes_once_they_are_fixed() {
     assert_names(&found.obstacles, &["old_snapshot_threshold", "checkpoints_timed"]);
     assert_eq!((found.obstacles.len(), found.pause_ms), (2, None), "{found:#?}");
 
-    run(&a, "shop", &["DROP VIEW public.v", "CREATE EXTENSION pg_stat_statements"]).await;
+    run(&a, "shop", &["DROP VIEW public.v", "CREATE EXTENSION pg_stat_statements SCHEMA public"])
+        .await;
     let found = check(&a, CheckScope { rehearses: true, ..scope(4, to) }, &spec).await;
     assert_eq!(found.obstacles, [""; 0]);
     assert!(found.version.starts_with(&to.to_string()), "{found:#?}");
@@ -254,6 +255,8 @@ mod major_upgrade {
         run(&a, "shop", &objects).await;
         run(&a, "postgres", &["SELECT pg_create_logical_replication_slot('idle', 'pgoutput')"])
             .await;
+        run(&a, "postgres", &["CREATE DATABASE jobs"]).await;
+        run(&a, "jobs", &["SELECT pg_create_logical_replication_slot('early', 'pgoutput')"]).await;
         let _consumer = start_consumer(&a, from).await;
 
         let mut bad_rule = spec.clone();
@@ -279,6 +282,8 @@ mod major_upgrade {
         assert!(MajorUpgrade::swap_data(db, swap).await.unwrap());
         db.save_record(&a.record(system_id)).await.unwrap();
         promote(&a, 4).await;
+        // A slot that would miss this write must not exist.
+        run(&a, "jobs", &["CREATE TABLE public.job AS SELECT 1 AS n"]).await;
         MajorUpgrade::restore_upgraded_slots(db, 2).await.unwrap();
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding idle:pgoutput");
         open_writes(&a, 4).await;

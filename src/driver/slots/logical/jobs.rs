@@ -150,7 +150,7 @@ impl PgDatabase {
 }
 
 /// Drops a slot, after terminating the process that uses it. Returns whether it existed.
-pub(super) async fn force_drop(session: &mut SqlSession, name: &str) -> Result<bool, Error> {
+pub(crate) async fn force_drop(session: &mut SqlSession, name: &str) -> Result<bool, Error> {
     let started = Instant::now();
     loop {
         match session.drop_slot(name).await {
