@@ -9,7 +9,7 @@ pub(super) mod copy;
 pub(super) mod pg_class;
 pub(super) mod server;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -136,7 +136,14 @@ pub async fn from_stopped(source: &Source, root: &Path) -> Result<Skeleton, Erro
             return Err(Error::PreparedTransactions { xids });
         }
         let major = source.binaries.major();
-        let relations = copy::catalogs(&source.pgdata, &root, major, &control, Holes::Unreadable)?;
+        let relations = copy::catalogs(
+            &source.pgdata,
+            &root,
+            major,
+            &control,
+            Holes::Unreadable,
+            &BTreeSet::new(),
+        )?;
         let (wal, timeline) = (source.pgdata.join("pg_wal"), control.timeline);
         let history = timeline_history::read(&wal, timeline)?;
         let history = history.unwrap_or(TimelineHistory { timeline, entries: Vec::new() });
@@ -199,8 +206,9 @@ async fn take_backup(source: &Source, target: &LocalTarget, root: &Path) -> Resu
     let rows = connection.query(&format!("SELECT {start} AS lsn"), CHECKPOINT_TIMEOUT).await?;
     let start = single_row(rows)?.lsn("lsn")?;
 
+    let needed = query_dumped_files(&connection, target).await?;
     let (from, to, data) = (source.pgdata.clone(), root.to_owned(), control.clone());
-    let copy = move || copy::catalogs(&from, &to, major, &data, Holes::Replayable);
+    let copy = move || copy::catalogs(&from, &to, major, &data, Holes::Replayable, &needed);
     let relations = blocking_as(&source.user, root, copy).await?;
 
     // A standby's backup ends at its minimum recovery point, which can be long before the schema
@@ -220,6 +228,25 @@ async fn take_backup(source: &Source, target: &LocalTarget, root: &Path) -> Resu
         Ok(write(&pgdata.join("postgresql.conf"), &conf::render_lines(&settings)?)?)
     })
     .await
+}
+
+/// Asks a running server for the files to copy, because `pg_class` may be current only in its
+/// buffers. A file that replaces one of these later is created by the WAL of the backup.
+async fn query_dumped_files(
+    connection: &Connection,
+    target: &LocalTarget,
+) -> Result<BTreeSet<PathBuf>, connection::Error> {
+    // A connection limit of -2 marks a database whose DROP DATABASE was interrupted.
+    let databases = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
+    let mut paths = BTreeSet::new();
+    for database in connection.query(databases, SQL_TIMEOUT).await? {
+        let target = target.with_database(database.text("datname")?);
+        let connection = Connection::open(&target, SQL_TIMEOUT).await?;
+        for row in connection.query(&pg_class::dumped_files_sql(), SQL_TIMEOUT).await? {
+            paths.extend(row.optional("path")?.map(PathBuf::from));
+        }
+    }
+    Ok(paths)
 }
 
 /// Writes a scratch file, without syncing it.

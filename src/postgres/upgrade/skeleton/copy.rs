@@ -122,13 +122,15 @@ pub(super) fn add_tablespace(root: &Path, oid: u32) -> Result<(), files::Error> 
     }
 }
 
-/// Creates a skeleton without WAL in `root`. Returns the number of holes.
+/// Creates a skeleton without WAL in `root`, and returns the number of holes. `also_needed` has the
+/// relative paths of relations to copy that the files of `pg_class` may not show.
 pub(super) fn catalogs(
     from: &Path,
     root: &Path,
     major: u32,
     control: &ControlData,
     holes: Holes,
+    also_needed: &BTreeSet<PathBuf>,
 ) -> Result<u64, Error> {
     let to = pgdata_in(root);
     DIRECTORIES.iter().try_for_each(|dir| create_dir(&to.join(dir)))?;
@@ -138,12 +140,9 @@ pub(super) fn catalogs(
     }
     let dirs = database_dirs(from, major, control)?;
     let mut needed = BTreeSet::new();
-    // A read can be torn by a concurrent write, but hardly twice in the same page.
-    for _ in 0..if holes == Holes::Replayable { 2 } else { 1 } {
-        for dir in &dirs {
-            let relations = pg_class::read(from, dir, major)?.into_iter();
-            needed.extend(relations.filter(pg_class::Relation::is_dumped).map(|r| r.file));
-        }
+    for dir in &dirs {
+        let relations = pg_class::read(from, dir, major)?.into_iter();
+        needed.extend(relations.filter(pg_class::Relation::is_dumped).map(|r| r.file));
     }
     let mut count = 0;
     for dir in &dirs {
@@ -157,7 +156,9 @@ pub(super) fn catalogs(
                 }
                 continue;
             };
-            if node.parse().is_ok_and(|node| needed.contains(&pg_class::FileId::new(dir, node))) {
+            if node.parse().is_ok_and(|node| needed.contains(&pg_class::FileId::new(dir, node)))
+                || also_needed.contains(&dir.path.join(node))
+            {
                 copy_if_exists(&source, &target)?;
             } else if suffix.is_empty() || holes == Holes::Replayable {
                 create_hole(&source, &target, holes)?;

@@ -77,6 +77,15 @@ impl Relation {
     }
 }
 
+/// Returns the query for the paths of the relations that satisfy [`Relation::is_dumped`].
+pub(super) fn dumped_files_sql() -> String {
+    let [table, index] = LARGE_OBJECT_OIDS;
+    format!(
+        "SELECT pg_relation_filepath(oid) AS path FROM pg_class \
+         WHERE oid < {FIRST_USER_OID} AND oid NOT IN ({table}, {index}) OR relkind = 'S'"
+    )
+}
+
 fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
