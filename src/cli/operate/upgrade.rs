@@ -90,7 +90,7 @@ impl UpgradeResult {
                     "the check found {}; nothing was changed",
                     output::counted(check.obstacles.len(), "obstacle")
                 ),
-                format!("fix them, then run `hactl upgrade --to {} --check`", check.to_major),
+                "fix each cause, then repeat the command; `hactl upgrade` shows the list again",
             )),
             None => check_outcome(&self.operation, wait),
         }
