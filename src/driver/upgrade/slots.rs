@@ -305,7 +305,8 @@ impl PgDatabase {
             let mut scan = ChangeScan::new(slot.database_oid);
             let read = move || scan.advance(&wal, start, start, until).map(|()| scan);
             let scan = blocking(read).await?.map_err(|e| Error::Failed(e.to_string()))?;
-            if scan.has_unread(start) {
+            // A new slot also omits the transactions that are open at its `restart_lsn`.
+            if scan.has_unread(start) || scan.has_open_changes() {
                 force_drop(&mut session, &slot.name).await.map_err(error::sql)?;
                 self.note_dropped_slot(&slot.name, "a write preceded its creation");
             }

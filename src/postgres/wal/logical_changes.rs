@@ -68,6 +68,11 @@ impl ChangeScan {
         self.last_change.is_some_and(|lsn| lsn >= confirmed)
     }
 
+    /// Checks whether a transaction with changes has not ended in the WAL read so far.
+    pub fn has_open_changes(&self) -> bool {
+        !self.open.is_empty()
+    }
+
     /// Continues up to `until`, skipping the WAL before `restart`, the lowest `restart_lsn` of the
     /// database's slots. Stops early at a change that is unread even at `confirmed`, their highest
     /// `confirmed_flush_lsn`. Blocks on disk I/O.
