@@ -57,11 +57,22 @@ pub(super) fn derive(old: &DataDir, new: &DataDir) -> Result<Vec<FileMapping>, E
     let old_paths: BTreeMap<_, _> =
         old.main_forks()?.into_values().map(|fork| (fork.inode, fork.path)).collect();
     let new_forks = new.main_forks()?;
+    let is_mapped = |file| new_forks.get(&file).is_some_and(|f| old_paths.contains_key(&f.inode));
+    let mut has_template0 = false;
     for dir in new.database_dirs()? {
-        for relation in pg_class::read(&new.path, &dir, new.major)? {
-            if let Some(fork) = new_forks.get(&relation.file).filter(|_| relation.is_linked())
-                && !old_paths.contains_key(&fork.inode)
-            {
+        let mut relations = pg_class::read(&new.path, &dir, new.major)?;
+        // `template0` stays as `initdb` made it. Its OID is fixed only since version 15.
+        if !has_template0
+            && !relations.is_empty()
+            && relations.iter().all(|r| r.is_catalog() && !is_mapped(r.file))
+        {
+            has_template0 = true;
+            continue;
+        }
+        relations.retain(|relation| relation.is_linked() && !is_mapped(relation.file));
+        for relation in relations {
+            // A dead row version has no file.
+            if let Some(fork) = new_forks.get(&relation.file) {
                 return Err(Error::Unmapped {
                     name: relation.name,
                     path: fork.path.clone().into(),

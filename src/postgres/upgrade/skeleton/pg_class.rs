@@ -62,8 +62,12 @@ pub(in crate::upgrade) struct Relation {
 }
 
 impl Relation {
+    pub fn is_catalog(&self) -> bool {
+        self.oid < FIRST_USER_OID
+    }
+
     fn is_user_data(&self) -> bool {
-        self.oid >= FIRST_USER_OID || LARGE_OBJECT_OIDS.contains(&self.oid)
+        !self.is_catalog() || LARGE_OBJECT_OIDS.contains(&self.oid)
     }
 
     /// Whether `pg_dump` may read the relation during an upgrade: a catalog or a sequence.
