@@ -1,6 +1,7 @@
 //! Builds, installs and removes the data directories of an upgrade.
 
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
@@ -15,6 +16,7 @@ use quorate_postgres::tools::controldata;
 use quorate_postgres::upgrade::link::LinkMode;
 use quorate_postgres::upgrade::{cleanup, paths, stage, swap};
 use quorate_types::lock::MutexExt;
+use tracing::info;
 
 use super::transfer::PackageClient;
 use crate::error::{self, Result};
@@ -58,10 +60,17 @@ impl PgDatabase {
         self.binaries_for(to).await?;
         self.download_package(operation, package, sources).await?;
         let (package, at) = (package.clone(), BootClock.wall());
+        let started = Instant::now();
         self.change_upgrade_dirs(move |layout, user| {
             stage::unpack(layout, operation, &package, at, user)
         })
-        .await
+        .await?;
+        info!(
+            operation,
+            elapsed_ms = started.elapsed().as_millis(),
+            "unpacked the upgrade package"
+        );
+        Ok(())
     }
 
     /// See [`quorate_agent::driver::MajorUpgrade::link_data`].

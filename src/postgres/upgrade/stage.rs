@@ -34,6 +34,11 @@ pub fn unpack(
     if let Some(obstacle) = link::link_obstacles(layout, user)?.into_iter().next() {
         return Err(Error::Obstacle(obstacle));
     }
+    // A removed cluster may have used this operation ID. Its files would block the exchange.
+    let is_own = stored_system_id(&layout.pgdata)? == Some(package.checkpoint.system_id);
+    if is_own {
+        layout.remove_data(&paths.old_dir(), user)?;
+    }
     for dir in [paths.staged_dir(), paths.unpacked_dir()] {
         if stored_system_id(&dir)? == Some(package.system_id) {
             return Ok(());

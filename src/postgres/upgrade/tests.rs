@@ -272,6 +272,7 @@ fn swap_without_its_data_leaves_the_other_in_place() {
     assert!(!member.forward(true));
     assert_eq!(snapshot(pgdata), before);
 
+    put(&member.paths.old_dir(), "PG_VERSION", "left by a removed cluster");
     member.stage();
     let (disk, unmounted) = (member.root.path().join("disk"), member.root.path().join("away"));
     fs::rename(&disk, &unmounted).unwrap();
