@@ -16,7 +16,7 @@ ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
 # Rules that the model checker does not cover, and whose absence the simulator finds within a few seeds.
-QUICK_MUTANTS := same-zone-acknowledges unknown-zone-is-outside \
+QUICK_MUTANTS := same-zone-acknowledges unknown-zone-is-outside old-data-counts \
 	names-after-promotion walsenders-not-refreshed grant-is-lease followed-epoch-counts timeline-not-epoch \
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
 	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \
@@ -102,6 +102,7 @@ test-simulated: ## run only the model checker and the simulator of `make test`
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
 	$(SIM) run --seeds 6 --fast --profile timing --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 8 --fast --profile maintenance --out $(CARGO_TARGET_DIR)/sim-plans
+	$(SIM) run --seeds 8 --fast --profile upgrade --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 6 --profile zones --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
 	for profile in settings data rude operator failsafe early witnesses; do \
