@@ -1,7 +1,6 @@
 //! Builds, installs and removes the data directories of an upgrade.
 
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
