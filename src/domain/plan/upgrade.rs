@@ -115,6 +115,7 @@ impl PlanPass<'_> {
             _ if self.unreachable_for(member) >= PAUSED_REPORT_TIMEOUT => {
                 Some(format!("{member} is not reporting"))
             }
+            Some(MemberStep::Ready(_)) => None,
             _ => self
                 .cannot_become_exact(member)
                 .then(|| format!("{member} did not receive all WAL of the old primary")),
@@ -130,7 +131,10 @@ impl PlanPass<'_> {
         else {
             return false;
         };
-        let MemberCondition::Standby(view) = &observed.report.condition else { return false };
+        let MemberCondition::Standby(view) = &observed.report.condition else {
+            // A member whose clone the primary's shutdown has interrupted stays down.
+            return self.state.upgrade_check.as_ref().is_some_and(|c| c.recloned.contains(member));
+        };
         let is_behind = view.sealed.as_ref().is_some_and(|sealed| !has_replayed(sealed, package));
         let has_source = || self.quorum_evidence().iter().any(|other| has_replayed(other, package));
         !view.counts || (is_behind && !has_source())

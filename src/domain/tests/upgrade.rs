@@ -265,6 +265,18 @@ fn a_needed_standby_that_can_no_longer_get_the_checkpoint_aborts_the_upgrade() {
 }
 
 #[test]
+fn the_write_pause_does_not_wait_for_a_member_that_needs_a_clone() {
+    let (mut bench, mut leader) = linking(None);
+    leader.receive("b", sealed_report(&old_seal("b", 3, 400)));
+    leader.receive("c", ended_report("c", 0, false));
+    assert_eq!(leader.plan(&bench).proposal, None, "c may be linking");
+    let state = bench.control.clusters.get_mut(&cluster()).unwrap();
+    state.upgrade_check.as_mut().unwrap().recloned.push(m("c"));
+    step(&mut bench, &mut leader);
+    assert!(failure(&bench).starts_with("too few standbys"), "{}", failure(&bench));
+}
+
+#[test]
 fn a_member_swaps_its_data_only_after_the_commit() {
     let ready = || Some(MemberStep::Ready(readiness("c")));
     let sealed_at = |lsn| LocalState {
