@@ -17,6 +17,7 @@ use crate::member::upgrade::{
 use crate::plan::tests::{ended_report, grantee, healthy_cluster};
 use crate::plan::{check_revert, way_back_members};
 use crate::protocol::candidate::CandidateRefusal;
+use crate::protocol::lineage::Lineage;
 use crate::state::command::{Change, Rejection};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{DataDirState, MemberReport, SealedState};
@@ -109,7 +110,8 @@ fn linking(keep_back: Option<&str>) -> (Bench, TestLeader) {
 }
 
 fn old_seal(name: &str, promised: u64, lsn: u64) -> SealedState {
-    SealedState { system_id: Some(SYSTEM), ..sealed(name, promised, 2, lsn) }
+    let lineage = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(200));
+    SealedState { system_id: Some(SYSTEM), lineage, ..sealed(name, promised, 2, lsn) }
 }
 
 fn new_seal(name: &str) -> SealedState {
@@ -246,7 +248,7 @@ fn a_failure_before_the_commit_aborts_the_upgrade() {
 #[test]
 fn a_standby_that_missed_the_checkpoint_fetches_it_during_the_conversion() {
     let (mut bench, mut leader) = converting(None);
-    leader.receive("c", sealed_report(&old_seal("c", 3, 400)));
+    leader.receive("c", sealed_report(&old_seal("c", 3, 500)));
     step(&mut bench, &mut leader);
     let order = bench.state().catch_up.as_ref().unwrap();
     assert_eq!((&order.member, &order.source.member), (&m("c"), &m("b")));
@@ -256,7 +258,7 @@ fn a_standby_that_missed_the_checkpoint_fetches_it_during_the_conversion() {
 #[test]
 fn a_needed_standby_that_can_no_longer_get_the_checkpoint_aborts_the_upgrade() {
     let (mut bench, mut leader) = linking(Some("c"));
-    leader.receive("c", sealed_report(&old_seal("c", 3, 400)));
+    leader.receive("c", sealed_report(&old_seal("c", 3, 500)));
     step(&mut bench, &mut leader);
     assert!(bench.state().catch_up.is_some(), "b still runs, and has the checkpoint");
     leader.receive("b", at_step(ended_report("b", 0, false), MemberStep::Ready(readiness("b"))));
