@@ -11,7 +11,7 @@ mod standbys;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, ProxyClients, poll_until, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Proc, ProxyClients, poll_until, until};
 
 use self::fixture::{Fixture, converters, options};
 
@@ -137,15 +137,15 @@ async fn aborted_and_reverted_upgrades_return_to_the_old_version() {
 
     eprintln!("-- an upgrade is canceled during the conversion");
     let primary = cluster.primary().await;
-    let cancel = async {
-        for converter in fixture::wait_for_converters(primary).await {
+    let cancel = async |running: Vec<Proc>| {
+        for converter in running {
             converter.freeze().await;
         }
         let id = cluster.leader_status().await.cluster()["operation"]["id"].to_string();
         let canceled = cluster.hactl(&["operation", "cancel", &id]).await;
         assert_eq!(canceled.code, 0, "{canceled:?}");
     };
-    let (output, ()) = tokio::join!(fixture.upgrade(&[]), cancel);
+    let output = fixture.upgrade_interrupted(fixture::wait_for_converters(primary), cancel).await;
     assert_ne!(output.code, 0, "{output:?}");
     assert_eq!(cluster.wait_healthy().await.system_id(), system_id);
     poll_until("pg_upgrade exits", HEAL_TIMEOUT, || converters(primary).is_empty().then_some(()))

@@ -89,11 +89,9 @@ async fn interrupt_upgrade(fixture: &Fixture, victim: Victim, stage: Stage) -> u
     let (leader, primary) = (cluster.stable_leader().await, cluster.primary().await);
     let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(10).await;
-    let interrupt = async {
-        wait_for_stage(cluster, primary, stage).await;
-        kill(victim, cluster, primary, leader).await;
-    };
-    let (output, ()) = tokio::join!(fixture.upgrade(&[]), interrupt);
+    let interruption = async |()| kill(victim, cluster, primary, leader).await;
+    let trigger = wait_for_stage(cluster, primary, stage);
+    let output = fixture.upgrade_interrupted(trigger, interruption).await;
     until("the upgrade completes or fails", UPGRADE_TIMEOUT, || async {
         let status = cluster.status().await.filter(|status| status.is_from_leader())?;
         status.cluster()["operation"].is_null().then_some(())

@@ -64,6 +64,20 @@ impl Fixture {
         self.run(&[&["--to", &to], more].concat()).await
     }
 
+    /// Starts an upgrade, and calls `interruption` with the result of `trigger`.
+    pub async fn upgrade_interrupted<T>(
+        &self,
+        trigger: impl Future<Output = T>,
+        interruption: impl AsyncFnOnce(T),
+    ) -> HactlOutput {
+        let mut upgrade = std::pin::pin!(self.upgrade(&[]));
+        let triggered = tokio::select! {
+            triggered = trigger => triggered,
+            output = &mut upgrade => panic!("hactl exited before the interruption: {output:?}"),
+        };
+        tokio::join!(upgrade, interruption(triggered)).0
+    }
+
     pub async fn must_upgrade(&self, more: &[&str]) {
         let output = self.upgrade(more).await;
         assert_eq!(output.code, 0, "{output:?}");
