@@ -163,13 +163,16 @@ pub async fn from_running(
 ) -> Result<Skeleton, Error> {
     let backup_root = root.with_extension("backup");
     let pgdata = copy::pgdata_in(&backup_root);
-    take_backup(source, target, &backup_root).await?;
+    let control = controldata::read(&source.binaries, &source.user, &source.pgdata).await?;
+    take_backup(source, target, &backup_root, control.clone()).await?;
     // Replay finds zeros in every page of a hole that it has no full-page image of.
     let arguments = ["-c".to_owned(), "ignore_invalid_pages=on".to_owned()];
     let action = "recover the copy of the catalogs";
     server::single_user(&source.binaries, &source.user, &pgdata, &arguments, "", action).await?;
-    let two_phase = pgdata.join("pg_twophase");
+    let (recovered, major) = (pgdata.clone(), source.binaries.major());
     blocking_as::<_, Error>(&source.user, &pgdata, move || {
+        copy::reset_unlogged(&recovered, major, &control)?;
+        let two_phase = recovered.join("pg_twophase");
         external_dirs::remove_any(&two_phase)?;
         Ok(copy::create_dir(&two_phase)?)
     })
@@ -183,8 +186,12 @@ pub async fn from_running(
 
 /// Takes the base backup, with its WAL and configuration. PostgreSQL aborts the backup and drops
 /// the slot when the connection closes.
-async fn take_backup(source: &Source, target: &LocalTarget, root: &Path) -> Result<(), Error> {
-    let control = controldata::read(&source.binaries, &source.user, &source.pgdata).await?;
+async fn take_backup(
+    source: &Source,
+    target: &LocalTarget,
+    root: &Path,
+    control: ControlData,
+) -> Result<(), Error> {
     let major = source.binaries.major();
     let (start, stop) = match major {
         BACKUP_FUNCTIONS_MAJOR.. => {

@@ -83,7 +83,8 @@ fn report_lines(text: &str) -> Vec<String> {
 /// Returns the errors in a log, with the database and object that `pg_restore` was working on.
 fn log_errors(text: &str) -> Vec<String> {
     let (mut database, mut object, mut errors) = (None, None, Vec::new());
-    for line in text.lines() {
+    // After one job fails, `pg_upgrade` stops the server, which terminates the others.
+    for line in text.lines().filter(|line| !line.contains("due to administrator command")) {
         if let Some(name) = line.strip_prefix("pg_restore: connecting to new database ") {
             database = Some(name);
         } else if let Some(name) = line.strip_prefix("pg_restore: creating ") {

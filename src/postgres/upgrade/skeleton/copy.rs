@@ -179,6 +179,24 @@ pub(super) fn catalogs(
     Ok(count)
 }
 
+/// Copies the init fork of each unlogged relation to its main fork. Recovery does that too, but
+/// before it has written the init fork of a sequence whose creation it replayed.
+pub(super) fn reset_unlogged(
+    pgdata: &Path,
+    major: u32,
+    control: &ControlData,
+) -> Result<(), files::Error> {
+    for dir in database_dirs(pgdata, major, control)? {
+        let dir = pgdata.join(dir.path);
+        for name in list(&dir)? {
+            if let Some((node, relation_file::INIT_FORK)) = relation_file::split(&name) {
+                copy_if_exists(&dir.join(&name), &dir.join(node))?;
+            }
+        }
+    }
+    Ok(())
+}
+
 fn copy_if_exists(from: &Path, to: &Path) -> Result<(), files::Error> {
     match fs::copy(from, to) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(files::Error::new("copy", from, e)),
