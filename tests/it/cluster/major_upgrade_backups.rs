@@ -28,7 +28,7 @@ impl BackedUpCluster {
         let this = Self { fixture, dir };
         this.sql("CREATE TABLE marks (name text, at timestamptz DEFAULT now())").await;
         // The dataset creates a tablespace, which needs a backup that starts after it.
-        this.must(&["backup", "now"]).await;
+        this.must(&["backup", "now", "--fast"]).await;
         write_file(&this.key_file(), &this.must(&["backup", "key"]).await.stdout, 0o600);
         Some(this)
     }
@@ -214,7 +214,7 @@ mod major_upgrade {
             format!("{to}:before discarded")
         );
         cluster.wait_healthy().await;
-        this.must(&["backup", "now"]).await;
+        this.must(&["backup", "now", "--fast"]).await;
         this.must(&["backup", "check"]).await;
     }
 
@@ -255,7 +255,7 @@ mod major_upgrade {
 
         first.bring_up(&one).await;
         sql(&first, "CREATE TABLE marks AS SELECT 'before' AS name, now() AS at").await;
-        assert_eq!(on_node(&first, &["backup", "now"]).await.code, 0);
+        assert_eq!(on_node(&first, &["backup", "now", "--fast"]).await.code, 0);
         write_file(&key, &on_node(&first, &["backup", "key"]).await.stdout, 0o600);
         second.nodes.iter().for_each(|node| node.start());
         wait_for_status("the standby cluster replays WAL", &is_replaying).await;
