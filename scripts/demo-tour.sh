@@ -243,6 +243,7 @@ if [ -n "$upgrade_to" ]; then
   wait_for "a primary and two synchronous standbys" redundant
   result "$primary is primary on PostgreSQL $(sql -c 'SHOW server_version')."
   report "$first"
+  wait_for "a base backup of the new version" has_backup
 fi
 
 stop_writer

@@ -9,12 +9,29 @@ use crate::state::backup::BackupCoverage;
 /// Archive lag above which a problem is reported. WAL normally reaches the repositories within
 /// seconds.
 const MAX_ARCHIVE_LAG: Duration = Duration::from_secs(300);
+/// Time that the first base backup after a major version upgrade may take.
+const UPGRADE_BACKUP_GRACE: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn coverage(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let Some(backups) = BackupCoverage::from_observations(input.observations) else { return };
     let check = "cluster.backups";
     let lag = backups.recovery_lag(input.wall);
-    if lag.is_none() && backups.has_builtin_backups() {
+    let lacks_base_backup = lag.is_none() && backups.has_builtin_backups();
+    // The coverage counts only base backups of the current version.
+    let recent_upgrade = input.state.upgrade_in_effect().filter(|upgrade| {
+        Duration::from_millis(input.wall.0.saturating_sub(upgrade.at.0)) < UPGRADE_BACKUP_GRACE
+    });
+    if let Some(upgrade) = recent_upgrade.filter(|_| lacks_base_backup) {
+        findings.push(Diagnosis::warning(
+            check,
+            format!(
+                "PostgreSQL {} has no base backup yet: a restore depends on the backups and \
+                 binaries of PostgreSQL {}",
+                upgrade.to, upgrade.from
+            ),
+            "wait for the base backup that follows an upgrade, or run `hactl backup now`",
+        ));
+    } else if lacks_base_backup {
         findings.push(Diagnosis::problem(
             check,
             "nothing can be restored: no base backup has the WAL that it needs in a repository",

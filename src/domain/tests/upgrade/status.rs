@@ -6,6 +6,7 @@ use quorate_types::WallMillis;
 
 use super::*;
 use crate::fixture::{primary, report};
+use crate::state::backup::BackupCoverage;
 use crate::state::observation::MemberCondition;
 use crate::status::doctor::{self, Diagnosis, DoctorInput, Severity};
 use crate::status::summary::{ClusterSummary, Urgency, recent_failovers, summarize};
@@ -117,4 +118,15 @@ fn the_parameter_catalog_follows_the_upgrade() {
     assert!(on(NEW_SYSTEM, 18).has_better_catalog(after.state(), Some(15)));
     assert!(!on(NEW_SYSTEM, 18).has_better_catalog(after.state(), Some(18)));
     assert!(!on(SYSTEM, 15).has_better_catalog(after.state(), Some(18)));
+}
+
+#[test]
+fn the_first_base_backup_of_the_new_version_gets_a_day() {
+    let (bench, mut leader) = with_c_on_old_data(None);
+    let mut report = running(primary("a", 4, "b", None), NEW_SYSTEM, "18.1");
+    report.backups = Some(BackupCoverage { looked: bench.wall, ..BackupCoverage::default() });
+    leader.receive("a", report);
+    let after = |hours: u64| messages(&examine(&bench, &leader, hours * 3600).1, "cluster.backups");
+    assert!(after(0).contains("18 has no base backup yet"), "{}", after(0));
+    assert!(after(25).contains("nothing can be restored"), "{}", after(25));
 }
