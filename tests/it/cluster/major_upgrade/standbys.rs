@@ -52,7 +52,10 @@ async fn clones_use_the_primarys_version_whatever_else_is_installed() {
     let late = fixture.cluster.standbys().await[1];
     eprintln!("-- without data, the newest installed version is not the primary's");
     late.stop().await;
-    std::fs::remove_dir_all(late.data_dir()).expect("remove the data directory");
+    for dir in [late.data_dir(), late.private_disk()] {
+        std::fs::remove_dir_all(dir).expect("remove the member's data");
+    }
+    dataset::create_tablespace_dir(late);
     late.start();
     fixture.verify(fixture.from).await;
 
