@@ -27,8 +27,15 @@ impl BackedUpCluster {
         let fixture = Fixture::start(name, Options { member, ..options }).await?;
         let this = Self { fixture, dir };
         this.sql("CREATE TABLE marks (name text, at timestamptz DEFAULT now())").await;
-        // The dataset creates a tablespace, which needs a backup that starts after it.
-        this.must(&["backup", "now", "--fast"]).await;
+        // The dataset's tablespace triggers a backup of the primary. Only the nodes can see its disk,
+        // so `hactl backup now` cannot take that backup.
+        until("the primary has taken a base backup", HEAL_TIMEOUT, || async {
+            this.sql("CHECKPOINT").await;
+            let list = this.hactl(&["backup", "list", "-o", "json"]).await.json()?;
+            let newest = list[0]["backups"].as_array()?.last()?;
+            (newest["standby"] == false && list[0]["to_unix_ms"].is_u64()).then_some(())
+        })
+        .await;
         write_file(&this.key_file(), &this.must(&["backup", "key"]).await.stdout, 0o600);
         Some(this)
     }
@@ -214,7 +221,6 @@ mod major_upgrade {
             format!("{to}:before discarded")
         );
         cluster.wait_healthy().await;
-        this.must(&["backup", "now", "--fast"]).await;
         this.must(&["backup", "check"]).await;
     }
 
