@@ -16,7 +16,8 @@ const WRITE_PORTS: [u16; 3] = [RW_PORT, POOL_PORT, AUTO_PORT];
 /// Timeout of one statement, including the time for which a proxy holds it.
 pub(crate) const HELD_STATEMENT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Writers on the three ports that accept writes, and one reader on each node's `ro_port`.
+/// Writers on the three ports that accept writes, and one reader per node on `ro_port`. Nodes
+/// without a member get no clients, because their proxies migrate only sessions that use TLS.
 pub struct ProxyClients {
     writers: Vec<Writer>,
     readers: Vec<JoinHandle<Result<Duration, String>>>,
@@ -38,7 +39,7 @@ pub struct ClientReport {
 impl ProxyClients {
     /// Starts `writers` writers and the readers. Each runs one statement per `interval`.
     pub async fn start(cluster: &Cluster, writers: usize, interval: Duration) -> ProxyClients {
-        let (nodes, journal) = (&cluster.nodes, cluster.journal.clone());
+        let (nodes, journal) = (cluster.member_nodes(), cluster.journal.clone());
         let (started, stop_reading) = (Instant::now(), Arc::new(AtomicBool::new(false)));
         let mut readers = Vec::new();
         for node in nodes {
