@@ -382,7 +382,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             reloaded: inner.epoch_memory.reloaded.clone(),
             restored: inner.restored(),
             upgrade: inner.epoch_memory.upgrade.clone(),
-            old_data: inner.record.old_data,
+            old_data: inner
+                .record
+                .old_data
+                .filter(|_| matches!(inner.epoch_memory.old_data_found, Some((true, _)))),
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
                 postgresql: self.database.version(),

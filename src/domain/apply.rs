@@ -419,8 +419,10 @@ fn register_member(
     if previous.is_some_and(|old| old.tags != new.tags) {
         check_member_change(state, |after| _ = after.members.insert(member.clone(), new.clone()))?;
     }
+    // A kept-back member that lost its disk has been re-cloned on the new version.
+    let is_released = *system_id == state.system_id && state.release_kept_back(member);
     match state.members.insert(member.clone(), new.clone()) {
-        Some(old) if old == new => return Ok(CommandReply::Nothing),
+        Some(old) if old == new && !is_released => return Ok(CommandReply::Nothing),
         Some(_) => record_event(state, at, EventKind::MemberChanged { member: member.clone() }),
         None => {
             let kind = EventKind::MemberRegistered {

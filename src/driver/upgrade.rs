@@ -92,6 +92,13 @@ impl MajorUpgrade for PgDatabase {
         blocking(move || controldata::stored_system_id(&pgdata)).await?.map_err(error::file)
     }
 
+    async fn has_old_data(&self, operation: u64, system_id: SystemId) -> Result<bool> {
+        let layout = self.settings.layout.clone();
+        let find =
+            move || quorate_postgres::upgrade::swap::has_old_data(&layout, operation, system_id);
+        blocking(find).await?.map_err(|e| quorate_agent::driver::Error::Host(e.to_string()))
+    }
+
     async fn stop_checkpoint(&self) -> Result<Option<StopCheckpoint>> {
         self.stop_checkpoint().await
     }

@@ -100,6 +100,15 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         async { unsupported() }
     }
 
+    /// Checks that the data from before an upgrade, which has `system_id`, is still on disk.
+    fn has_old_data(
+        &self,
+        _operation: u64,
+        _system_id: SystemId,
+    ) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(true) }
+    }
+
     /// Creates the logical replication slots that the old primary had. Called on the first primary
     /// of the new version, before it accepts writes.
     fn restore_upgraded_slots(&self, _operation: u64) -> impl Future<Output = Result<()>> + Send {

@@ -22,6 +22,9 @@ use crate::driver::{Database, Error};
 /// Timeout for converting, fetching or linking. Before the commit, the Raft leader aborts the
 /// upgrade at its own limit.
 const UPGRADE_STEP_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Interval and timeout of the check that the data from before an upgrade still exists.
+const OLD_DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const OLD_DATA_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Performs this member's next step in an upgrade. It takes priority over every other action.
@@ -33,6 +36,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if self.drain_after_abort(state, desired).await {
             return Some(StepDelay::None);
         }
+        self.verify_old_data(state).await;
         let progress = self.shared.lock().epoch_memory.upgrade.clone();
         let (name, local) = (&self.shared.member.name, self.shared.local());
         let task = upgrade_task(state, name, desired, &local, progress.as_ref())?;
@@ -62,6 +66,28 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             UpgradeTask::StayStopped => self.stop_server().await,
         };
         Some(self.handle_outcome(outcome))
+    }
+
+    /// Checks periodically that the recorded old data exists. A reversal to data that the operator
+    /// has deleted would leave the cluster without any.
+    async fn verify_old_data(&self, state: &ClusterState) {
+        let now = self.shared.clock.now();
+        let (old, last) = {
+            let inner = self.shared.lock();
+            (inner.record.old_data, inner.epoch_memory.old_data_found)
+        };
+        let Some((old, upgrade)) = old.zip(state.upgrade_in_effect()) else { return };
+        if last.is_some_and(|(_, at)| now.since(at) < OLD_DATA_CHECK_INTERVAL) {
+            return;
+        }
+        let system_id = upgrade.package.checkpoint.system_id;
+        let work = self.shared.database.has_old_data(old.operation, system_id);
+        let found = RT::timeout(OLD_DATA_CHECK_TIMEOUT, work).await;
+        let found = matches!(found, Ok(Ok(true)));
+        self.shared.update_if(|inner| {
+            let before = inner.epoch_memory.old_data_found.replace((found, now));
+            before.is_none_or(|(was_found, _)| was_found != found).then_some(())
+        });
     }
 
     /// Reports the result of a step to the leader, unless the step was interrupted.

@@ -124,6 +124,7 @@ fn finish_removal(
     state.alarms.remove(member);
     state.noticed.remove(member);
     state.zones.remove(member);
+    state.release_kept_back(member);
     let Some(old) = state.members.remove(member) else { return Ok(CommandReply::Nothing) };
     let by = leaving.by;
     let removed = MemberTombstone { node: old.node, address: old.address, by: by.clone(), at };

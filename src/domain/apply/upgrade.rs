@@ -297,11 +297,16 @@ fn finalize(state: &mut ClusterState, at: WallMillis, id: u64, remarks: &[String
 
 fn release_old_data(state: &mut ClusterState, at: WallMillis, by: &str) -> Reply {
     expect_no_operation(state)?;
-    if state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?.finished {
+    let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
+    if upgrade.finished {
         return Ok(CommandReply::Nothing);
     }
-    // Without a working primary, the old data may be the only way to get one.
-    expect_active(state, state.epoch)?;
+    // Without a working primary, the old data may be the only way to get one. But a promoted member
+    // may be waiting for the kept-back member as its synchronous standby.
+    let is_promoted = state.open_tenure().is_some_and(|t| t.stage == TenureStage::Promoted);
+    if !is_promoted || upgrade.first_active.is_none() {
+        expect_active(state, state.epoch)?;
+    }
     if let Some(upgrade) = &mut state.upgrade {
         (upgrade.finished, upgrade.keep_back) = (true, None);
     }

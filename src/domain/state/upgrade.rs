@@ -357,6 +357,13 @@ impl ClusterState {
         self.upgrade.as_ref().is_some_and(|upgrade| upgrade.keep_back.as_ref() == Some(member))
     }
 
+    /// Treats `member` like any other, because its old data is gone. Returns whether it was kept
+    /// back.
+    pub(crate) fn release_kept_back(&mut self, member: &MemberName) -> bool {
+        let kept = self.upgrade.as_mut().map(|upgrade| &mut upgrade.keep_back);
+        kept.is_some_and(|kept| kept.take_if(|kept| kept == member).is_some())
+    }
+
     /// Returns the standbys that could acknowledge commits of `primary` after an upgrade.
     pub fn upgrade_standbys<'a>(
         &'a self,
@@ -373,10 +380,11 @@ impl ClusterState {
     /// Returns how many of [`Self::upgrade_standbys`] must be linked before the commit, so that the
     /// new primary can accept writes without waiting for a re-clone.
     pub fn upgrade_quorum(&self, primary: &MemberName, request: &UpgradeRequest) -> u32 {
-        if self.spec.synchronous == SynchronousMode::Async || self.members.len() == 1 {
-            return 0;
-        }
         let possible = self.upgrade_standbys(primary, request).count() as u32;
+        if self.spec.synchronous == SynchronousMode::Async || self.members.len() == 1 {
+            // Otherwise only the primary's host might have the package.
+            return possible.min(1);
+        }
         self.current_sync().map_or(0, |sync| sync.w).min(possible).max(self.spec.write_quorum_min)
     }
 }

@@ -367,3 +367,21 @@ fn a_reversal_promotes_only_a_member_with_all_of_the_old_data() {
     let exact = SealedState { held: local.record.held, ..old_seal("c", 5, END) };
     bench.ok(grant(&bench, "c", vec![exact], any(5, 1, "a b")));
 }
+
+#[test]
+fn a_kept_back_member_can_be_released_when_the_cluster_needs_it() {
+    let (mut recloned, _) = upgraded(Some("c"));
+    recloned.ok(register("c", "node-c", Some(NEW_SYSTEM)));
+    assert!(recloned.state().may_acknowledge(&m("c"), &m("a")));
+
+    // The primary is lost, and its successor has no synchronous standby.
+    let (mut bench, _) = upgraded(Some("c"));
+    bench.close(CloseReason::Crashed, true);
+    let finish = Change::Upgrade(UpgradeChange::Finish { by: "test".to_owned() });
+    assert_eq!(bench.rejected(finish.clone()).rule().name, "epoch.open");
+    let successor = SealedState { system_id: Some(NEW_SYSTEM), ..sealed("b", 5, 4, 1200) };
+    bench.ok(grant(&bench, "b", vec![successor], any(5, 1, "a")));
+    bench.ok(promotion(&bench, 1200));
+    bench.ok(finish);
+    assert!(bench.state().may_acknowledge(&m("c"), &m("b")));
+}

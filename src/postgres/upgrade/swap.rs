@@ -108,6 +108,16 @@ pub fn back(
     Ok(true)
 }
 
+/// Checks that [`back`] would find the old data, with its WAL and tablespace directories.
+pub fn has_old_data(layout: &Layout, operation: u64, system_id: SystemId) -> Result<bool, Error> {
+    for data in [layout.pgdata.clone(), UpgradePaths::new(layout, operation).old_dir()] {
+        if stored_system_id(&data)? == Some(system_id) {
+            return check_external_dirs(&data).map(|()| true);
+        }
+    }
+    Ok(false)
+}
+
 /// Keeps PostgreSQL from starting on a data directory.
 fn disable(data: &Path) -> Result<(), files::Error> {
     rename_control_file(data, CONTROL_FILE, DISABLED_CONTROL_FILE)
