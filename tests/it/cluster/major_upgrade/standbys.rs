@@ -109,7 +109,7 @@ async fn member_without_the_new_binaries_is_named() {
         let refused = fixture.upgrade(arguments).await;
         let text = format!("{}{}", refused.stdout, refused.stderr);
         let is_named =
-            |line: &str| line.contains("c: ") && line.contains(&format!("postgresql-{to}"));
+            |line: &str| line.contains("c: ") && line.contains(&format!("PostgreSQL {to}"));
         assert!(refused.code != 0 && text.lines().any(is_named), "{refused:?}");
     }
     assert_eq!(cluster.wait_healthy().await.epoch(), epoch);
