@@ -169,9 +169,11 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
                 };
                 match followed {
                     Ok(to) if is_followed(&to) => metadata = to,
-                    Err(error) if number.is_some() && error.kind() != io::ErrorKind::NotFound => {
+                    // `DROP TABLESPACE` removes the link, never its target.
+                    Err(error) if number.is_some() && at.is_symlink() => {
                         return Err(ReadError::at(&at)(error));
                     }
+                    Err(_) if number.is_some() => continue,
                     _ => {
                         let kind = EntryKind::Link(FilePath::from_path(&to));
                         listing.entries.push(ManifestEntry {
@@ -408,5 +410,9 @@ mod tests {
         symlink(path("closed"), path("data/pg_tblspc/16400")).unwrap();
         let error = scan(&path("data"), "PG_15_1", &user).unwrap_err();
         assert!(error.path.ends_with("pg_tblspc/16400"), "a tablespace is never skipped: {error}");
+        fs::remove_file(path("data/pg_tblspc/16400")).unwrap();
+        symlink(path("unmounted"), path("data/pg_tblspc/16401")).unwrap();
+        let error = scan(&path("data"), "PG_15_1", &user).unwrap_err();
+        assert!(error.path.ends_with("pg_tblspc/16401"), "nor is a missing one: {error}");
     }
 }
