@@ -104,6 +104,12 @@ pub fn write(
         let mut entries = vec![(PathBuf::from("global"), true)];
         entries.extend(VERSION_FILES.map(|name| (PathBuf::from(name), false)));
         list_entries(converted, Path::new(""), &mapped, &mut entries)?;
+        // In the converted copy, both versions share the tablespace directories.
+        let old_version = format!("PG_{}_", manifest.from);
+        entries.retain(|(name, _)| {
+            let version = name.strip_prefix("pg_tblspc").ok().and_then(|rest| rest.iter().nth(1));
+            !version.is_some_and(|dir| dir.to_string_lossy().starts_with(&old_version))
+        });
         for (name, is_dir) in entries {
             if is_dir {
                 let mut header = header(EntryType::Directory, 0);
