@@ -10,8 +10,8 @@ use quorate_types::{SystemId, WallMillis};
 
 use super::paths::UpgradePaths;
 use crate::config::local_files;
-use crate::data_dir::external_dirs;
 use crate::data_dir::layout::{self, Layout};
+use crate::data_dir::{external_dirs, slot_image};
 use crate::files;
 use crate::process::os_user::OsUser;
 use crate::tools::controldata::{CONTROL_FILE, DISABLED_CONTROL_FILE, stored_system_id};
@@ -68,9 +68,9 @@ pub fn forward(
     Ok(true)
 }
 
-/// Puts the old data, which has `system_id`, back in place and sets the new data aside. If the two
-/// share files, the caller must know that the new data was never written to. Returns `false` if
-/// there is no such old data.
+/// Puts the old data, which has `system_id`, back in place without its logical slots, and sets the
+/// new data aside. If the two share files, the caller must know that the new data was never written
+/// to. Returns `false` if there is no such old data.
 pub fn back(
     layout: &Layout,
     operation: u64,
@@ -104,6 +104,12 @@ pub fn back(
         files::rename(&old, pgdata)?;
     }
     files::sync_parent(pgdata)?;
+    // A consumer would resume at an LSN of the discarded WAL, and skip all changes before it.
+    for (name, image) in slot_image::read_logical_slots(pgdata)? {
+        if image.is_some() {
+            slot_image::remove_slot(pgdata, user, &name)?;
+        }
+    }
     enable(pgdata)?;
     Ok(true)
 }
@@ -112,7 +118,10 @@ pub fn back(
 pub fn has_old_data(layout: &Layout, operation: u64, system_id: SystemId) -> Result<bool, Error> {
     for data in [layout.pgdata.clone(), UpgradePaths::new(layout, operation).old_dir()] {
         if stored_system_id(&data)? == Some(system_id) {
-            return check_external_dirs(&data).map(|()| true);
+            check_external_dirs(&data)?;
+            let has_content =
+                |dir: &Path| std::fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
+            return Ok(external_dirs::find_all(&data)?.iter().all(|part| has_content(&part.dir)));
         }
     }
     Ok(false)
