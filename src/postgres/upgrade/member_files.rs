@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::link::LinkMode;
@@ -105,6 +105,11 @@ fn copy_tree(
     } else if meta.len() <= COPY_BYTES_MAX || mode.link(from, to).is_err() {
         // Only its owner may link a file. A failed clone leaves an empty file, never a hard link.
         fs::copy(from, to).map_err(failed)?;
+        // PostgreSQL accepts group access to a private key only if root owns it.
+        if stat(to)?.uid() != meta.uid() {
+            fs::set_permissions(to, fs::Permissions::from_mode(meta.mode() & 0o700))
+                .map_err(failed)?;
+        }
     }
     written.push(to.to_owned());
     Ok(())
