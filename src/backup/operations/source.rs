@@ -60,6 +60,9 @@ pub(crate) async fn system_at_target(
     if let Some(backup) = &options.backup
         && let Some(system) = system_with_backup(repository, chain, backup).await?
     {
+        if system == chain.current() {
+            refuse_discarded_time(repository, chain, &options.target).await?;
+        }
         return Ok(system);
     }
     refuse_discarded_time(repository, chain, &options.target).await?;

@@ -297,6 +297,8 @@ impl<'a> Promotion<'a> {
             .await?
             .timeline()
             .max(local.control().await?.newest_timeline());
+        // The source may have been upgraded since `prepare`.
+        upgrade::check_version(context, &local, options).await?;
         let upgraded = upgrade::abandon_upgrade(context, &local, &control_plane).await?;
         let newest = upgraded.map_or(newest, |upgraded| upgraded.max(newest));
         take_ownership(context, &local, &control_plane, newest).await?;
