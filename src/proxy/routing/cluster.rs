@@ -77,7 +77,10 @@ impl RouteSnapshot {
 
     /// Checks whether `next` shows a reversal of an upgrade that these routes do not.
     fn is_reverted_by(&self, next: &ClusterRoutes) -> bool {
-        next.reverted_upgrade.is_some() && next.reverted_upgrade != self.cluster.reverted_upgrade
+        // A proxy that has just started has no sessions from before a reversal.
+        !self.cluster.system_id.is_empty()
+            && next.reverted_upgrade.is_some()
+            && next.reverted_upgrade != self.cluster.reverted_upgrade
     }
 
     /// Checks whether an upgrade or its reversal lies between these routes and `next`.
