@@ -15,6 +15,7 @@ use quorate_agent::steps::slots::SLOT_PREFIX;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::MemberCheck;
 use quorate_host::disk;
+use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
@@ -56,6 +57,9 @@ impl Inventory {
 pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
+
+/// First major version whose `pg_upgrade` preserves the OIDs of tablespaces.
+const TABLESPACE_OID_MAJOR: u32 = 15;
 
 fn failed(error: impl ToString) -> Error {
     Error::Failed(error.to_string())
@@ -245,6 +249,17 @@ impl PgDatabase {
                 summarize(&unknown)
             ));
         }
+        if scope.to < TABLESPACE_OID_MAJOR {
+            let pgdata = self.settings.layout.pgdata.clone();
+            let dirs = blocking(move || external_dirs::find_all(&pgdata)).await?;
+            if dirs.map_err(error::file)?.iter().any(|dir| dir.tablespace.is_some()) {
+                check.obstacles.push(format!(
+                    "the cluster has tablespaces, whose OIDs pg_upgrade {} changes; upgrade to \
+                     {TABLESPACE_OID_MAJOR} or later",
+                    scope.to
+                ));
+            }
+        }
         let catalogs: u64 = inventory.databases.values().map(|d| d.catalog_bytes).sum();
         let copy =
             catalogs + EMPTY_CLUSTER_BYTES + SEGMENTS_PER_COPY * spec.initdb.wal_segment_bytes;
@@ -322,7 +337,7 @@ impl PgDatabase {
                     "subscriptions will be disabled and lose their table list and progress: \
                      {names}; stop writes on the publisher and let them catch up first; afterward \
                      run ALTER SUBSCRIPTION with ENABLE, then with REFRESH PUBLICATION WITH \
-                     (copy_data = false)"
+                     (copy_data = false); rows that the publisher writes before that are lost"
                 ),
             });
         }

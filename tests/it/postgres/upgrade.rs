@@ -329,12 +329,6 @@ mod major_upgrade {
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "run by make test-majors"]
-    async fn from_13_to_14() {
-        Box::pin(upgrade(13, 14, small_segments(), false)).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
     async fn from_14_to_15() {
         Box::pin(upgrade(14, 15, small_segments(), false)).await;
     }

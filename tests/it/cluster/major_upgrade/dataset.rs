@@ -83,11 +83,17 @@ pub async fn load(cluster: &Cluster) {
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
     let location = primary.private_disk_mount_point().join(TABLESPACE_DIR);
-    conn.must(&format!("CREATE TABLESPACE depot LOCATION '{}'", location.display())).await;
+    let mut schema = SCHEMA.to_owned();
+    // An upgrade to 14 refuses tablespaces.
+    if quorate_testkit::majors::upgrade_pair().1 == 14 {
+        schema = schema.replace(" TABLESPACE depot", "");
+    } else {
+        conn.must(&format!("CREATE TABLESPACE depot LOCATION '{}'", location.display())).await;
+    }
     conn.must(&format!("CREATE DATABASE \"{SECOND_DATABASE}\"")).await;
     for database in DATABASES {
         let conn = connect(primary, database).await;
-        for sql in [SCHEMA, "VACUUM shop.events", MULTIXACTS] {
+        for sql in [schema.as_str(), "VACUUM shop.events", MULTIXACTS] {
             conn.must(sql).await;
         }
     }
