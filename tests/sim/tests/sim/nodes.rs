@@ -80,8 +80,9 @@ fn planned_faults_and_operations_are_executed() {
             .lasting(3_000),
     ];
     let target = NodeSelector::Standby(0);
+    // Late enough for a former primary to have been rewound.
     plan.operations = vec![PlannedOperation {
-        at_ms: 30_000,
+        at_ms: 37_000,
         on: None,
         what: OperatorAction::Switchover { target },
     }];
