@@ -12,8 +12,8 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-# Prints a constant from src/postgres/process/binaries.rs: version_bound MAJOR_MIN
-version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/process/binaries.rs; }
+# Prints a constant from src/domain/spec.rs: version_bound MAJOR_MIN
+version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/domain/spec.rs; }
 
 # All tests that start a server.
 tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_disconnects|pool_logins)::/)'
@@ -48,6 +48,7 @@ fi
 # All other test runs cover the installed version.
 installed=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -n | tail -n 1) || installed=
 mapfile -t all < <(seq "$(version_bound MAJOR_MIN)" "$(version_bound MAJOR_MAX)" | grep -vx "${installed:-none}")
+[ ${#all[@]} -gt 0 ] || die "could not read the supported versions from src/domain/spec.rs"
 
 missing=() found=()
 # Adds a version to `found` or `missing`: locate_version MAJOR
