@@ -335,9 +335,9 @@ mod major_upgrade {
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "run by make test-majors"]
-    async fn from_16_to_17_with_icu() {
+    async fn from_15_to_17_with_icu() {
         let (locale_provider, icu_locale) = (LocaleProvider::Icu, Some("de".into()));
         let options = InitdbOptions { locale_provider, icu_locale, ..small_segments() };
-        Box::pin(upgrade(16, 17, options, false)).await;
+        Box::pin(upgrade(15, 17, options, false)).await;
     }
 }
