@@ -10,6 +10,7 @@ pub mod alarm;
 pub mod archive;
 pub(crate) mod audit;
 pub mod backup;
+pub mod cluster_map;
 pub mod clusters;
 pub mod command;
 pub mod cow;
@@ -17,6 +18,7 @@ pub mod drain;
 pub mod event;
 pub mod feature_level;
 pub mod generation;
+pub mod history;
 pub mod invariants;
 pub mod live_status;
 mod live_zones;
@@ -43,10 +45,10 @@ use crate::spec::{DatabaseSpec, RoleSpec, SpecRevision};
 use crate::state::access::AccessState;
 use crate::state::adoption::AdoptedData;
 use crate::state::alarm::Alarm;
+use crate::state::cluster_map::ClusterMap;
 use crate::state::clusters::RemovedCluster;
-use crate::state::cow::CowArc;
-use crate::state::event::Event;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::history::EventHistory;
 use crate::state::membership::{MemberTombstone, PendingRemoval};
 use crate::state::nodes::Nodes;
 use crate::state::observation::ReportSequence;
@@ -70,7 +72,7 @@ pub const OPERATIONS_MAX: usize = 50;
 pub struct ControlState {
     /// Clusters by name. Copies of the state share unchanged clusters.
     #[serde(default)]
-    pub clusters: BTreeMap<ClusterName, CowArc<ClusterState>>,
+    pub clusters: ClusterMap<ClusterState>,
     /// The nodes of the control plane itself.
     #[serde(default)]
     pub nodes: Nodes,
@@ -92,23 +94,14 @@ impl ControlState {
     }
 
     /// Returns the clusters that were changed or added since `before`. Compares pointers, not
-    /// contents.
+    /// contents, in time proportional to the changes.
     pub fn changed_since<'a>(&'a self, before: &Self) -> Vec<&'a ClusterName> {
-        if std::ptr::eq(self, before) {
-            return Vec::new();
-        }
-        let mut previous = before.clusters.iter().peekable();
-        let mut is_changed = |name: &ClusterName, cluster: &CowArc<ClusterState>| {
-            // Fast path: nearly all clusters are unchanged, which avoids ordering their names.
-            if previous.next_if(|(other, old)| old.ptr_eq(cluster) && *other == name).is_some() {
-                return false;
-            }
-            while previous.next_if(|(other, _)| *other < name).is_some() {}
-            let old = previous.next_if(|(other, _)| *other == name);
-            !old.is_some_and(|(_, old)| old.ptr_eq(cluster))
-        };
-        let changed = self.clusters.iter().filter(|(name, cluster)| is_changed(name, cluster));
-        changed.map(|(name, _)| name).collect()
+        self.clusters.changed_since(&before.clusters)
+    }
+
+    /// Returns the clusters of `before` that no longer exist.
+    pub fn removed_since(&self, before: &Self) -> Vec<ClusterName> {
+        self.clusters.removed_since(&before.clusters)
     }
 }
 
@@ -197,7 +190,7 @@ pub struct ClusterState {
     pub crashes: Vec<WallMillis>,
     /// Cluster events, oldest first, bounded by [`HISTORY_MAX`].
     #[serde(default)]
-    pub history: VecDeque<Event>,
+    pub history: EventHistory,
     /// Active alarms by member.
     #[serde(default)]
     pub alarms: BTreeMap<MemberName, Vec<Alarm>>,
@@ -260,7 +253,7 @@ impl ClusterState {
             paused: None,
             finished: VecDeque::new(),
             crashes: Vec::new(),
-            history: VecDeque::new(),
+            history: EventHistory::default(),
             alarms: BTreeMap::new(),
             noticed: BTreeMap::new(),
             primary_end: None,

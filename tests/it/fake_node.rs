@@ -178,7 +178,7 @@ fn state() -> ControlState {
     }
     (cluster.next_event, cluster.next_sync) = (6, 2);
     ControlState {
-        clusters: BTreeMap::from([(main_cluster(), cluster.into())]),
+        clusters: [(main_cluster(), cluster.into())].into(),
         level: FeatureLevel::KNOWN,
         ..ControlState::default()
     }

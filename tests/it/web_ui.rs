@@ -41,9 +41,11 @@ fn fake_leader(network: &Loopback) -> Arc<FakeNode> {
         };
         view.controllers = [1, 2].map(controller).to_vec();
         let clusters = &mut Arc::make_mut(&mut view.state).clusters;
-        for member in clusters.values_mut().flat_map(|cluster| cluster.members.values_mut()) {
-            member.address = format!("{}:5432", network.host(1));
-        }
+        clusters.update_all(|cluster| {
+            for member in cluster.members.values_mut() {
+                member.address = format!("{}:5432", network.host(1));
+            }
+        });
     });
     fake
 }

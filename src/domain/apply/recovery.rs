@@ -11,7 +11,7 @@ use crate::state::{CloseReason, ClusterState, ControlState, OperationOutcome};
 /// Turns the replicated `state` into the initial state of the new Raft group that a manual recovery
 /// of the control plane creates.
 pub fn recover(state: &mut ControlState, recovery: &Recovery) {
-    for cluster in state.clusters.values_mut() {
+    state.clusters.update_all(|cluster| {
         if !recovery.proven {
             begin_verification(cluster, recovery);
         }
@@ -26,7 +26,7 @@ pub fn recover(state: &mut ControlState, recovery: &Recovery) {
             members_complete: recovery.members_complete,
         };
         record_event(cluster, recovery.at, event);
-    }
+    });
 }
 
 fn begin_verification(cluster: &mut ClusterState, recovery: &Recovery) {

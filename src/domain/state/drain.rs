@@ -179,9 +179,9 @@ fn drain(
     check(state, node)?;
     let by = bounded(&command.by);
     state.nodes.drained.insert(node.clone(), NodeDrain { by: by.clone(), at: command.nodes_at });
-    for cluster in state.clusters.values_mut().filter(|cluster| cluster.has_member_on(node)) {
-        cluster.drained_nodes.insert(node.clone());
-    }
+    state
+        .clusters
+        .update_where(|c| c.has_member_on(node), |c| _ = c.drained_nodes.insert(node.clone()));
     state.nodes.record_event_by_name(command.nodes_at, node, NodeEventKind::Drained { by });
     Ok(CommandReply::Applied { operation: None })
 }
@@ -203,9 +203,9 @@ fn undrain(
 
 fn clear(state: &mut ControlState, node: &NodeName) {
     state.nodes.drained.remove(node);
-    for cluster in state.clusters.values_mut().filter(|c| c.drained_nodes.contains(node)) {
-        cluster.drained_nodes.remove(node);
-    }
+    state
+        .clusters
+        .update_where(|c| c.drained_nodes.contains(node), |c| _ = c.drained_nodes.remove(node));
 }
 
 /// Ends the drain of a removed controller without members, so that a new host can take its name.

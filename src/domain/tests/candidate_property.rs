@@ -137,7 +137,7 @@ proptest! {
         defect in 0u8..12, at in 0usize..8, lossy in any::<bool>(),
     ) {
         let mut bench = closed_cluster(&[]);
-        let state = bench.control.clusters.values_mut().next().unwrap();
+        let state = bench.control.clusters.get_mut(&crate::fixture::cluster()).unwrap();
         state.syncs = syncs.iter().map(|(e, w, n)| config(*e, *w, subset(*n))).collect();
         let mut evidence = list.clone();
         let at = at.min(evidence.len());
@@ -393,7 +393,7 @@ impl ClusterModel {
     /// streaming.
     fn new(count: usize, w: u32) -> Self {
         let mut bench = Bench::initial(&NAMES[..count].join(" "), SynchronousMode::Quorum, w);
-        let state = bench.control.clusters.values_mut().next().unwrap();
+        let state = bench.control.clusters.get_mut(&crate::fixture::cluster()).unwrap();
         state.spec.max_lag_bytes = Some(u64::MAX);
         let mut members = vec![ModelMember { wiped: true, ..ModelMember::default() }; NAMES.len()];
         let wal = vec![Record { epoch: 1, commit: false, id: 0 }];

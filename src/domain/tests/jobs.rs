@@ -400,7 +400,7 @@ fn reinitialize_is_rejected_below_min_write_quorum() {
     let mut needed = bench.clone();
     let mut spec = bench.state().spec.clone();
     spec.write_quorum_min = 2;
-    needed.control.clusters.values_mut().for_each(|c| c.spec = spec.clone());
+    needed.control.clusters.update_all(|c| c.spec = spec.clone());
     let check =
         |bench: &Bench| check_reinitialize(bench.state(), &leader.observed, &m("b"), leader.now);
     let Err(problems) = check(&needed) else { panic!("the reinitialization was not rejected") };

@@ -118,7 +118,7 @@ fn lossy_failover_prefers_counted_data_unless_target_is_named() {
     leader.receive("c", sealed_report(&sealed("c", 3, 2, 350)));
     let mut named = (bench.clone(), leader.clone());
     // With `ANY 1 (b c)`, c alone cannot prove that no commit is missing.
-    bench.control.clusters.values_mut().for_each(|c| c.syncs = vec![any(2, 1, "b c")]);
+    bench.control.clusters.update_all(|c| c.syncs = vec![any(2, 1, "b c")]);
     named.0.control = bench.control.clone();
     bench.ok(failover(None, true));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else {
@@ -207,7 +207,7 @@ fn reinitialize_interrupts_stuck_start() {
 #[test]
 fn a_lost_disk_is_replaced_though_commits_wait_for_its_member() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
-    bench.control.clusters.values_mut().for_each(|c| c.syncs[0] = any(2, 1, "b"));
+    bench.control.clusters.update_all(|c| c.syncs[0] = any(2, 1, "b"));
     leader.advance_ms(60_000);
     leader.renewed(2);
     leader.receive("b", standby("b", 2, 500));

@@ -474,7 +474,7 @@ fn async_failover_is_refused_if_lag_is_too_high_or_unknown() {
     new_leader(&mut scenario);
     assert_eq!(rules(&scenario.leader.plan(&scenario.bench)).last(), Some(&"takeover.max-lag"));
     // Without a recorded LSN there is no failover, because a standby's information may be stale.
-    scenario.bench.control.clusters.values_mut().next().unwrap().primary_end = None;
+    scenario.bench.control.clusters.get_mut(&crate::fixture::cluster()).unwrap().primary_end = None;
     new_leader(&mut scenario);
     let mut b = sealed_report(&sealed("b", 3, 2, 48_000));
     if let MemberCondition::Standby(view) = &mut b.condition {
@@ -485,7 +485,7 @@ fn async_failover_is_refused_if_lag_is_too_high_or_unknown() {
     assert_eq!(plan.proposal, None);
     assert_eq!(rules(&plan).last(), Some(&"takeover.read-quorum"));
     // `apply` checks again, whatever the proposer believed.
-    scenario.bench.control.clusters.values_mut().next().unwrap().primary_end =
+    scenario.bench.control.clusters.get_mut(&crate::fixture::cluster()).unwrap().primary_end =
         Some((Epoch(2), Lsn(50_000)));
     let evidence = vec![sealed("b", 3, 2, 48_000), sealed("c", 3, 2, 46_000)];
     let mut change = grant(&scenario.bench, "b", evidence, any(3, 0, ""));
@@ -508,7 +508,7 @@ fn max_lag_bytes_never_overrides_a_synchronous_config() {
     ] {
         // The operator changed the mode, but the configuration in effect is still synchronous.
         let mut bench = scenario.bench.clone();
-        let spec = &mut bench.control.clusters.values_mut().next().unwrap().spec;
+        let spec = &mut bench.control.clusters.get_mut(&crate::fixture::cluster()).unwrap().spec;
         (spec.synchronous, spec.max_lag_bytes) = (mode, max);
         let evidence = vec![sealed("b", 3, 2, 50_000)];
         let mut change = grant(&bench, "b", evidence, any(3, 1, "c"));

@@ -229,7 +229,7 @@ fn a_failover_skips_what_the_old_primary_may_have_sent() {
     state.spec.failover_slots = false;
     assert_eq!(wal_gap(&state, |_| None), None);
     let mut state = closed(CloseReason::Crashed);
-    for event in &mut state.history {
+    for event in state.history.iter_mut() {
         if let EventKind::EpochClosed { reason, .. } = &mut event.kind {
             *reason = CloseReason::Switchover;
         }

@@ -206,7 +206,7 @@ fn each_violation_is_detected() {
     for (corrupt, name) in breaks {
         let mut control = Bench::active("a b c", 1).control;
         assert_eq!(check(&control), vec![]);
-        control.clusters.values_mut().for_each(|cluster| corrupt(cluster));
+        control.clusters.update_all(corrupt);
         let found = check(&control);
         assert!(found.iter().any(|v| v.invariant.contains(name)), "{name}: {found:?}");
     }

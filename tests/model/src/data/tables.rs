@@ -227,7 +227,7 @@ impl InternTables {
     /// wall-clock times, and whether a stop is proven, since lease expiry may be claimed at any
     /// time.
     pub(super) fn cluster_id(&mut self, mut control: ControlState, broken: bool) -> Id {
-        for cluster in control.clusters.values_mut() {
+        control.clusters.update_all(|cluster| {
             cluster.history.clear();
             cluster.finished.clear();
             cluster.crashes.clear();
@@ -244,7 +244,7 @@ impl InternTables {
             if let Some(operation) = &mut cluster.operation {
                 operation.id = 0;
             }
-        }
+        });
         let mut key = serde_json::to_vec(&control).expect("serialize the replicated state");
         key.push(u8::from(broken));
         if let Some(id) = self.cluster_ids.get(&key) {

@@ -51,11 +51,11 @@ fn applied(before: &ControlState, change: Change) -> Option<Result<ControlState,
         return Some(Err("invariants"));
     }
     // No decision depends on the histories, and they would tell equal states apart.
-    for state in after.clusters.values_mut() {
+    after.clusters.update_all(|state| {
         state.history.clear();
         state.finished.clear();
         state.next_event = 1;
-    }
+    });
     Some(Ok(after))
 }
 

@@ -175,7 +175,7 @@ mod tests {
         let states = states();
         let mut checker = AgreementChecker::default();
         let mut bad = ControlState::clone(&states[1]);
-        bad.clusters.values_mut().for_each(|c| c.next_event = 100);
+        bad.clusters.update_all(|c| c.next_event = 100);
         let found = checker.applied(1, 0, 1, &Arc::new(bad));
         assert!(
             found.iter().all(|v| v.rule == CheckRule::Invariants) && found.len() == 1,
@@ -184,7 +184,7 @@ mod tests {
         // A violation in the transition from one state to the next.
         let mut checker = AgreementChecker::default();
         let mut later = ControlState::clone(&states[1]);
-        later.clusters.values_mut().for_each(|c| c.epoch = Epoch(3));
+        later.clusters.update_all(|c| c.epoch = Epoch(3));
         assert_eq!(checker.applied(1, 0, 1, &Arc::new(later)), vec![]);
         let found = checker.applied(1, 0, 2, &states[2]);
         assert!(
