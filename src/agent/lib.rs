@@ -122,6 +122,10 @@ pub type LocalMembersFn = Arc<dyn Fn() -> Vec<LocalMember> + Send + Sync>;
 /// its schedule.
 pub type ObserveFn = Arc<dyn Fn(&ClusterName) + Send + Sync>;
 
+/// Callback that tells the agent whether its primary of a cluster is cut off from the network.
+/// Returns whether that primary may currently be read-only for this reason.
+pub type SetCutOffFn = Arc<dyn Fn(&ClusterName, bool) -> bool + Send + Sync>;
+
 impl<D: Database, C: Clock> Agent<D, C> {
     /// Creates an agent for these members without starting it.
     pub fn new(options: Options, members: Vec<(ManagedMember, Arc<D>)>, clock: Arc<C>) -> Self {
@@ -165,6 +169,15 @@ impl<D: Database, C: Clock> Agent<D, C> {
         Arc::new(move |cluster| {
             let of_cluster = members.iter().filter(|m| m.member.cluster == *cluster);
             of_cluster.for_each(|m| m.wake_observer.notify_one());
+        })
+    }
+
+    /// Returns a callback that makes a primary read-only while it is cut off from the network.
+    pub fn cut_off_handler(&self) -> SetCutOffFn {
+        let members = self.members.clone();
+        Arc::new(move |cluster, is_cut_off| {
+            let of_cluster = members.iter().filter(|m| m.member.cluster == *cluster);
+            of_cluster.filter(|m| m.set_cut_off(is_cut_off)).count() > 0
         })
     }
 

@@ -51,6 +51,11 @@ pub(super) struct PostmasterState {
     /// Epoch (timeline ID) for which a controller refused to renew the primary's lease. That lease
     /// is never extended through the peers in failsafe mode.
     pub refused: Option<Epoch>,
+    /// The lease under which the primary was found to be cut off from the network. Any extension
+    /// of the lease voids that finding.
+    pub cut_off_lease: Option<HolderLease>,
+    /// Whether the primary may be read-only by default because it is or was cut off.
+    pub may_be_read_only: bool,
     /// Start LSN of each epoch in the timeline history, once PostgreSQL is promoted.
     pub lineage: Option<Lineage>,
     /// Set while a primary is stopping: the epoch (timeline ID) that it served, and whether

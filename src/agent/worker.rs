@@ -12,6 +12,7 @@ mod fixture;
 mod generation;
 mod hooks;
 mod interrupt;
+mod isolation;
 mod maintenance;
 mod persist;
 mod pre_shutdown;
@@ -498,6 +499,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             let epoch = state.epoch;
             info!(%cluster, %member, action = %action.name(), %epoch, operation, "running action");
             debug!(?action, "action details");
+        }
+        if matches!(
+            action,
+            Action::Nothing { .. } | Action::ConfirmSync { .. } | Action::HandOver { .. }
+        ) {
+            self.apply_isolation().await;
         }
         let outcome = match action {
             Action::Nothing { .. } => {

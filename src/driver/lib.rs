@@ -543,6 +543,10 @@ impl PrimaryRole for PgDatabase {
         self.open_writes(epoch, sync, spec).await
     }
 
+    async fn set_read_only(&self, read_only: bool) -> Result<()> {
+        Box::pin(self.set_read_only(read_only)).await
+    }
+
     fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
         self.state.lock_unpoisoned().process.impostors.impersonated = members;
     }

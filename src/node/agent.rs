@@ -80,6 +80,7 @@ pub(super) async fn start(
         has_primary: agent.leads(),
         local_members: agent.local_members(),
         observe: agent.observer(),
+        set_cut_off: agent.cut_off_handler(),
         controllers: client.reported_controllers(),
     };
     let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client.clone(), stopping);

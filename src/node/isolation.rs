@@ -1,5 +1,5 @@
 //! Detects that a primary on this node is cut off from the network, and reports it to the node's
-//! proxies and health checks.
+//! proxies, health checks and agent.
 //!
 //! With early failover, another member can be promoted before this primary's lease has expired. The
 //! primary notices the partition at about the same time as the other members: its lease renewal is
@@ -234,7 +234,12 @@ async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
         let mut pause = if awaits_lease || is_starting { POLL_INTERVAL } else { IDLE_INTERVAL };
         for primary in &primaries {
             let monitor = monitors.entry(primary.cluster.clone()).or_default();
-            let status = monitor.status(primary, now);
+            let mut status = monitor.status(primary, now);
+            // The proxy holds its clients until the primary is writable again.
+            if (agent.set_cut_off)(&primary.cluster, status == IsolationStatus::CutOff) {
+                status = IsolationStatus::CutOff;
+                pause = pause.min(POLL_INTERVAL);
+            }
             statuses.insert(primary.cluster.clone(), (primary.lease.epoch, status));
             let targets = monitor.targets(primary, now).into_iter();
             probes.extend(targets.map(|address| (&primary.cluster, address)));

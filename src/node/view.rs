@@ -48,6 +48,7 @@ pub(super) struct AgentAccessors {
     pub(super) has_primary: quorate_agent::LeadsFn,
     pub(super) local_members: quorate_agent::LocalMembersFn,
     pub(super) observe: quorate_agent::ObserveFn,
+    pub(super) set_cut_off: quorate_agent::SetCutOffFn,
     /// The controllers as the Raft leader last reported them to the agent.
     pub(super) controllers: watch::Receiver<Vec<quorate_agent_rpc::wire::ControllerInfo>>,
 }
@@ -324,6 +325,7 @@ mod tests {
             controller: controller.subscribe(),
             agent: Some(AgentAccessors {
                 observe: Arc::new(|_| {}),
+                set_cut_off: Arc::new(|_, _| false),
                 controllers: watch::Sender::default().subscribe(),
                 snapshot: snapshot.subscribe(),
                 has_primary: Arc::new(|| true),

@@ -54,6 +54,12 @@ pub trait PrimaryRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<()>> + Send;
 
+    /// Sets `default_transaction_read_only` on a primary that was opened for writes, and changes no
+    /// other setting. Returns once new sessions have the value.
+    fn set_read_only(&self, _read_only: bool) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Sets the members that another server is impersonating on a replication connection. A primary
     /// terminates the walsenders of those connections.
     fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}

@@ -14,11 +14,14 @@ use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::error::Result;
+use crate::parameters::conf::ReplicationRole;
 use crate::server::{PgServer, StepDriver};
 use crate::{PgDatabase, STATEMENT_TIMEOUT};
 
 /// Timeout of a new primary's first checkpoint after it opens for writes.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Interval between checks whether new sessions see a reload.
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl PgDatabase {
     pub(crate) async fn promote(
@@ -84,6 +87,29 @@ impl PgDatabase {
         // The external slots that it mirrored are now the originals.
         self.state.lock_unpoisoned().process.external_slots.reset_after_promotion();
         self.checkpoint_once();
+        Ok(())
+    }
+
+    /// See [`quorate_agent::driver::PrimaryRole::set_read_only`]. The caller applies a timeout.
+    pub(crate) async fn set_read_only(&self, wanted: bool) -> Result<()> {
+        self.running()?;
+        let (installed, reload_due) = {
+            let memory = self.state.lock_unpoisoned();
+            (memory.process.installed.clone(), memory.process.reload_due)
+        };
+        // A reattached primary gets its settings when its synchronous configuration is confirmed.
+        let Some(mut files) = installed else { return Ok(()) };
+        let ReplicationRole::Primary { read_only, .. } = &mut files.settings.role else {
+            return Ok(());
+        };
+        if std::mem::replace(read_only, wanted) != wanted || reload_due || !wanted {
+            let mut session = self.take_worker_session();
+            self.reconfigure(&mut session, &files).await?;
+            self.worker_session.put(session);
+        }
+        while self.new_session_settings().await?.held != Some(wanted) {
+            tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
+        }
         Ok(())
     }
 

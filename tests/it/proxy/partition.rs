@@ -71,14 +71,23 @@ fn partitioned_primary_sends_no_replies_through_its_proxy() {
             client.rows(&format!("DELETE FROM grants WHERE n = {n} RETURNING n")).await
         });
         let mut deletes = std::pin::pin!(join_all(deletes));
-        // The old primary still runs and gives a direct client the stale answer that there is
-        // nothing to delete.
-        let direct =
-            async { connect_client(old.sql()).await.must("DELETE FROM grants RETURNING n").await };
+        // The old primary still runs and gives a direct client a stale answer. A client that asks
+        // for a read-write session skips it.
+        let direct = async {
+            let mut hosts = vec![old.sql()];
+            hosts.extend(cluster.nodes.iter().filter(|n| n.index != old.index).map(Node::sql));
+            let hosts = application(&hosts, true);
+            until("a direct client skips the old primary", STEP_TIMEOUT, || async {
+                let rows = Conn::open(&hosts).await.ok()?.rows("SELECT n FROM grants").await;
+                (rows.ok()?.len() == 4).then_some(())
+            })
+            .await;
+            connect_client(old.sql()).await.must("SELECT n FROM grants").await
+        };
         tokio::select! {
             biased;
             early = &mut deletes => panic!("the partitioned primary replied: {early:?}"),
-            deleted = direct => assert_eq!(deleted, ""),
+            stale = direct => assert_eq!(stale, ""),
         }
         cluster.network().heal(old.index);
         for deleted in timeout(HEAL_TIMEOUT, deletes).await.expect("the statements complete") {
@@ -86,5 +95,42 @@ fn partitioned_primary_sends_no_replies_through_its_proxy() {
             assert!(deleted.as_ref().map_or(true, |rows| rows.len() == 1), "{deleted:?}");
         }
         assert!(cluster.wait_healthy().await.epoch() > before.epoch());
+    });
+}
+
+#[test]
+fn cut_off_primary_is_read_only_until_its_lease_is_renewed() {
+    PrivateNetwork::run(3, |network| async {
+        let cluster = vec!["early_takeover = true".to_owned()];
+        let timing = vec!["ttl_ms = 30000".to_owned(), "suspect_ms = 20000".to_owned()];
+        let options = Options { cluster, timing, ..Options::default() };
+        let cluster = Cluster::start_on("a_cut_off_primary_reads", network, &options).await;
+        let (before, primary) = (cluster.wait_healthy().await, cluster.primary().await);
+        until("the primary has reached both standbys", HEAL_TIMEOUT, || async {
+            (primary.daemon_log().matches("monitoring the connection").count() >= 2).then_some(())
+        })
+        .await;
+        let (any, writable) =
+            (application(&[primary.sql()], false), application(&[primary.sql()], true));
+
+        // Without one of the standbys there is no read quorum, and so no failover.
+        let standby = (primary.index + 1) % 3;
+        cluster.network().cut_from_peers(standby);
+        cluster.network().cut_from_peers(primary.index);
+        until("new sessions are read-only", HEAL_TIMEOUT, || async {
+            let conn = Conn::open(&any).await.ok()?;
+            (conn.must("SHOW transaction_read_only").await == "on").then_some(())
+        })
+        .await;
+        assert!(Conn::open(&writable).await.is_err());
+
+        cluster.network().heal(primary.index);
+        let conn = until("new sessions are writable", HEAL_TIMEOUT, || async {
+            Conn::open(&writable).await.ok()
+        })
+        .await;
+        conn.must("CREATE TABLE healed (n int)").await;
+        cluster.network().heal(standby);
+        assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch());
     });
 }
