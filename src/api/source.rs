@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_domain::state::access::AccessCommand;
 use quorate_domain::state::nodes::NodesCommand;
+use quorate_domain::status::cluster_views::ObservationVersions;
 use quorate_domain::status::view::{ControllerInfo, NodeView};
 use quorate_domain::{Command, CommandReply};
 use quorate_host::watch::Receiver;
@@ -23,6 +24,12 @@ pub trait NodeSource: Send + Sync + 'static {
     /// Returns this node's current view of the control plane and its clusters.
     fn view(&self) -> Arc<NodeView> {
         self.watch_view().get()
+    }
+    /// Subscribes to new reports and findings, which do not wake [`watch_view`](Self::watch_view).
+    /// `changed_since` on two values names the clusters; a view read afterwards includes the change.
+    /// A report that expires is no change. Wait with `changed_or_pending`.
+    fn watch_observations(&self) -> Receiver<ObservationVersions> {
+        quorate_host::watch::Sender::default().subscribe()
     }
     /// Proposes a command through Raft, and waits until it is applied and visible in this node's
     /// view of the state.

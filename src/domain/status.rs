@@ -1,6 +1,7 @@
 //! Read-only views of the state, for status output, diagnostics and explanations.
 
 pub mod api_access;
+pub mod cluster_views;
 pub mod doctor;
 pub mod explain;
 pub mod local_member;

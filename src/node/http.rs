@@ -209,13 +209,13 @@ async fn serve(
     let web_ui = port.is_node_port.then(|| WebUi::new(backend, port.clone()));
     let handler = move |request: &quorate_http::HttpRequest| {
         let (view, now) = (view.get(), clock.now());
-        let proxy_metrics = match view.leadership.is_leader && request.path.starts_with("/metrics")
-        {
-            true => [proxy_samples(&proxies.recent(now)), proxies.pool_metrics(now)].concat(),
-            false => Vec::new(),
-        };
-        let mut snapshot =
-            NodeSnapshot { proxy_metrics, ..build_snapshot(&view, now, clock.wall()) };
+        let mut snapshot = build_snapshot(&view, now, clock.wall());
+        // Only the metrics cover all clusters; a health check must not pay for them.
+        if view.leadership.is_leader && request.path.starts_with("/metrics") {
+            snapshot.proxy_metrics =
+                [proxy_samples(&proxies.recent(now)), proxies.pool_metrics(now)].concat();
+            snapshot.leader_status = leader_statuses(&view);
+        }
         isolation::hide_leases(&mut snapshot.members, &primaries.borrow());
         quorate_http::handle_request(request, &port, &snapshot, &failovers)
     };
@@ -271,11 +271,7 @@ fn build_snapshot(view: &NodeView, now: BootTime, wall: WallMillis) -> NodeSnaps
             .unwrap_or_default(),
         control_state: is_controller.then(|| view.state.clone()),
         raft: (view.generation > 0).then(|| raft_snapshot(view)),
-        leader_status: view
-            .clusters
-            .iter()
-            .map(|(name, cluster_view)| (name.clone(), leader_cluster_status(cluster_view)))
-            .collect(),
+        leader_status: BTreeMap::new(),
         api_closed: view.is_api_closed(),
         closed_initially: view.is_closed_initially(),
         proxy_metrics: Vec::new(),
@@ -348,6 +344,12 @@ fn raft_snapshot(view: &NodeView) -> RaftSnapshot {
         commit_latency: Some(view.commit_latency).filter(|latency| !latency.is_zero()),
         voters: view.controllers.iter().map(voter).collect(),
     }
+}
+
+fn leader_statuses(view: &NodeView) -> BTreeMap<ClusterName, LeaderClusterStatus> {
+    let status =
+        |name: &ClusterName| Some((name.clone(), leader_cluster_status(view.clusters.get(name)?)));
+    view.state.clusters.keys().filter_map(status).collect()
 }
 
 fn leader_cluster_status(cluster_view: &ClusterView) -> LeaderClusterStatus {

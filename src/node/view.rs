@@ -186,7 +186,7 @@ impl<C: Clock> ViewWriter<C> {
                 before.clusters.clone()
             }
             Some(controller) => {
-                let clusters = Arc::new(controller.memory.clusters(now));
+                let clusters = Arc::new(controller.memory.clusters(now).into_iter().collect());
                 let pause = COPY_INTERVAL_FACTOR * self.clock.now().since(now);
                 self.copy_at = now.plus(pause.clamp(REFRESH_INTERVAL, COPY_INTERVAL_MAX));
                 clusters

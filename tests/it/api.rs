@@ -329,7 +329,7 @@ async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
     swap_condition_of_b(&mut condition);
     served.fake.update_view(|view| {
         let state = view.state.cluster(&main_cluster()).unwrap();
-        let observed = &view.clusters[&main_cluster()].observations;
+        let observed = &view.clusters.get(&main_cluster()).unwrap().observations;
         assert!(quorate_domain::plan::standby_is_reconnecting(state, observed, view.now));
     });
     let report = async {

@@ -280,7 +280,7 @@ fn view() -> NodeView {
         state: Arc::new(state()),
         index: 1,
         controllers: vec![controller(1, "n1", None), second],
-        clusters: Arc::new(BTreeMap::from([(main_cluster(), cluster)])),
+        clusters: Arc::new([(main_cluster(), cluster)].into_iter().collect()),
         ..NodeView::default()
     }
 }

@@ -1,8 +1,8 @@
-//! [`NodeView`]: a snapshot of this node's state, written by one task and read by many.
+//! [`NodeView`]: a snapshot of this node's state, refreshed on changes and on demand.
 //!
 //! The API status, health checks, metrics and routing to the primary are all derived from it. It is
-//! a copy, so readers never block other tasks. It never decides which member may be primary: only a
-//! read barrier proves leadership, and only a lease permits writes.
+//! a copy, so readers hold no lock. It never decides which member may be primary: only a read
+//! barrier proves leadership, and only a lease permits writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use crate::state::generation::Generation;
 use crate::state::nodes::RaftGroupView;
 use crate::state::observation::Observations;
 use crate::status::api_access::LocalAccess;
+use crate::status::cluster_views::ClusterViews;
 use crate::status::local_member::LocalMember;
 
 /// A snapshot of this node's state.
@@ -64,7 +65,7 @@ pub struct NodeView {
     /// State of the Raft group. `None` unless this node is the leader.
     pub group: Option<RaftGroupView>,
     /// The leader's observations of each cluster. Empty on other nodes.
-    pub clusters: Arc<BTreeMap<ClusterName, ClusterView>>,
+    pub clusters: Arc<ClusterViews>,
     /// State of this node's agent, if it runs one.
     pub agent: Option<AgentView>,
     /// Use [`NodeView::is_api_closed`], which combines this with the replicated state.
