@@ -197,10 +197,10 @@ bench: ## run the optimized benchmarks, and install the tools they are compared 
 	barman=$$(scripts/get-barman.sh) && PATH=$$PATH:$$barman cargo bench --locked
 	ulimit -n 20000 && cargo bench --locked -p quorate-proxy -- --idle 10000
 
-compare: ## benchmark Quorate against Patroni, pg_auto_failover and repmgr: ROUNDS=3, ONLY="quorate patroni"
+compare: ## benchmark Quorate against Patroni, pg_auto_failover and repmgr: ROUNDS=5, ONLY="quorate patroni"
 	scripts/setup.sh build run compare
 	scripts/native.sh
-	cargo bench --locked --bench compare -- $(or $(ONLY),all) --rounds $(or $(ROUNDS),3)
+	cargo bench --locked --bench compare -- $(or $(ONLY),all) --rounds $(or $(ROUNDS),5)
 
 install: release ## install the binaries, systemd units and an example configuration; honors DESTDIR
 	packaging/install.sh "$(CARGO_TARGET_DIR)/release"

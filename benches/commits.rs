@@ -302,9 +302,27 @@ fn cpu_since(processes: &[Proc], before: &[Duration]) -> f64 {
     used.sum::<Duration>().as_secs_f64()
 }
 
-/// Returns the median ratio of adjacent runs, which cancels slow drift.
-fn paired_ratio(product: &Series, baseline: &Series) -> f64 {
-    Series(product.0.iter().zip(&baseline.0).map(|(a, b)| a / b).collect()).median()
+/// Returns the ratios of adjacent runs, in which slow drift cancels out.
+fn paired_ratios(product: &Series, baseline: &Series) -> Series {
+    Series(product.0.iter().zip(&baseline.0).map(|(a, b)| a / b).collect())
+}
+
+/// Prints the spread of the throughput ratio over the pairs of adjacent runs.
+fn print_ratio_spread(cases: &[Case]) {
+    let columns = ["", "pairs", "median", "min", "quartiles", "max"];
+    let mut table = Table::new("Commits per second, product / baseline", &columns);
+    for case in cases {
+        let ratios = paired_ratios(&case.product.tps, &case.baseline.tps);
+        table.row(vec![
+            format!("-c {}, other {:?}", case.clients, case.other),
+            ratios.count().to_string(),
+            format!("{:.3}", ratios.median()),
+            format!("{:.3}", ratios.min()),
+            format!("{:.3}..{:.3}", ratios.quantile(0.25), ratios.quantile(0.75)),
+            format!("{:.3}", ratios.max()),
+        ]);
+    }
+    table.print();
 }
 
 fn print_results(cases: &[Case], discarded: usize, arguments: &Arguments) {
@@ -327,18 +345,20 @@ fn print_results(cases: &[Case], discarded: usize, arguments: &Arguments) {
                 ("p99, ms", 2, &product.p99_ms, &baseline.p99_ms),
             ] {
                 let ratio = format!("{:.3}", a.median() / b.median());
-                let ratios = [ratio, format!("{:.3}", paired_ratio(a, b))];
+                let ratios = [ratio, format!("{:.3}", paired_ratios(a, b).median())];
                 table.row(row(&format!("{what} {name}"), "product", digits, a, ratios));
                 table.row(row("", "baseline", digits, b, [(); 2].map(|()| String::new())));
             }
             records.push(json!({
                 "other": format!("{other:?}").to_lowercase(), "clients": case.clients,
                 "product": product.json(), "by_hand": baseline.json(), "share": throughput_ratio,
-                "share_in_pairs": paired_ratio(&product.tps, &baseline.tps),
+                "share_in_pairs": paired_ratios(&product.tps, &baseline.tps).median(),
+                "paired_ratios": paired_ratios(&product.tps, &baseline.tps).json(),
             }));
         }
         table.print();
     }
+    print_ratio_spread(cases);
     print_details(cases);
     if discarded > 0 {
         println!("\nRuns repeated because the primary changed: {discarded}");

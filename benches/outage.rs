@@ -5,6 +5,9 @@
 //! acknowledgments. The baseline is PostgreSQL set up manually, measured by the same probe in the
 //! same run. At the end, every acknowledged row is checked for.
 //!
+//! One successful insert ends an outage, even while other clients still hang on the old primary.
+//! The benchmark therefore also reports for how long after the fault new inserts failed.
+//!
 //! `cargo bench --bench outage -- switchover --runs 3`
 
 // Benchmarks drive real processes, so they use the real clock.
@@ -36,6 +39,9 @@ struct Arguments {
     /// Turn off `early_failover`, which `hactl init` turns on.
     #[arg(long)]
     await_lease: bool,
+    /// Skip the cases that run `pgbench`.
+    #[arg(long)]
+    no_load: bool,
     /// Only list the cases.
     #[arg(long)]
     list: bool,
@@ -55,6 +61,14 @@ enum Fault {
     Node,
     /// All packets to and from the primary's node are silently dropped.
     Cut,
+    /// Packets between the primary's node and the other nodes are dropped. Clients reach all nodes.
+    CutFromPeers,
+}
+
+impl Fault {
+    fn is_partition(self) -> bool {
+        matches!(self, Cut | CutFromPeers)
+    }
 }
 
 /// Cluster under measurement.
@@ -89,9 +103,9 @@ const fn case(
     Case { name, text, subject, fault, load }
 }
 
-use Fault::{Cut, Node, Postgres, Switchover};
+use Fault::{Cut, CutFromPeers, Node, Postgres, Switchover};
 
-const CASES: [Case; 10] = [
+const CASES: [Case; 11] = [
     case("switchover-floor", "baseline: switchover", Subject::Baseline, Switchover, false),
     case("switchover", "switchover", LEADER_REMOTE, Switchover, false),
     case(
@@ -108,12 +122,31 @@ const CASES: [Case; 10] = [
     case("node-killed-leader", "node killed, Raft leader on it", LEADER_COLOCATED, Node, false),
     case("cut-off", "node partitioned", LEADER_REMOTE, Cut, false),
     case("cut-off-leader", "node partitioned, Raft leader on it", LEADER_COLOCATED, Cut, false),
+    case(
+        "cut-off-peers",
+        "node partitioned, but not from clients",
+        LEADER_REMOTE,
+        CutFromPeers,
+        false,
+    ),
+];
+
+/// Pairs of cases whose medians are compared: the numerator and the denominator.
+const RATIOS: [(&str, &str); 6] = [
+    ("switchover", "switchover-floor"),
+    ("switchover-load", "switchover-load-floor"),
+    ("postgres-killed", "postgres-killed-floor"),
+    ("node-killed-leader", "node-killed"),
+    ("cut-off-leader", "cut-off"),
+    ("cut-off-peers", "cut-off"),
 ];
 
 /// Results of one case.
 #[derive(Debug, Clone, Default)]
 struct CaseResults {
     outages_ms: Series,
+    /// Time from the fault to the start of the last insert that failed.
+    failing_ms: Series,
     /// Baseline only: duration of the promotion.
     promote_ms: Series,
     /// Baseline only: time from the start to the first acknowledged commit, excluding connection
@@ -132,7 +165,8 @@ struct CaseResults {
 fn main() {
     let arguments = Arguments::parse();
     let chosen = |c: &&Case| {
-        arguments.cases.is_empty() || arguments.cases.iter().any(|a| c.name.starts_with(a.as_str()))
+        let is_named = arguments.cases.iter().any(|a| c.name.starts_with(a.as_str()));
+        (is_named || arguments.cases.is_empty()) && !(c.load && arguments.no_load)
     };
     let cases: Vec<Case> = CASES.iter().filter(chosen).copied().collect();
     if arguments.list {
@@ -155,16 +189,38 @@ fn main() {
     print_results(&results, &arguments);
 }
 
-/// Measures one case. Results gathered before a failure are kept.
+/// Measures one case. Each partition gets a new cluster, because a cluster deliberately reacts more
+/// slowly to a second one within a minute.
 fn measure(case: Case, arguments: &Arguments) -> CaseResults {
+    if !case.fault.is_partition() {
+        return measure_cluster(case, arguments);
+    }
+    let mut all = CaseResults::default();
+    for seed in (arguments.seed..).take(arguments.runs) {
+        let run = measure_cluster(case, &Arguments { runs: 1, seed, ..arguments.clone() });
+        all.outages_ms.0.extend(run.outages_ms.0);
+        all.failing_ms.0.extend(run.failing_ms.0);
+        all.other_gaps += run.other_gaps;
+        all.acknowledged += run.acknowledged;
+        all.lost += run.lost;
+        all.latency_ms = run.latency_ms;
+        all.skipped = run.skipped.or(all.skipped);
+    }
+    all
+}
+
+/// Measures all runs on one cluster. Results gathered before a failure are kept.
+fn measure_cluster(case: Case, arguments: &Arguments) -> CaseResults {
     let (sender, results) = mpsc::channel();
     let arguments = arguments.clone();
     let result = isolated(move || match (case.subject, case.fault) {
         (Subject::Baseline, _) => runtime().block_on(measure_baseline(case, &arguments, &sender)),
-        (_, Cut) => {
+        (_, Cut | CutFromPeers) => {
             _ = PrivateNetwork::run(3, move |network| async move {
                 let options = options(!arguments.await_lease);
-                let cluster = Cluster::start_on(case.name, network, &options).await;
+                let cluster = Cluster::prepare_on(case.name, network, &options);
+                raise_max_connections(&cluster);
+                cluster.bring_up(&options).await;
                 measure_product(case, &arguments, cluster, &sender).await;
             })
         }
@@ -185,16 +241,27 @@ fn measure(case: Case, arguments: &Arguments) -> CaseResults {
 
 /// Raises the limit on crash failovers, because one crash per run exceeds the default.
 fn options(early: bool) -> Options {
-    let cluster =
-        vec!["crash_failovers_max = 1000".to_owned(), format!("early_failover = {early}")];
+    let mut cluster = quorate_bench::init_settings(early);
+    cluster.push("crash_failovers_max = 1000".to_owned());
     Options { cluster, prepared: false, ..Options::default() }
+}
+
+/// Makes room for the inserts that hang on a partitioned primary. If it ran out of connections, it
+/// would turn clients away and so hide the hang.
+fn raise_max_connections(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        let text = std::fs::read_to_string(node.config()).expect("read the configuration file");
+        let raised = text.replace("max_connections = 60", "max_connections = 250");
+        assert_ne!(raised, text, "the configuration file sets max_connections");
+        quorate_harness::write_file(&node.config(), &raised, 0o644);
+    }
 }
 
 /// Duration of undisturbed writes before and after a fault.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
 
-/// For this long after a partition, the next one is deliberately detected more slowly.
-const DAMPING_PERIOD: Duration = Duration::from_secs(60);
+/// Minimum duration of a partition: the old primary's lease, plus the probe's timeout for an insert.
+const PARTITION_DURATION: Duration = Duration::from_secs(5);
 
 async fn measure_product(
     case: Case,
@@ -214,8 +281,7 @@ async fn measure_product(
     let _ = sender.send(outcome.clone());
     for run in 1..=arguments.runs {
         cluster.wait_healthy().await;
-        let is_damped = run > 1 && case.fault == Fault::Cut && !arguments.await_lease;
-        pause_for(if is_damped { DAMPING_PERIOD } else { SETTLE_DELAY }).await;
+        pause_for(SETTLE_DELAY).await;
         let status = arrange_leader(&cluster, leader_colocated, case.fault).await;
         if outcome.latency_ms == 0.0 {
             outcome.latency_ms = probe.latencies().median();
@@ -226,6 +292,10 @@ async fn measure_product(
         inject_fault(&cluster, case.fault, primary).await;
         // Send no requests to the cluster here, so that the failover is undisturbed.
         probe.wait_for_writes(started + Duration::from_millis(200), HEAL_TIMEOUT).await;
+        if case.fault.is_partition() {
+            pause_for(PARTITION_DURATION.saturating_sub(started.elapsed())).await;
+        }
+        let repaired = Instant::now();
         repair_fault(&cluster, case.fault, primary);
         let healed = cluster.wait_healthy().await;
         pause_for(SETTLE_DELAY).await;
@@ -241,6 +311,7 @@ async fn measure_product(
             seconds(quorate_bench::since_ms(started) - ms(SETTLE_DELAY)),
         ));
         outcome.outages_ms.0.push(length);
+        outcome.failing_ms.0.push(ms(probe.failing_for(started..repaired)));
         outcome.other_gaps += gap.others;
         let _ = sender.send(outcome.clone());
     }
@@ -293,6 +364,7 @@ async fn inject_fault(cluster: &Cluster, fault: Fault, primary: usize) {
         Postgres => node.tree().postmaster().signal(libc::SIGKILL),
         Node => node.kill_everything().await,
         Cut => drop_packets(cluster.network().namespace(primary)),
+        CutFromPeers => cluster.network().cut_from_peers(primary),
     }
 }
 
@@ -317,7 +389,7 @@ fn repair_fault(cluster: &Cluster, fault: Fault, primary: usize) {
     match fault {
         Switchover | Postgres => {}
         Node => cluster.nodes[primary].start(),
-        Cut => cluster.network().heal(primary),
+        Cut | CutFromPeers => cluster.network().heal(primary),
     }
 }
 
@@ -349,6 +421,7 @@ async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Send
             seconds(timing.to_write_ms),
         ));
         outcome.outages_ms.0.push(length);
+        outcome.failing_ms.0.push(ms(probe.failing_for(timing.started..gap.to)));
         outcome.promote_ms.0.push(promote);
         outcome.to_write_ms.0.push(timing.to_write_ms);
         outcome.other_gaps += gap.others;
@@ -364,8 +437,34 @@ async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Send
     let _ = sender.send(outcome);
 }
 
+/// Prints the ratios of the medians of related cases, and returns them as JSON.
+fn print_ratios(results: &[(Case, CaseResults)]) -> Vec<serde_json::Value> {
+    let find = |name: &str| results.iter().find(|(case, _)| case.name == name);
+    let mut table =
+        Table::new("Ratios of medians, same client", &["", "outage", "inserts fail for"]);
+    let mut records = Vec::new();
+    for (name, reference) in RATIOS {
+        let (Some((_, a)), Some((case, b))) = (find(name), find(reference)) else { continue };
+        let outage = a.outages_ms.median() / b.outages_ms.median();
+        let failing =
+            case.fault.is_partition().then(|| a.failing_ms.median() / b.failing_ms.median());
+        table.row(vec![
+            format!("{name} / {reference}"),
+            format!("{outage:.2}"),
+            failing.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}")),
+        ]);
+        records.push(
+            json!({ "case": name, "reference": reference, "outage": outage, "failing": failing }),
+        );
+    }
+    if !records.is_empty() {
+        table.print();
+    }
+    records
+}
+
 fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
-    let columns = ["", "runs", "median", "max", "lost", "rows"];
+    let columns = ["", "runs", "median", "max", "inserts fail for", "lost", "rows"];
     let mut table =
         Table::new("Write outage, as a client with fresh connections sees it", &columns);
     let mut records = Vec::new();
@@ -376,11 +475,13 @@ fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
             outages.count().to_string(),
             seconds(outages.median()),
             seconds(outages.max()),
+            seconds(outcome.failing_ms.median()),
             outcome.lost.to_string(),
             outcome.acknowledged.to_string(),
         ]);
         records.push(json!({
             "case": case.name, "text": case.text, "outage_ms": outages.json(),
+            "failing_ms": outcome.failing_ms.json(),
             "acknowledged": outcome.acknowledged, "lost": outcome.lost,
             "promote_ms": outcome.promote_ms.json(), "to_write_ms": outcome.to_write_ms.json(),
             "other_gaps_over_100_ms": outcome.other_gaps, "row_ms": outcome.latency_ms,
@@ -388,6 +489,7 @@ fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
         }));
     }
     table.print();
+    let ratios = print_ratios(results);
     let columns = ["", "median", "max"];
     let mut parts = Table::new("Baseline: no Raft, no lease, no fence, no agent", &columns);
     for (case, outcome) in results.iter().filter(|(_, o)| o.promote_ms.count() > 0) {
@@ -430,5 +532,6 @@ fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
         ("seed", arguments.seed.to_string()),
     ];
     let machine = machine::describe(&settings);
-    write_json("outage", &json!({ "cases": records, "lost": lost, "machine": machine }));
+    let json = json!({ "cases": records, "ratios": ratios, "lost": lost, "machine": machine });
+    write_json("outage", &json);
 }

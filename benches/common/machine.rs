@@ -55,6 +55,34 @@ pub fn cpu_time(dir: &str) -> Duration {
     Duration::from_secs_f64(fields.iter().sum::<u64>() as f64 / ticks_per_second as f64)
 }
 
+/// Returns the CPU time of all threads of a process, including exited ones, or zero if it has
+/// exited. Unlike [`cpu_time`], it is not rounded to clock ticks, of which an idle process uses few.
+pub fn precise_cpu_time(pid: i32) -> Duration {
+    let mut clock: libc::clockid_t = 0;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: both calls only write to the variables that they are given.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid, &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    if is_read { Duration::new(time.tv_sec as u64, time.tv_nsec as u32) } else { Duration::ZERO }
+}
+
+/// Raises the limit on open files to the hard limit, for this process and its future children.
+/// Returns the limit in effect.
+pub fn raise_open_file_limit() -> u64 {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the calls only read and write `limit`.
+    unsafe {
+        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
+            limit.rlim_cur = limit.rlim_max;
+            libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
+            libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);
+        }
+    }
+    limit.rlim_cur
+}
+
 /// Measures an 8 kB `fdatasync` on the clusters' file system, in milliseconds. This is the lower
 /// bound of commit latency.
 fn fdatasync_ms() -> Series {

@@ -55,7 +55,8 @@ impl WriteGap {
 #[derive(Default)]
 struct ProbeState {
     rows: Mutex<Vec<AcknowledgedRow>>,
-    failures: AtomicUsize,
+    /// Start times of the inserts that failed or have an unknown outcome.
+    failures: Mutex<Vec<Instant>>,
     in_flight: AtomicUsize,
     stop: AtomicBool,
 }
@@ -86,7 +87,15 @@ impl WriteProbe {
 
     /// Returns the number of inserts that failed or have an unknown outcome.
     pub fn failures(&self) -> usize {
-        self.shared.failures.load(Ordering::SeqCst)
+        self.shared.failures.lock_unpoisoned().len()
+    }
+
+    /// Returns the time from the beginning of `period` to the start of the last insert in it that
+    /// failed. Unlike the longest gap, this shows clients that hang on a replaced primary.
+    pub fn failing_for(&self, period: std::ops::Range<Instant>) -> Duration {
+        let failures = self.shared.failures.lock_unpoisoned();
+        let last = failures.iter().filter(|started| period.contains(*started)).max();
+        last.map_or(Duration::ZERO, |started| *started - period.start)
     }
 
     /// Returns the latencies of acknowledged inserts in milliseconds, including connection time.
@@ -162,7 +171,7 @@ async fn run(endpoints: Vec<Endpoint>, mut rng: SplitMix64, shared: Arc<ProbeSta
                 let row = AcknowledgedRow { id, started, ended: Instant::now() };
                 shared.rows.lock_unpoisoned().push(row);
             } else {
-                shared.failures.fetch_add(1, Ordering::SeqCst);
+                shared.failures.lock_unpoisoned().push(started);
             }
             shared.in_flight.fetch_sub(1, Ordering::SeqCst);
         });

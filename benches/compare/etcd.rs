@@ -139,12 +139,10 @@ impl EtcdClient {
     }
 }
 
-/// Transfers leadership to another member if member `i` is the leader. Returns whether it did.
-pub async fn move_leader_away(members: &[EtcdMember], i: usize) -> bool {
-    let Some(mut here) = EtcdClient::connect(&members[i]).await else { return false };
-    let Some(mut there) = EtcdClient::connect(&members[(i + 1) % members.len()]).await else {
-        return false;
-    };
+/// Transfers leadership to member `to` if member `from` is the leader. Returns whether it did.
+pub async fn move_leader(members: &[EtcdMember], from: usize, to: usize) -> bool {
+    let Some(mut here) = EtcdClient::connect(&members[from]).await else { return false };
+    let Some(mut there) = EtcdClient::connect(&members[to]).await else { return false };
     let (Some((member_id, leader)), Some((target, _))) = (here.ids().await, there.ids().await)
     else {
         return false;

@@ -53,7 +53,7 @@ struct Arguments {
     #[arg(long, value_enum, value_delimiter = ',')]
     fault: Vec<Fault>,
     /// Number of rounds. With 0, existing results are only summarized.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 5)]
     rounds: u64,
     /// Append to the existing results.
     #[arg(long)]
@@ -112,6 +112,11 @@ impl SystemKind {
     fn host_count(self) -> usize {
         // One more for the monitor.
         SERVERS + usize::from(self == SystemKind::AutoFailover)
+    }
+
+    /// Whether a consensus leader runs on one of the hosts with PostgreSQL.
+    fn has_consensus_leader(self) -> bool {
+        matches!(self, SystemKind::Quorate | SystemKind::Patroni)
     }
 
     /// Returns the version strings of the system's programs.
@@ -208,6 +213,7 @@ fn measure(subject: Subject, faults: &[Fault], seed: u64, programs: &Path, file:
         }
     };
     let mut remaining = faults.to_vec();
+    remaining.retain(|fault| *fault != Fault::HostLeader || subject.kind.has_consensus_leader());
     while !remaining.is_empty() {
         let current_fault = Arc::new(Mutex::new(None));
         let (programs, todo) = (programs.to_owned(), remaining.clone());

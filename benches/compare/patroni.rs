@@ -151,11 +151,24 @@ impl HaSystem for Patroni {
         if !self.has_synchronous(primary).await {
             return false;
         }
-        etcd::move_leader_away(&self.etcd, primary).await;
+        etcd::move_leader(&self.etcd, primary, (primary + 1) % SERVERS).await;
         // After one loop, a new etcd leader has renewed the lease, and a restarted primary has
         // retracted its stale synchronous standby.
         pause_for(self.loop_wait).await;
         self.has_synchronous(primary).await
+    }
+
+    async fn colocate_leader(&self, primary: usize) {
+        for other in (0..SERVERS).filter(|i| *i != primary) {
+            etcd::move_leader(&self.etcd, other, primary).await;
+        }
+        // After one loop, Patroni has renewed its lease with the new etcd leader.
+        pause_for(self.loop_wait).await;
+    }
+
+    async fn is_leader_on(&self, i: usize) -> bool {
+        let Some(mut client) = EtcdClient::connect(&self.etcd[i]).await else { return false };
+        client.check_leader().await
     }
 
     async fn switch_over(&self, primary: usize) {

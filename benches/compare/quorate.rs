@@ -5,7 +5,7 @@ use std::process::Command;
 use quorate_harness::config::{self, CLUSTER, Options};
 use quorate_harness::{Node, Status, hactl_bin, hanode_bin};
 
-use crate::hosts::{VirtualHosts, run};
+use crate::hosts::{VirtualHosts, run, try_run};
 use crate::system::{HaSystem, SERVERS, ServerLocation};
 
 /// Three nodes, each with a controller and a member.
@@ -17,7 +17,7 @@ pub struct Quorate {
 impl Quorate {
     /// Starts Quorate on three hosts.
     pub async fn set_up(hosts: VirtualHosts, early_failover: bool) -> Quorate {
-        let cluster = vec![format!("early_failover = {early_failover}")];
+        let cluster = quorate_bench::init_settings(early_failover);
         let options = Options { cluster, ..Options::default() };
         let addresses: Vec<String> = (0..SERVERS).map(VirtualHosts::address).collect();
         config::write(hosts.dir(), &addresses, &options);
@@ -67,6 +67,26 @@ impl HaSystem for Quorate {
         let Some(status) = self.status().await else { return false };
         status.unhealthy_reason(SERVERS).is_none()
             && status.raft_leader().is_some_and(|leader| leader != self.nodes[primary].name)
+    }
+
+    /// Moves the primary to the Raft leader, which then stays there for a few seconds.
+    async fn colocate_leader(&self, _primary: usize) {
+        let leader = self.status().await.and_then(|status| status.raft_leader());
+        let Some(node) = self.nodes.iter().find(|node| Some(&node.name) == leader.as_ref()) else {
+            return;
+        };
+        if let Err(error) =
+            try_run(self.hactl(&["switchover", "--yes", "--to", &node.member])).await
+        {
+            quorate_bench::log_progress(&format!("  switchover to {}: {error}", node.member));
+        }
+    }
+
+    async fn is_leader_on(&self, i: usize) -> bool {
+        self.status().await.is_some_and(|status| {
+            status.unhealthy_reason(SERVERS).is_none()
+                && status.raft_leader().as_ref() == Some(&self.nodes[i].name)
+        })
     }
 
     async fn switch_over(&self, _primary: usize) {

@@ -20,6 +20,8 @@ pub enum Fault {
     Postgres,
     /// All processes of the host are killed at once.
     Host,
+    /// Like `Host`, while the Raft or etcd leader is on that host.
+    HostLeader,
     /// The host's network link goes down.
     Link,
 }
@@ -31,6 +33,7 @@ impl Fault {
             Fault::Switchover => "switchover",
             Fault::Postgres => "postgres",
             Fault::Host => "host",
+            Fault::HostLeader => "host-leader",
             Fault::Link => "link",
         }
     }
@@ -41,6 +44,7 @@ impl Fault {
             Fault::Switchover => "switchover",
             Fault::Postgres => "PostgreSQL killed",
             Fault::Host => "host lost",
+            Fault::HostLeader => "host lost with the Raft or etcd leader",
             Fault::Link => "host cut off",
         }
     }
@@ -48,6 +52,8 @@ impl Fault {
 
 /// Duration of undisturbed writes before a fault.
 const PRE_FAULT_DELAY: Duration = Duration::from_secs(2);
+/// Time for the standbys to stream again after the primary or the consensus leader has moved.
+const COLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which the old primary is observed after writes resume.
 const POST_FAULT_DELAY: Duration = Duration::from_secs(4);
 
@@ -73,28 +79,64 @@ pub async fn run_round(
         if let Some((fault, i)) = last {
             repair(system, fault, i).await;
         }
-        let (i, conn) = wait_until_stable(system).await;
-        on_event(RoundEvent::FaultStarted(*fault));
-        let outcome = measure(system, *fault, i, &conn, seed).await;
+        let started = Instant::now();
+        let (i, outcome) = loop {
+            assert!(started.elapsed() < RECOVERY_TIMEOUT, "could not move the consensus leader");
+            let Some((i, conn)) = prepare(system, *fault).await else { continue };
+            if let Some(outcome) = measure(system, *fault, i, &conn, seed, &on_event).await {
+                break (i, outcome);
+            }
+        };
         on_event(RoundEvent::FaultFinished(outcome));
         last = Some((*fault, i));
     }
 }
 
+/// Waits until the system is ready for `fault`, and returns its primary. Returns `None` if the
+/// consensus leader could not be placed as the fault requires.
+async fn prepare(system: &impl HaSystem, fault: Fault) -> Option<(usize, Conn)> {
+    let (i, conn) = wait_until_stable(system).await;
+    if fault != Fault::HostLeader {
+        return Some((i, conn));
+    }
+    system.colocate_leader(i).await;
+    let started = Instant::now();
+    while started.elapsed() < COLOCATION_TIMEOUT {
+        if let Some((i, conn)) = primary(system).await
+            && system.is_leader_on(i).await
+        {
+            return Some((i, conn));
+        }
+        pause_for(Duration::from_millis(100)).await;
+    }
+    None
+}
+
+/// Injects a fault and measures its outcome. Returns `None`, without injecting it, if the consensus
+/// leader has left the host on which the fault needs it.
 async fn measure(
     system: &impl HaSystem,
     fault: Fault,
     old: usize,
     conn: &Conn,
     seed: u64,
-) -> FaultOutcome {
+    on_event: &impl Fn(RoundEvent),
+) -> Option<FaultOutcome> {
     conn.must("TRUNCATE probe").await;
     let servers: Vec<_> = (0..SERVERS).map(|i| system.server(i)).collect();
     let probe = WriteProbe::start(servers.iter().map(|s| s.address.clone()).collect(), seed);
     let local_writers = LocalWriters::start(servers.into_iter().map(|s| s.socket).collect());
     probe.wait_for_writes(Instant::now(), STEP_TIMEOUT).await;
-    pause_for(PRE_FAULT_DELAY).await;
+    if fault != Fault::HostLeader {
+        pause_for(PRE_FAULT_DELAY).await;
+    } else if !system.is_leader_on(old).await {
+        // Quorate soon moves the Raft leader away again, which also leaves no time for the delay.
+        probe.stop().await;
+        local_writers.stop().await;
+        return None;
+    }
 
+    on_event(RoundEvent::FaultStarted(fault));
     let started = Instant::now();
     inject_fault(system, fault, old).await;
     // The switchover command returns when it is done. The other faults take effect immediately.
@@ -129,14 +171,14 @@ async fn measure(
         outcome.acknowledged,
         seconds(outcome.two_writers_ms),
     ));
-    outcome
+    Some(outcome)
 }
 
 async fn inject_fault(system: &impl HaSystem, fault: Fault, i: usize) {
     match fault {
         Fault::Switchover => system.switch_over(i).await,
         Fault::Postgres => system.hosts().kill_postmaster(&system.server(i).data_dir),
-        Fault::Host => system.hosts().kill(i),
+        Fault::Host | Fault::HostLeader => system.hosts().kill(i),
         Fault::Link => system.hosts().set_link(i, false),
     }
 }
@@ -146,7 +188,7 @@ async fn repair(system: &impl HaSystem, fault: Fault, i: usize) {
     match fault {
         Fault::Switchover => return,
         Fault::Postgres => {}
-        Fault::Host => {
+        Fault::Host | Fault::HostLeader => {
             system.hosts().boot(i);
             system.start_services(i);
         }

@@ -50,6 +50,14 @@ pub trait HaSystem {
     /// streaming.
     async fn is_ready_for_failover(&self, primary: usize) -> bool;
 
+    /// Makes one step toward having the consensus leader and the primary on the same host.
+    async fn colocate_leader(&self, _primary: usize) {}
+
+    /// Checks whether the consensus leader, if the system has one, is on host `i`.
+    async fn is_leader_on(&self, _i: usize) -> bool {
+        false
+    }
+
     /// Switches over from host `primary` with the system's own command.
     async fn switch_over(&self, primary: usize);
 }
