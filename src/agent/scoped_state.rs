@@ -56,7 +56,8 @@ pub(super) struct PostmasterState {
     pub cut_off_lease: Option<HolderLease>,
     /// Whether the primary may be read-only by default because it is or was cut off.
     pub may_be_read_only: bool,
-    /// Start LSN of each epoch in the timeline history, once PostgreSQL is promoted.
+    /// Start LSN of each epoch in the timeline history, once PostgreSQL is promoted or the
+    /// outcome of its promotion is announced.
     pub lineage: Option<Lineage>,
     /// Set while a primary is stopping: the epoch (timeline ID) that it served, and whether
     /// PostgreSQL exited on its own.

@@ -41,6 +41,7 @@ use quorate_domain::member::logical_slots::SLOT_RESTART;
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
 use quorate_domain::member::reconcile::{Action, EndReason, ProcessState, reconcile};
+use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::observation::DataDirState;
@@ -135,6 +136,8 @@ struct Worker<RT, T, D, C> {
     running: RunningServer,
     /// Earliest time of the next standby restart that a settings change requires.
     restart_at: BootTime,
+    /// The epoch that this member last ended as primary, and how long its restart may be put off.
+    restart_deadline: (Epoch, BootTime),
     crashes: crashes::CrashHistory,
     /// The reconciliation action that is running, or else the most recent one.
     current_action: Option<Action>,
@@ -190,6 +193,8 @@ struct RunningServer {
     /// Time of the next maintenance run, and the inputs of the last one.
     maintenance_at: BootTime,
     maintenance_inputs: Option<MaintenanceInputs>,
+    /// The lineage to report when the promotion starts, if it is known in advance.
+    announced_lineage: Option<Lineage>,
     /// The epoch that an upgrade has closed while this standby was running.
     paused_epoch: Option<Epoch>,
 }
@@ -265,6 +270,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             failures: 0,
             running: RunningServer::default(),
             restart_at: BootTime::default(),
+            restart_deadline: (Epoch(0), BootTime::default()),
             crashes: crashes::CrashHistory::default(),
             current_action: None,
             used_sources: BTreeMap::new(),
@@ -408,6 +414,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.note_upstream(desired, now);
         let action = reconcile(&self.shared.member.name, desired, &self.shared.local(), now);
+        if matches!(action, Action::StartSealed { .. })
+            && let Some(delay) = self.restart_delay(state, now)
+        {
+            return StepDelay::For(delay);
+        }
         if self.has_data_changed(&action, desired).await {
             return StepDelay::None;
         }
@@ -537,6 +548,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     // The leader tries other candidates meanwhile.
                     return StepDelay::For(wait.min(TICK_INTERVAL));
                 }
+                self.prepare_announcement(state);
                 self.accept_epoch(epoch).await
             }
             Action::Promote { epoch, sync } => {

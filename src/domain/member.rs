@@ -6,6 +6,7 @@ pub mod desired;
 pub mod health;
 pub mod logical_slots;
 pub mod member_record;
+pub mod promotion;
 pub mod readiness;
 pub mod reconcile;
 pub mod restore;

@@ -4,6 +4,10 @@
 //! The control plane has already assigned the new epoch to this member and renewed its lease once.
 //! After the promotion, the synchronous standbys must acknowledge a WAL record (the barrier), and
 //! only then are writes accepted.
+//!
+//! Standbys may connect before the promotion. Their walsenders then cascade, and release no commit.
+//! Each stops at the end of the old timeline, and PostgreSQL applies a pending reload before the
+//! next replication command. Whichever walsender sends the new timeline has the new settings.
 
 use std::time::Duration;
 

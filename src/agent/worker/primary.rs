@@ -1,9 +1,12 @@
 //! Actions of a primary: accepting its epoch, promotion, waiting for standbys to acknowledge WAL
 //! (the barrier), and opening for writes.
 
+use std::time::Duration;
+
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::logical_slots::wal_gap;
 use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::promotion::{announced_lineage, can_restart_later};
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterState;
@@ -15,7 +18,35 @@ use quorate_types::{BootTime, Epoch, MemberName};
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error, RunRole};
 
+/// Maximum time for which the previous primary puts off its restart while its successor is
+/// promoted.
+const RESTART_DELAY_MAX: Duration = Duration::from_millis(300);
+
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
+    /// Returns how much longer the previous primary waits for its successor before it restarts.
+    pub(super) fn restart_delay(
+        &mut self,
+        state: &ClusterState,
+        now: BootTime,
+    ) -> Option<Duration> {
+        let ended = self.shared.lock().epoch_memory.role_ended.as_ref()?.1;
+        if !can_restart_later(state, &self.shared.member.name) {
+            return None;
+        }
+        if self.restart_deadline.0 != ended {
+            self.restart_deadline = (ended, now.plus(RESTART_DELAY_MAX));
+        }
+        Some(self.restart_deadline.1.since(now)).filter(|left| !left.is_zero())
+    }
+
+    /// Derives the lineage of the coming promotion while the member is still sealed.
+    pub(super) fn prepare_announcement(&mut self, state: &ClusterState) {
+        self.running.announced_lineage = match &self.shared.lock().process {
+            ProcessState::Sealed { position: Some(own), .. } => announced_lineage(state, own),
+            _ => None,
+        };
+    }
+
     pub(super) async fn accept_epoch(&mut self, epoch: Epoch) -> Result<(), Error> {
         self.update_record(|r| {
             r.hold(epoch);
@@ -67,8 +98,20 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease expired before the promotion".to_owned()));
         }
+        let announced = self.running.announced_lineage.take();
+        if let Some(lineage) = announced.clone() {
+            self.shared.update(|inner| inner.postmaster.lineage = Some(lineage));
+        }
         let work = self.shared.database.promote(epoch, sync, &state.spec);
         let lineage = self.with_timeout("promotion", LONG_OP_TIMEOUT, work).await?;
+        // After a restart of the agent, only the cluster's state has the announcement.
+        let is_recorded = state.lineage.last().is_some_and(|last| last.epoch == epoch);
+        let expected = announced.as_ref().or(is_recorded.then_some(&state.lineage));
+        if expected.is_some_and(|expected| *expected != lineage) {
+            return Err(Error::Failed(format!(
+                "the history of timeline {epoch} differs from the one that was announced"
+            )));
+        }
         let role = RunRole::Primary { epoch, promoted: Some(lineage.clone()), writes_open: false };
         self.shared.update(|inner| {
             if let ProcessState::Primary { promoted, .. } = &mut inner.process {

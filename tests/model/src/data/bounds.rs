@@ -76,6 +76,8 @@ pub struct Bounds {
     pub half_open: bool,
     /// Whether promotions may fail, and sealed members may catch up from each other.
     pub catch_up: bool,
+    /// Whether a holder may announce its lineage before its promotion.
+    pub announce: bool,
     /// Whether standbys may stream from each other, and be copied from each other.
     pub cascade: bool,
     /// Whether the leader waits for a new primary's synchronous standbys, unless they are

@@ -29,6 +29,7 @@ const BASE: Bounds = Bounds {
     clone: false,
     lose: false,
     half_open: false,
+    announce: false,
     cascade: false,
     catch_up: false,
     waits_for_standbys: false,
@@ -128,6 +129,7 @@ fn quick() -> Vec<Case> {
         ),
         safety_case("data-cascade", Bounds { cascade: true, faults: 1, wipe: true, ..BASE }),
         safety_case("data-catch-up", Bounds { catch_up: true, ..BASE }),
+        safety_case("data-announce", Bounds { announce: true, faults: 1, crash: true, ..BASE }),
         safety_case("data-operations", Bounds { operations: 1, ..BASE }),
         safety_case("data-early", EARLY),
         safety_case("data-early-faults", Bounds { early: true, faults: 1, ..all_faults }),
@@ -151,7 +153,7 @@ fn quick() -> Vec<Case> {
             },
         ),
         liveness_case("data-heals-crashes", Bounds { faults: 2, crash: true, ..BASE }),
-        liveness_case("data-heals-loss", MEMBER_LOSS),
+        liveness_case("data-heals-loss", Bounds { announce: true, ..MEMBER_LOSS }),
         liveness_case("data-heals-wipe-and-loss", REPLACED),
     ]
 }
@@ -203,8 +205,12 @@ fn full() -> Vec<Case> {
         ),
         safety_case("data-full-zones", Bounds { last_epoch: 4, catch_up: true, ..ZONES }),
         safety_case("data-full-catch-up", Bounds { catch_up: true, ahead: 1, ..LONG }),
-        liveness_case("data-full-heals-crashes", Bounds { last_epoch: 4, ..crash }),
-        liveness_case("data-full-heals-loss", Bounds { last_epoch: 4, ..MEMBER_LOSS }),
+        safety_case("data-full-announce", Bounds { announce: true, catch_up: true, ..LONG }),
+        liveness_case("data-full-heals-crashes", Bounds { announce: true, last_epoch: 4, ..crash }),
+        liveness_case(
+            "data-full-heals-loss",
+            Bounds { announce: true, last_epoch: 4, ..MEMBER_LOSS },
+        ),
     ]
 }
 

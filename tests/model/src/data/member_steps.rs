@@ -5,6 +5,7 @@
 //! between writing the record and its effect is modeled as the whole step followed by a crash.
 
 use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::promotion::announced_lineage;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::flushed::has_regressed;
 use quorate_types::Lsn;
@@ -57,6 +58,9 @@ pub fn execute_step(next: &mut Successors<'_>, i: usize, step: &MemberStep) {
             next.add(TransitionLabel::Numbered(i, "accepts epoch", epoch), to);
         }
         MemberStep::Promote(epoch, config) => {
+            if next.bounds.announce {
+                announce(next, to, i, epoch);
+            }
             promote(next, to, i, epoch, config);
             if next.bounds.catch_up {
                 to.members[i].stop();
@@ -162,6 +166,19 @@ fn follow(next: &Successors<'_>, to: &mut DataState, i: usize, epoch: u8, source
         member.followed = epoch;
     }
     connect_if_possible(next.bounds, to, i, usize::from(source));
+}
+
+/// Reports the lineage that the promotion will have, wherever production does.
+fn announce(next: &mut Successors<'_>, mut to: DataState, i: usize, epoch: u8) {
+    let m = to.members[i];
+    let own = next.tables.sealed(i, m.guard, m.promised, m.held, m.wal.epoch(), m.wal);
+    let cluster = next.tables.cluster(to.cluster);
+    let announced = cluster.control.clusters.values().find_map(|s| announced_lineage(s, &own));
+    if let Some(lineage) = announced.filter(|_| cluster.epoch == epoch) {
+        to.reported_promotion = m.wal.with_start(epoch);
+        assert_eq!(lineage, to.reported_promotion.lineage(), "the promotion forks elsewhere");
+        next.add(TransitionLabel::Numbered(i, "announces timeline", epoch), to);
+    }
 }
 
 fn promote(next: &mut Successors<'_>, mut to: DataState, i: usize, epoch: u8, config: u16) {

@@ -473,7 +473,9 @@ pub fn can_stream(bounds: &Bounds, member: &ModelMember, from: &ModelMember) -> 
         ModelProcess::Following { epoch, .. } => epoch,
         _ => member.followed,
     };
-    let is_its_primary = from.primary() == Some(epoch);
+    // A holder that is not promoted yet serves its WAL as a cascading standby.
+    let is_its_primary =
+        matches!(from.process, ModelProcess::Primary { epoch: e, .. } if e == epoch);
     let cascades =
         bounds.cascade && from.process != ModelProcess::Down && from.mark == DataCondition::Intact;
     if !(is_its_primary || cascades) || from.wal.len() < member.wal.len() {
