@@ -78,6 +78,8 @@ pub enum Error {
     NoEffect,
     #[error("too many watches on this node (limit {max})")]
     TooManyWatches { max: usize },
+    #[error("too many proxies are connected to the Raft leader (limit {max})")]
+    TooManyProxies { max: usize },
     #[error("this node is shutting down")]
     ShuttingDown,
     #[error("the request is for control plane {meant:?}, but this is control plane {this}")]
@@ -127,7 +129,7 @@ impl Error {
             Error::Spec(_) => rule!("spec.valid"),
             Error::NoCatalog { .. } => rule!("spec.catalogue"),
             Error::NoEffect => rule!("command.effect"),
-            Error::TooManyWatches { .. } => rule!("watch.bound"),
+            Error::TooManyWatches { .. } | Error::TooManyProxies { .. } => rule!("watch.bound"),
             Error::ShuttingDown => rule!("node.serving"),
             Error::OtherControlPlane { .. } => rule!("control-plane.same"),
         }

@@ -1,5 +1,8 @@
-//! Commands and metrics that the API exchanges with proxies.
+//! Routes, commands and metrics that the API exchanges with proxies.
 
 pub(crate) mod broker;
+mod cluster_routes;
 pub(crate) mod commands;
 pub(crate) mod pool_metrics;
+pub(crate) mod route_publisher;
+mod route_watch;

@@ -15,6 +15,7 @@ use crate::handlers::operations::Operations;
 use crate::handlers::status::{find_cluster, status};
 use crate::handlers::watch::{self, ResponseStream, StatusQuery, StreamContext};
 use crate::handlers::{activity, describe_node, logs};
+use crate::proxy::route_publisher::RoutePublisher;
 use crate::source::NodeSource;
 use crate::{WATCHES_MAX, convert, request};
 
@@ -23,6 +24,7 @@ pub struct Api {
     source: Arc<dyn NodeSource>,
     operations: Operations,
     watches: Arc<Semaphore>,
+    routes: RoutePublisher,
     shutdown: Receiver<bool>,
 }
 
@@ -30,7 +32,9 @@ impl Api {
     /// Creates the gRPC control service. Its streaming calls end once `shutdown` is true.
     pub fn new(source: Arc<dyn NodeSource>, shutdown: Receiver<bool>) -> Self {
         let operations = Operations { source: source.clone(), shutdown: shutdown.clone() };
-        Self { source, operations, watches: Arc::new(Semaphore::new(WATCHES_MAX)), shutdown }
+        let routes = RoutePublisher::new(source.clone(), shutdown.clone());
+        let watches = Arc::new(Semaphore::new(WATCHES_MAX));
+        Self { source, operations, watches, routes, shutdown }
     }
 
     fn stream_context(&self) -> Result<StreamContext, Error> {
@@ -426,6 +430,15 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.clients(request.into_inner()).await?))
     }
 
+    type WatchRoutesStream = ResponseStream<v1::WatchRoutesResponse>;
+
+    async fn watch_routes(
+        &self,
+        request: Request<v1::WatchRoutesRequest>,
+    ) -> Result<Response<Self::WatchRoutesStream>, Status> {
+        Ok(Response::new(self.routes.watch(request.get_ref())?))
+    }
+
     async fn report_clients(
         &self,
         request: Request<v1::ReportClientsRequest>,
@@ -447,7 +460,7 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::WatchProxyCommandsRequest>,
     ) -> Result<Response<Self::WatchProxyCommandsStream>, Status> {
-        Ok(Response::new(self.operations.proxy_commands(request.into_inner())?))
+        Ok(Response::new(self.operations.proxy_commands(request.into_inner(), &self.routes)?))
     }
 
     async fn report_proxy_result(

@@ -1,4 +1,4 @@
-//! Sleep, timeout and polling helpers.
+//! Task, sleep, timeout and polling helpers.
 //!
 //! The API may use tokio's timers, because tonic runs only on tokio and the API makes no decisions.
 //! All such uses are in this module.
@@ -6,6 +6,24 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::time::Duration;
+
+/// Measures the time since its start.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Stopwatch(tokio::time::Instant);
+
+impl Stopwatch {
+    pub(super) fn start() -> Self {
+        Self(tokio::time::Instant::now())
+    }
+
+    pub(super) fn elapsed(self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
+pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
+}
 
 pub(super) fn sleep(d: Duration) -> tokio::time::Sleep {
     tokio::time::sleep(d)

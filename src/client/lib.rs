@@ -246,7 +246,11 @@ impl Client {
     /// after all its endpoints have moved or been replaced.
     pub fn discover_controllers(&self, status: &v1::Status) {
         let controllers = status.raft.iter().flat_map(|raft| &raft.controllers);
-        let addresses = controllers.map(|controller| controller.address.clone());
+        self.remember_controllers(controllers.map(|controller| controller.address.clone()));
+    }
+
+    /// Like [`Client::discover_controllers`], for the controllers at `addresses`.
+    pub fn remember_controllers(&self, addresses: impl Iterator<Item = String>) {
         let unlisted = addresses.filter(|address| !self.endpoints.contains(address));
         self.discovered.send_replace(unlisted.collect());
     }

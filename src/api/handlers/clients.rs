@@ -23,10 +23,10 @@ use crate::request;
 const REPORT_TTL: Duration = Duration::from_secs(10);
 /// Limits on the number of proxies, sessions per cluster, and characters per string. Any caller
 /// with read access can send reports.
-pub(crate) const PROXIES_MAX: usize = 500;
+pub(crate) const PROXIES_MAX: usize = 4096;
 const SESSIONS_MAX: usize = 50;
 const TEXT_MAX: usize = 200;
-/// Maximum number of clusters for which a proxy can subscribe to admin commands in one call.
+/// Maximum number of clusters for which a proxy can subscribe to routes or admin commands in one call.
 pub(crate) const CLUSTERS_MAX: usize = 1000;
 /// Maximum number of per-user, per-database entries kept for one proxy process.
 const USAGE_MAX: usize = 1000;

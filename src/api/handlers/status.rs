@@ -49,18 +49,25 @@ pub(crate) fn status(
     Ok(status)
 }
 
+/// Returns the status of one cluster, with the members' live status if this node is the leader.
+pub(crate) fn cluster_status(
+    view: &NodeView,
+    name: &ClusterName,
+    cluster: &ClusterState,
+) -> v1::Cluster {
+    let leader_view = view.clusters.get(name).filter(|_| view.leadership.is_leader);
+    let leader_view = leader_view.map(|c| LeaderView {
+        observations: &c.observations,
+        lease_age: c.lease_age,
+        now: view.now,
+        wall: view.wall,
+    });
+    convert::cluster(name, cluster, leader_view)
+}
+
 fn base_status(view: &NodeView, only: Option<&ClusterName>) -> Result<v1::Status, Error> {
     let leadership = &view.leadership;
-    let one = |name: &ClusterName, cluster: &ClusterState| {
-        let leader_view = view.clusters.get(name).filter(|_| leadership.is_leader);
-        let leader_view = leader_view.map(|c| LeaderView {
-            observations: &c.observations,
-            lease_age: c.lease_age,
-            now: view.now,
-            wall: view.wall,
-        });
-        convert::cluster(name, cluster, leader_view)
-    };
+    let one = |name: &ClusterName, cluster: &ClusterState| cluster_status(view, name, cluster);
     let clusters = match only {
         Some(name) => vec![one(name, find_cluster(&view.state, name)?)],
         None => view.state.clusters.iter().map(|(n, c)| one(n, c)).collect(),

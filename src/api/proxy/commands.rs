@@ -12,8 +12,9 @@ use crate::error::Error;
 use crate::handlers::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
 use crate::handlers::operations::{Operations, POLL_INTERVAL, require_leader};
 use crate::handlers::status::find_cluster;
-use crate::handlers::watch::{ResponseStream, await_shutdown};
+use crate::handlers::watch::ResponseStream;
 use crate::proxy::broker::Delivery;
+use crate::proxy::route_publisher::RoutePublisher;
 use crate::timer::{poll_until, with_timeout};
 use crate::{auth, request};
 
@@ -77,23 +78,22 @@ impl Operations {
     pub(crate) fn proxy_commands(
         &self,
         mut proxy: v1::WatchProxyCommandsRequest,
+        routes: &RoutePublisher,
     ) -> Result<ResponseStream<v1::WatchProxyCommandsResponse>, Error> {
-        let view = self.source.watch_view();
-        require_leader(&view.get())?;
+        require_leader(&self.source.view())?;
         if proxy.name.is_empty() {
             return Err(invalid("name", "", "is required"));
         }
         proxy.clusters.truncate(CLUSTERS_MAX);
         proxy.clusters.iter_mut().chain([&mut proxy.name]).for_each(sanitize);
         let subscription = self.source.proxies().broker.subscribe(proxy)?;
-        let state = (subscription, view, self.shutdown.clone());
-        Ok(Box::pin(stream::unfold(state, |(mut subscription, mut view, mut shutdown)| async {
+        let state = (subscription, routes.watch_leadership());
+        Ok(Box::pin(stream::unfold(state, |(mut subscription, leadership)| async {
             let command = tokio::select! {
                 command = subscription.commands.recv() => command?,
-                _ = view.wait_for(|view| !view.leadership.is_leader) => return None,
-                () = await_shutdown(&mut shutdown) => return None,
+                () = leadership.ended() => return None,
             };
-            Some((Ok(command), (subscription, view, shutdown)))
+            Some((Ok(command), (subscription, leadership)))
         })))
     }
 }

@@ -1,0 +1,76 @@
+//! Reduces a cluster's status to the fields that proxies route by.
+
+use quorate_pb::v1;
+
+/// Returns the part of a cluster's status that connection routing needs.
+pub(crate) fn routes(cluster: v1::Cluster) -> v1::Cluster {
+    // A primary's problems tell whether it is still writing the checkpoint before its shutdown.
+    let has_operation = cluster.operation.is_some();
+    let member = |member: v1::Member| v1::Member {
+        name: member.name,
+        address: member.address,
+        zone: member.zone,
+        role: member.role,
+        reachability: member.reachability,
+        fencing: member.fencing,
+        leaving: member.leaving,
+        drained: member.drained,
+        shutting_down: member.shutting_down,
+        former_data: member.former_data,
+        flush_lsn: member.flush_lsn,
+        replay_lsn: member.replay_lsn,
+        replay_lag_bytes: member.replay_lag_bytes,
+        following: member.following,
+        problems: if has_operation { member.problems } else { Vec::new() },
+        tags: member.tags.map(|tags| v1::Tags {
+            noloadbalance: tags.noloadbalance,
+            delay_ms: tags.delay_ms,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    v1::Cluster {
+        name: cluster.name,
+        system_id: cluster.system_id,
+        epoch: cluster.epoch,
+        primary: cluster.primary,
+        summary: cluster.summary,
+        tenure: cluster.tenure,
+        members: cluster.members.into_iter().map(member).collect(),
+        host_rules: cluster.host_rules,
+        upgrade_pause_limit_ms: cluster.upgrade_pause_limit_ms,
+        upgrade_stops_standbys: cluster.upgrade_stops_standbys,
+        timing: cluster.timing.map(|t| v1::Timing { ttl_ms: t.ttl_ms, ..Default::default() }),
+        sync_policy: cluster.sync_policy.map(|policy| v1::SyncPolicy {
+            failover_slots: policy.failover_slots,
+            ..Default::default()
+        }),
+        operation: cluster.operation.map(|operation| v1::Operation {
+            kind: operation.kind,
+            state: operation.state,
+            epoch: operation.epoch,
+            target: operation.target,
+            ..Default::default()
+        }),
+        upgrade: cluster.upgrade.map(|upgrade| v1::Upgrade {
+            operation: upgrade.operation,
+            reverted: upgrade.reverted,
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Returns a cluster's routes without the fields that every commit changes.
+pub(crate) fn without_replay_lag(routes: &v1::Cluster) -> v1::Cluster {
+    let mut routes = routes.clone();
+    for member in &mut routes.members {
+        member.flush_lsn.clear();
+        member.replay_lsn.clear();
+        member.replay_lag_bytes = None;
+        if let Some(following) = &mut member.following {
+            following.lag_ms = 0;
+        }
+    }
+    routes
+}
