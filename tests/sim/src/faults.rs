@@ -4,9 +4,10 @@
 //! overlap in any order, so a node's state is always recomputed from all active faults. Every fault
 //! ends at the plan's horizon.
 //!
-//! Submodules cover network faults, node faults, target and trigger resolution, operator actions,
+//! Submodules cover network faults, node faults, background load, target and trigger resolution, operator actions,
 //! and wipes that rule out an automatic failover.
 
+mod load;
 mod machines;
 mod network;
 mod operations;
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_types::lock::MutexExt;
-use quorate_world::exec::{self, MachineId, Nanos};
+use quorate_world::exec::{self, JoinHandle, MachineId, Nanos};
 use quorate_world::net::LinkQuality;
 use quorate_world::schedule::{
     self, FaultKind, FaultPlan, NodeSelector, Roles, Traffic, Trigger, TriggerEvent, WipeScope,
@@ -53,6 +54,8 @@ struct FaultState {
     machines: MachineFaults,
     /// Active faults, keyed by index in the plan.
     active: BTreeMap<usize, schedule::NodeIndex>,
+    /// The tasks that send the calls of active overloads, keyed by index in the plan.
+    callers: BTreeMap<usize, JoinHandle<()>>,
 }
 
 /// The fault injector of a run. Clones share state.
@@ -74,6 +77,7 @@ impl FaultInjector {
             links: NetworkFaults::new(baseline),
             machines: MachineFaults::new(nodes.to_vec(), rates),
             active: BTreeMap::new(),
+            callers: BTreeMap::new(),
         };
         Self(Arc::new(Inner {
             plan: plan.clone(),
@@ -174,6 +178,9 @@ impl FaultInjector {
                         state.machines.begin(self.zone_fault_key(index, lost), lost, &crash);
                     }
                 }
+                (FaultKind::Overload { percent }, _) => {
+                    state.callers.insert(index, self.start_callers(*percent));
+                }
                 (FaultKind::LoseZone { .. }, _) | (_, None) => {}
                 (_, Some(node)) => state.machines.begin(index, node, &kind),
             }
@@ -185,6 +192,14 @@ impl FaultInjector {
             let injector = self.clone();
             exec::at(exec::now() + length * MILLI, move || injector.end(index));
         }
+    }
+
+    /// Starts the callers of an overload on the clients' machine.
+    fn start_callers(&self, percent: u64) -> JoinHandle<()> {
+        let Inner { plan, nodes, clients, observer, .. } = &*self.0;
+        let per_second = plan.settings.call_costs.map_or(0, |c| c.capacity()) * percent / 100;
+        let scope = exec::scope(clients[0], "callers");
+        exec::spawn_on(scope, load::send_calls(nodes.clone(), observer.clone(), per_second))
     }
 
     /// Records whether the wipe of this node's data, which is about to start, loses the read
@@ -207,6 +222,8 @@ impl FaultInjector {
         crate::trace(|| format!("fault {index} ends"));
         let kind = &self.0.plan.faults[index].what;
         self.0.observer.log_fault(index, None, || format!("ends: {kind}"));
+        // Calls that were already sent stay open.
+        state.callers.remove(&index).iter().for_each(JoinHandle::abort);
         state.links.end(index);
         state.machines.end(index);
         (0..self.0.nodes.len()).for_each(|n| state.machines.end(self.zone_fault_key(index, n)));

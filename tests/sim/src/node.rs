@@ -58,6 +58,8 @@ pub struct NodeSetup {
     pub report_interval: Duration,
     /// Transport to the other nodes.
     pub transport: SimTransport,
+    /// The CPU time of the calls that the daemon receives, if they take any.
+    pub call_costs: Option<schedule::CallCosts>,
 }
 
 struct NodeState {
@@ -127,6 +129,15 @@ impl SimNode {
     /// Returns the node's controller, if it currently participates in the Raft group.
     pub fn active_controller(&self) -> Option<ActiveController> {
         self.lock().services.active_controller()
+    }
+
+    /// Returns the number of agent calls that wait for admission or for the CPU.
+    pub fn queued_calls(&self) -> usize {
+        self.lock().services.queued_calls()
+    }
+
+    pub fn transport(&self) -> &SimTransport {
+        &self.0.setup.transport
     }
 
     /// Returns the daemon's process, if it is running.
@@ -260,7 +271,7 @@ impl SimNode {
         let (signal, signal_rx) = watch::channel(None);
         let (shutdown, shutdown_rx) = watch::channel(false);
         let (alarms, alarms_rx) = NodeAlarms::new();
-        let services = NodeServices::default();
+        let services = NodeServices::new(setup.call_costs);
         let (scope, raft, member) = {
             let mut state = self.lock();
             state.daemon_starts += 1;

@@ -6,5 +6,6 @@ pub mod failure;
 pub mod history;
 pub mod mutant_search;
 pub mod outcome;
+mod rest;
 pub mod runner;
 mod upgrade_monitor;

@@ -295,6 +295,7 @@ impl Sim {
                 controllers: controllers.clone(),
                 report_interval: REPORT_INTERVAL,
                 transport: transport.clone(),
+                call_costs: settings.call_costs,
             };
             let sync_us = (settings.sync_us_max / 10, settings.sync_us_max);
             let latency = DiskLatency { sync_us, ..DiskLatency::default() };

@@ -30,6 +30,7 @@ mod api;
 mod channel;
 mod clock;
 mod core;
+mod cpu;
 mod join;
 mod machine;
 mod options;

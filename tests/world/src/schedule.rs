@@ -13,6 +13,7 @@ mod generate;
 mod json;
 mod maintenance;
 mod operation;
+mod overload;
 mod plan;
 mod random_faults;
 mod rng;
@@ -31,7 +32,7 @@ pub use generate::{Profile, generate};
 pub use json::{ReadError, read, write};
 pub use operation::{OperatorAction, PlannedOperation, SpecChange, Trigger, TriggerEvent};
 pub use plan::{
-    ClockClass, ControllerRole, DiskClass, FailoverBounds, FaultPlan, Guarantees, MemberPlan,
-    NodePlan, PlanSettings, Topology, Workload,
+    CallCosts, ClockClass, ControllerRole, DiskClass, FailoverBounds, FaultPlan, Guarantees,
+    MemberPlan, NodePlan, PlanSettings, Topology, Workload,
 };
 pub use rng::Rng;

@@ -81,7 +81,7 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         | FaultKind::Reorder { links, .. }
         | FaultKind::Cut { links } => links.from.iter_mut().chain(&mut links.to).collect(),
         FaultKind::Split { left, right } => left.iter_mut().chain(right).collect(),
-        FaultKind::Ring => Vec::new(),
+        FaultKind::Ring | FaultKind::Overload { .. } => Vec::new(),
         FaultKind::CloneStandby { node, of } => vec![node, of],
         FaultKind::StuckWalsender { node, to } => {
             [Some(node), to.as_mut()].into_iter().flatten().collect()

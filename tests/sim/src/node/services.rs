@@ -3,10 +3,14 @@
 //! As in production, the slots are filled once the store is open and cleared when it fails. The
 //! server keeps responding throughout.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use quorate_controller::LeaderMemory;
 use quorate_types::lock::MutexExt;
+use quorate_world::exec;
+use quorate_world::schedule::CallCosts;
 
 use crate::raft::{self, RaftHandle};
 use crate::{Rt, SimClock};
@@ -32,6 +36,24 @@ pub struct NodeServices {
     controller: Arc<Mutex<Inner>>,
     // The agent's service needs no controller and survives controller failures.
     promises: Arc<Mutex<Option<quorate_agent_rpc::PromiseHandler>>>,
+    costs: Option<CallCosts>,
+    queued: Arc<AtomicUsize>,
+}
+
+/// Counts one agent call as queued until it is served or canceled.
+struct QueuedCall<'a>(&'a AtomicUsize);
+
+impl<'a> QueuedCall<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for QueuedCall<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// The requested service is not registered.
@@ -39,6 +61,22 @@ pub struct NodeServices {
 pub struct ServiceUnavailable;
 
 impl NodeServices {
+    /// Creates empty slots. Calls take CPU time if `costs` is given.
+    pub fn new(costs: Option<CallCosts>) -> Self {
+        Self { costs, ..Self::default() }
+    }
+
+    /// Returns the number of agent calls that wait for admission or for the CPU.
+    pub fn queued_calls(&self) -> usize {
+        self.queued.load(Ordering::Relaxed)
+    }
+
+    async fn charge(&self, cost_us: impl FnOnce(CallCosts) -> u64) {
+        if let Some(costs) = self.costs {
+            exec::use_cpu(Duration::from_micros(cost_us(costs))).await;
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.controller.lock_unpoisoned()
     }
@@ -83,6 +121,7 @@ impl NodeServices {
         method: raft::Method,
         body: &[u8],
     ) -> Result<Vec<u8>, ServiceUnavailable> {
+        self.charge(|costs| costs.receive_us).await;
         let service = self.lock().peers.clone().ok_or(ServiceUnavailable)?;
         Ok(service.handle(method, body).await)
     }
@@ -96,6 +135,8 @@ impl NodeServices {
         method: quorate_agent_rpc::Method,
         body: &[u8],
     ) -> Result<Vec<u8>, ServiceUnavailable> {
+        let queued = QueuedCall::new(&self.queued);
+        self.charge(|costs| costs.receive_us).await;
         if method == quorate_agent_rpc::Method::Promise {
             let promises = self.promises.lock_unpoisoned().clone();
             let request = quorate_agent_rpc::wire::decode(body).map_err(|_| ServiceUnavailable)?;
@@ -103,6 +144,9 @@ impl NodeServices {
             return quorate_agent_rpc::wire::encode(&reply).map_err(|_| ServiceUnavailable);
         }
         let service = self.lock().agents.clone().ok_or(ServiceUnavailable)?;
+        let is_renewal = method == quorate_agent_rpc::Method::Renew;
+        self.charge(|costs| if is_renewal { costs.renew_us } else { costs.serve_us }).await;
+        drop(queued);
         service.handle(method, body).await.map_err(|_| ServiceUnavailable)
     }
 }

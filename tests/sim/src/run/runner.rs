@@ -17,6 +17,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::failure::LINES_MAX;
 use super::history::{HistoryReader, describe_event};
 use super::outcome::{RunOutcome, ViolationSummary};
+use super::rest;
 use super::upgrade_monitor::{UpgradeMonitor, is_upgrading};
 use crate::database::SimMachines;
 use crate::node;
@@ -129,11 +130,8 @@ pub fn run_plan_with<S: Servers>(
     sim.start();
     let (history, upgrades) = (HistoryReader::default(), UpgradeMonitor::default());
     let mut run = ActiveRun { sim, clients, history, upgrades, index: 0, healed_ms: None };
-    if run.run_until(plan.horizon_ms).is_continue() {
-        if let Some(expected) = plan.settings.failovers {
-            let count = run.history.counts().failovers;
-            run.sim.observer().observed().checker.check_failover_count(micros(), count, expected);
-        }
+    if run.run_overload().is_continue() && run.run_until(plan.horizon_ms).is_continue() {
+        run.check_failover_count();
         // The checker has already recorded any violation.
         let _ = run.run_recovery_phase();
     }
@@ -163,6 +161,30 @@ impl ActiveRun {
             ControlFlow::Continue(()) => ControlFlow::Continue(()),
             ControlFlow::Break(_) => ControlFlow::Break(()),
         }
+    }
+
+    fn check_failover_count(&self) {
+        if let Some(expected) = self.sim.plan().settings.failovers {
+            let count = self.history.counts().failovers;
+            self.sim.observer().observed().checker.check_failover_count(micros(), count, expected);
+        }
+    }
+
+    /// Runs through the plan's overload, if it has one. Its failovers must complete while it lasts,
+    /// and the control plane must come to rest after it.
+    fn run_overload(&mut self) -> Flow {
+        let Some(end_ms) = rest::overload_end_ms(self.sim.plan()) else {
+            return ControlFlow::Continue(());
+        };
+        self.run_until(end_ms)?;
+        self.check_failover_count();
+        self.run_until(end_ms + rest::RECOVERY_MS)?;
+        let index = self.sim.observer().observed().newest.index;
+        self.run_until(end_ms + rest::RECOVERY_MS + rest::OBSERVATION_MS)?;
+        if let Some(reason) = rest::unrest(&self.sim, index) {
+            self.sim.observer().observed().checker.not_at_rest(micros(), reason);
+        }
+        ControlFlow::Continue(())
     }
 
     /// Queries all members. Returns `None` if a violation occurs in the meantime.

@@ -150,6 +150,11 @@ impl RunChecker {
         }
     }
 
+    /// Records that the control plane has not come to rest after an overload.
+    pub fn not_at_rest(&mut self, at: Micros, reason: String) {
+        self.violations.push(Violation::new(CheckRule::AtRest, at, &[], reason));
+    }
+
     /// Records that a controller's process has exited.
     pub fn controller_exited(&mut self, node: NodeIndex) {
         self.agreement.process_exited(node);

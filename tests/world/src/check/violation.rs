@@ -54,6 +54,8 @@ pub enum CheckRule {
     IntactData,
     /// A write that the reversal of an upgrade discards does not return.
     DiscardedAbsent,
+    /// The control plane is at rest soon after an overload.
+    AtRest,
     /// No process panics.
     NoPanic,
 }
@@ -81,6 +83,7 @@ impl CheckRule {
         CheckRule::OneVersion,
         CheckRule::IntactData,
         CheckRule::DiscardedAbsent,
+        CheckRule::AtRest,
         CheckRule::NoPanic,
     ];
 
@@ -108,6 +111,7 @@ impl CheckRule {
             CheckRule::OneVersion => "one-version",
             CheckRule::IntactData => "intact-data",
             CheckRule::DiscardedAbsent => "discarded-absent",
+            CheckRule::AtRest => "at-rest",
             CheckRule::NoPanic => "no-panic",
         }
     }
@@ -153,6 +157,7 @@ impl CheckRule {
             CheckRule::OneVersion => "the cluster runs only on data of its committed major version",
             CheckRule::IntactData => "no server starts on files that do not match its catalogs",
             CheckRule::DiscardedAbsent => "writes that a reverted upgrade discards do not return",
+            CheckRule::AtRest => "the control plane is at rest 10 s after an overload",
             CheckRule::NoPanic => "no process panics",
         }
     }

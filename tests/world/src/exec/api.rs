@@ -5,6 +5,7 @@
 use std::any::Any;
 use std::future::Future;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use super::clock::{Clocks, Nanos, nanos};
@@ -116,6 +117,21 @@ pub fn resume(scope: ScopeId) {
 #[track_caller]
 pub fn sleep(duration: Duration) -> Sleep {
     Sleep::until(MachineId::WORLD, now().saturating_add(nanos(duration)))
+}
+
+/// Computes for `cost`, during which no task of the running scope runs. The caller continues after
+/// the tasks that were already waiting.
+pub async fn use_cpu(cost: Duration) {
+    Core::current().occupy_cpu(nanos(cost));
+    let mut has_yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Schedules a callback in the world's scope at a true time. If that time has passed, it runs as

@@ -5,10 +5,12 @@
 
 use std::any::{Any, TypeId};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use super::clock::{Nanos, nanos};
+use super::cpu::Cpu;
 use super::machine::{Machine, Scope};
 use super::options::Options;
 use super::panics::{self, CaughtPanic, TaskPanic};
@@ -38,6 +40,8 @@ pub(crate) struct Core {
     pub(super) timers: RefCell<Timers>,
     pub(super) machines: RefCell<Vec<Machine>>,
     pub(super) scopes: RefCell<Vec<Scope>>,
+    /// The CPUs of the scopes that have used CPU time.
+    pub(super) cpus: RefCell<BTreeMap<ScopeId, Cpu>>,
     pub(super) trace: RefCell<Trace>,
     pub(super) polls: Cell<u64>,
     pub(super) panics: RefCell<Vec<TaskPanic>>,
@@ -125,6 +129,7 @@ impl Core {
             timers: RefCell::new(Timers::new()),
             machines: RefCell::default(),
             scopes: RefCell::default(),
+            cpus: RefCell::default(),
             trace: RefCell::new(Trace::new()),
             polls: Cell::new(0),
             panics: RefCell::default(),
@@ -299,12 +304,16 @@ impl Core {
     /// Polls one task. Returns false if none is runnable.
     fn step(&self, run: &mut RunLimits<'_>) -> bool {
         let (id, scope) = loop {
-            let Some((id, scope)) = self.tasks.borrow_mut().pick() else { return false };
+            let picked = self.tasks.borrow_mut().pick();
+            let Some((id, scope)) = picked else {
+                let Some(next) = self.dequeue_for_cpu() else { return false };
+                break next;
+            };
             let mut scopes = self.scopes.borrow_mut();
             let owner = &mut scopes[scope.index()];
             if owner.held {
                 owner.parked.push(id);
-            } else if !self.maybe_defer(id) {
+            } else if !self.enqueue_for_cpu(scope, id) && !self.maybe_defer(id) {
                 break (id, scope);
             }
         };

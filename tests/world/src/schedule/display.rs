@@ -103,6 +103,9 @@ impl fmt::Display for FaultKind {
             FaultKind::Split { left, right } => {
                 write!(f, "network partition between {} and {}", NodeList(left), NodeList(right))
             }
+            FaultKind::Overload { percent } => {
+                write!(f, "the Raft leader receives {percent}% of the calls that it can serve")
+            }
             FaultKind::Ring => {
                 f.write_str("ring partition: each node reaches only its two neighbors")
             }

@@ -63,6 +63,11 @@ pub enum FaultKind {
     },
     /// Clients cannot reach a node. Lasting.
     CutClients { node: NodeSelector },
+    /// Other callers send reports, polls and registrations to the Raft leader. Lasting.
+    Overload {
+        /// Their rate, in percent of the calls that the leader can serve.
+        percent: u64,
+    },
 
     /// `hanode` is killed, and restarted when the fault ends.
     CrashDaemon { node: NodeSelector },

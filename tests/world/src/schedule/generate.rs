@@ -79,6 +79,8 @@ pub enum Profile {
     Zones,
     /// Major version upgrades that are canceled, reverted and repeated, with faults at each stage.
     Upgrade,
+    /// Three times the calls that the Raft leader can serve, with stalls or the loss of the primary.
+    Overload,
 }
 
 impl Profile {
@@ -111,6 +113,7 @@ impl Profile {
         ("timing", Profile::Timing),
         ("zones", Profile::Zones),
         ("upgrade", Profile::Upgrade),
+        ("overload", Profile::Overload),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -144,7 +147,7 @@ impl Profile {
             ],
             Profile::Calm => &[Operator],
             Profile::Degraded | Profile::Maintenance | Profile::Zones => &[],
-            Profile::Witnesses | Profile::Timing | Profile::Upgrade => &[],
+            Profile::Witnesses | Profile::Timing | Profile::Upgrade | Profile::Overload => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
             Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenarios],
@@ -200,6 +203,9 @@ pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
     }
     if profile == Profile::Upgrade {
         return super::upgrade::plan(seed);
+    }
+    if profile == Profile::Overload {
+        return super::overload::plan(seed);
     }
     if profile == Profile::Timing {
         return super::timing::plan(seed);
@@ -444,6 +450,7 @@ fn random_settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool
         fast: false,
         upgraded: false,
         failovers: None,
+        call_costs: None,
         workload,
         spec,
     }

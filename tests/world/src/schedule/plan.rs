@@ -176,6 +176,25 @@ pub struct FailoverBounds {
     pub max: u64,
 }
 
+/// The CPU time that a daemon spends on one call, in microseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CallCosts {
+    /// Receiving any call or Raft message, even one that is then refused.
+    pub receive_us: u64,
+    /// Serving an admitted call other than a lease renewal.
+    pub serve_us: u64,
+    /// Serving a lease renewal.
+    pub renew_us: u64,
+}
+
+impl CallCosts {
+    /// Returns the number of calls per second that saturate a daemon.
+    pub fn capacity(&self) -> u64 {
+        1_000_000 / (self.receive_us + self.serve_us).max(1)
+    }
+}
+
 /// Settings that apply to a whole run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -203,6 +222,9 @@ pub struct PlanSettings {
     /// The number of failovers that the faults require and allow, if the plan states it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failovers: Option<FailoverBounds>,
+    /// The CPU time of calls. Without it, calls take no time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub call_costs: Option<CallCosts>,
     pub workload: Workload,
     /// Initial cluster configuration.
     pub spec: ClusterSpec,
@@ -383,6 +405,10 @@ impl FaultPlan {
         });
         if within && (bad || rates.into_iter().any(|ppm| ppm.abs() > bound)) {
             return Some("a clock exceeds the error bound that the plan declares".to_owned());
+        }
+        let overloads = self.faults.iter().any(|f| matches!(f.what, FaultKind::Overload { .. }));
+        if overloads && self.settings.call_costs.is_none() {
+            return Some("an overload needs the setting call_costs".to_owned());
         }
         let ignores_fsync =
             self.faults.iter().any(|f| matches!(f.what, FaultKind::LyingDisk { .. }));
