@@ -30,7 +30,10 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     let mut failures = 0_u32;
     loop {
-        RT::sleep(CHECK_INTERVAL).await;
+        // Consecutive failures must be a full interval apart.
+        let delay =
+            if failures == 0 { shared.clock.until_tick(CHECK_INTERVAL) } else { CHECK_INTERVAL };
+        RT::sleep(delay).await;
         let mut blocked = None;
         if let Some(state) = shared.state()
             && let Some(primary) = awaited_primary(&shared, &state)

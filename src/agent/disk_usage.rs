@@ -64,7 +64,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                     std::future::pending().await
                 }
             }),
-            Box::pin(RT::sleep(interval)),
+            Box::pin(RT::sleep(shared.clock.until_tick(interval))),
         ])
         .await;
     }

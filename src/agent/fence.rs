@@ -25,11 +25,11 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         let now = shared.clock.now();
         let lease = shared.lock().running_lease();
         let Some(lease) = lease else {
-            RT::sleep(NO_LEASE_INTERVAL).await;
+            RT::sleep(shared.clock.until_tick(NO_LEASE_INTERVAL)).await;
             continue;
         };
         if lease.may_write(lease.epoch, now) {
-            RT::sleep(lease.stop_at.since(now).min(CHECK_INTERVAL)).await;
+            RT::sleep(lease.stop_at.since(now).min(shared.clock.until_tick(CHECK_INTERVAL))).await;
             continue;
         }
         error!(

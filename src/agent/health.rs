@@ -14,7 +14,7 @@ use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::candidate::crash_limit_exceeded;
 use quorate_domain::state::Member;
 use quorate_domain::state::alarm::NoticeCode;
-use quorate_host::clock::Clock;
+use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::GuardId;
 use quorate_types::lock::MutexExt;
@@ -25,6 +25,9 @@ use crate::shared::MemberContext;
 
 /// Interval between runs of each PostgreSQL health probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time by which the probes precede the tick of the status query. Otherwise that query would see
+/// the write probe's WAL in transit, and report it as replication lag.
+const PROBE_LEAD: Duration = Duration::from_millis(500);
 /// Interval between evaluations of the health probes. A probe that has been pending this long
 /// triggers sampling of PostgreSQL's processes.
 const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +55,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
     loop {
         match current_target(&shared) {
             Some(target) => monitor::<RT, D, C>(&shared, &target).await,
-            None => RT::sleep(IDLE_INTERVAL).await,
+            None => RT::sleep(shared.clock.until_tick(IDLE_INTERVAL)).await,
         }
         {
             let service = &mut shared.lock().postmaster.service;
@@ -115,7 +118,15 @@ async fn run_probe<RT: Runtime, D: Database, C: Clock>(
             service.barred = matches!(result, HealthProbeResult::AllSessionsRefused(_));
         }
         health.lock_unpoisoned().record_result(probe, &result, shared.clock.now());
-        RT::sleep(PROBE_INTERVAL).await;
+        // Consecutive failures must be a full interval apart.
+        let delay = match result {
+            HealthProbeResult::Ok { .. } => {
+                let shifted = shared.clock.now().plus(PROBE_LEAD);
+                next_tick(shifted, PROBE_INTERVAL).since(shifted)
+            }
+            _ => PROBE_INTERVAL,
+        };
+        RT::sleep(delay).await;
     }
 }
 
@@ -128,7 +139,7 @@ async fn evaluate<RT: Runtime, D: Database, C: Clock>(
 ) {
     let mut previous = HealthVerdict::Healthy;
     loop {
-        RT::sleep(EVALUATION_INTERVAL).await;
+        RT::sleep(shared.clock.until_tick(EVALUATION_INTERVAL)).await;
         if current_target(shared).as_ref() != Some(target) {
             return;
         }

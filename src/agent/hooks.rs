@@ -219,14 +219,14 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         }
         let ended = match &mut running {
             None => {
-                RT::sleep(POLL_INTERVAL).await;
+                RT::sleep(shared.clock.until_tick(POLL_INTERVAL)).await;
                 None
             }
             Some((call, run)) => {
                 let ended = runtime::first_of(vec![
                     Box::pin(async { Some(run.await) }) as Boxed<'_, _>,
                     Box::pin(async {
-                        RT::sleep(POLL_INTERVAL).await;
+                        RT::sleep(shared.clock.until_tick(POLL_INTERVAL)).await;
                         None
                     }),
                 ]);

@@ -25,7 +25,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
     let (mut checked, mut due) = (None, BootTime::default());
     loop {
-        RT::sleep(TICK_INTERVAL).await;
+        RT::sleep(shared.clock.until_tick(TICK_INTERVAL)).await;
         let Some(options) = shared.state().map(|state| state.spec.initdb.clone()) else { continue };
         if checked.as_ref() == Some(&options) && shared.clock.now() < due {
             continue;

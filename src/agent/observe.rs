@@ -59,7 +59,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                     shared.wake.notify_one();
                 }
                 let delay = RT::sleep(if steady {
-                    shared.options.report_interval
+                    shared.clock.until_tick(shared.options.report_interval)
                 } else {
                     FAST_POLL_INTERVAL
                 });

@@ -10,7 +10,7 @@ use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::protocol::primary_probe::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeResult};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::clock::Clock;
-use quorate_host::runtime::Runtime;
+use quorate_host::runtime::{self, Runtime};
 use quorate_types::Epoch;
 
 use crate::driver::Database;
@@ -18,6 +18,11 @@ use crate::shared::MemberContext;
 
 /// Interval between checks for a primary to probe, while probing is enabled.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks of whether probing has become enabled.
+const DISABLED_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of clusters from which standbys probe even without early failover. The leader then needs
+/// their results to tell a lost zone from its own trouble.
+const CLUSTERS_MIN: u32 = 3;
 /// Minimum delay between two TCP probes of the primary's host.
 const MIN_PROBE_DELAY: Duration = Duration::from_millis(1);
 
@@ -29,12 +34,15 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     loop {
         // Mark the state as seen before reading it, so that no change is missed.
         drop(changes.borrow_and_update());
-        if !is_enabled(&shared) {
-            changes.changed_or_pending().await;
+        if !is_enabled(&shared, &client) {
+            // The number of clusters can change while the state of this node's clusters does not.
+            let recheck = RT::sleep(shared.clock.until_tick(DISABLED_INTERVAL));
+            runtime::first_of(vec![Box::pin(changes.changed_or_pending()), Box::pin(recheck)])
+                .await;
             continue;
         }
         let Some((epoch, address)) = primary(&shared) else {
-            RT::sleep(IDLE_INTERVAL).await;
+            RT::sleep(shared.clock.until_tick(IDLE_INTERVAL)).await;
             continue;
         };
         let started = shared.clock.now();
@@ -52,15 +60,23 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         if changed {
             shared.wake_reporter.notify_one();
         }
-        let delay = PROBE_INTERVAL.saturating_sub(shared.clock.now().since(started));
+        let mut delay = PROBE_INTERVAL.saturating_sub(shared.clock.now().since(started));
+        // Consecutive failures must be a full interval apart.
+        if result == ProbeResult::Accepted {
+            delay = delay.min(shared.clock.until_tick(PROBE_INTERVAL));
+        }
         RT::sleep(delay.max(MIN_PROBE_DELAY)).await;
     }
 }
 
-/// Checks whether early failover is enabled and supported by all nodes.
-fn is_enabled<D: Database, C: Clock>(shared: &MemberContext<D, C>) -> bool {
+/// Checks whether the leader needs the probe results, and all nodes support them.
+fn is_enabled<T: Transport, D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    client: &RpcClient<T>,
+) -> bool {
     let is_configured = shared.state().is_some_and(|state| state.spec.early_takeover);
-    is_configured && shared.state_cache.get().level >= FeatureLevel::SECOND
+    let is_needed = is_configured || client.pacing().0 >= CLUSTERS_MIN;
+    is_needed && shared.state_cache.get().level >= FeatureLevel::SECOND
 }
 
 /// Returns the epoch that the member follows, and the address of its primary's agent.

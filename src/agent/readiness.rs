@@ -14,7 +14,7 @@ use quorate_domain::member::readiness::{
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
-use quorate_host::clock::Clock;
+use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::{self, Runtime};
 use quorate_host::watch;
 use quorate_types::{BootTime, GuardId, MemberName};
@@ -84,7 +84,7 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
     let (mut guard, mut previous) = (None, Installation::default());
     let (mut due, mut disconnected_since) = (BootTime::default(), None);
     loop {
-        RT::sleep(TICK_INTERVAL).await;
+        RT::sleep(shared.clock.until_tick(TICK_INTERVAL)).await;
         let (Some(server), Some(state)) = (server(shared), shared.state()) else {
             disconnected_since = None;
             continue;
@@ -96,7 +96,7 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
         // A WAL receiver that does not start must not wait for the next regular check.
         let since = disconnected_since.unwrap_or(now);
         if server.is_disconnected && disconnected_since.is_none() {
-            due = due.min(now.plus(TICK_INTERVAL));
+            due = due.min(next_tick(now, TICK_INTERVAL));
         }
         disconnected_since = server.is_disconnected.then_some(since);
         if now < due {
@@ -166,7 +166,7 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
     let mut schedule = ReadinessSchedule::default();
     let mut planned_at = BootTime::default();
     loop {
-        RT::sleep(TICK_INTERVAL).await;
+        RT::sleep(shared.clock.until_tick(TICK_INTERVAL)).await;
         let (Some(server), Some(state)) = (server(shared), shared.state()) else { continue };
         // Checks continue during a rolling restart, which waits for a standby that passes them.
         let in_switchover =

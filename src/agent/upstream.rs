@@ -63,7 +63,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(
             shared.lock().upstream.record_probe(duty.epoch, result.is_ok(), now);
         }
         report_upstream(&shared, upstream, lost, &reason);
-        RT::sleep(POLL_INTERVAL).await;
+        RT::sleep(shared.clock.until_tick(POLL_INTERVAL)).await;
     }
 }
 

@@ -297,6 +297,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let now = self.shared.clock.now();
         let (limit, is_backoff) = match delay {
             StepDelay::None => return,
+            StepDelay::For(limit) if limit == TICK_INTERVAL => {
+                (self.shared.clock.until_tick(limit), false)
+            }
             StepDelay::For(limit) => (limit, false),
             StepDelay::Backoff(limit) => (limit, true),
         };

@@ -8,6 +8,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use quorate_cli::manual::{self, ManualArgs};
 use quorate_config::{Config, JoinOptions, LogFormat, ProxyHostConfig};
 use quorate_host::priority;
+use quorate_host::workers::WorkerPool;
 use quorate_node::{stop, telemetry};
 
 /// The Quorate node daemon: high availability, connection routing and backups for PostgreSQL.
@@ -202,10 +203,10 @@ fn run(file: PathBuf) -> ExitCode {
             priority::raise_session(priority::DAEMON_NICE);
             priority::raise_thread(priority::DAEMON_NICE);
         }
-        let runtime = runtime()?;
-        let outcome = runtime.block_on(quorate_node::run(config, journal));
+        let workers = WorkerPool::start()?;
+        let outcome = workers.block_on(quorate_node::run(config, journal));
         // A thread that is stuck on a frozen disk must not prevent the daemon from exiting.
-        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        workers.shutdown(std::time::Duration::from_secs(1));
         outcome?;
         Ok(())
     }))

@@ -13,3 +13,4 @@ pub mod resolver;
 pub mod runtime;
 pub mod systemd;
 pub mod watch;
+pub mod workers;

@@ -1,14 +1,16 @@
 //! Probes whether a host accepts TCP connections.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use socket2::SockRef;
+use tokio::net::TcpSocket;
 
 use quorate_host::resolver;
 
-/// Connects to `address` and disconnects. The host's kernel responds, whatever its processes are
-/// doing.
+/// Starts a TCP handshake with `address` and aborts it. The host's kernel responds, whatever its
+/// processes are doing, and does not wake the listening process.
 ///
 /// # Errors
 /// `ConnectionRefused` means that nothing listens on the port. `TimedOut` means no response within
@@ -19,9 +21,9 @@ pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     let addresses = tokio::time::timeout(deadline, resolver::resolve_socket_addrs(address))
         .await
         .map_err(unknown)??;
-    let connected = tokio::time::timeout(deadline, TcpStream::connect(addresses.as_slice())).await;
+    let connected = tokio::time::timeout(deadline, probe_any(&addresses)).await;
     match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-        Ok(_) => Ok(()),
+        Ok(()) => Ok(()),
         // Its neighbors on the network can no longer reach the host.
         Err(error) if error.kind() == io::ErrorKind::HostUnreachable => {
             Err(io::ErrorKind::TimedOut.into())
@@ -30,8 +32,32 @@ pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     }
 }
 
+/// Probes the addresses in order until one responds. Returns the last error if none does.
+async fn probe_any(addresses: &[SocketAddr]) -> io::Result<()> {
+    let mut result = Err(io::Error::new(io::ErrorKind::InvalidInput, "the host has no address"));
+    for address in addresses {
+        result = probe_address(*address).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+async fn probe_address(address: SocketAddr) -> io::Result<()> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Delay the last ACK of the handshake and close with RST, as HAProxy's TCP checks do. The
+    // connection then never reaches the listener's accept queue. Without these options the probe
+    // still works.
+    let _ = SockRef::from(&socket).set_tcp_quickack(false);
+    let _ = socket.set_zero_linger();
+    socket.connect(address).await.map(drop)
+}
+
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpStream;
+
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,6 +70,20 @@ mod tests {
         drop(listener);
         let error = probe_tcp(&address, TIMEOUT).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
+
+    #[tokio::test]
+    async fn probe_does_not_reach_the_listening_process() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        const PROBES: usize = 20;
+        for _ in 0..PROBES {
+            probe_tcp(&address, TIMEOUT).await.unwrap();
+        }
+        // The delayed ACK of a probe is sent after all if this thread is descheduled for long.
+        let accepted = listener.incoming().take_while(Result::is_ok).count();
+        assert!(accepted < PROBES / 2, "{accepted} probes were accepted");
     }
 
     #[tokio::test]

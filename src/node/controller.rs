@@ -331,12 +331,8 @@ impl ControllerRunner {
                 }
                 let codes = [AlarmCode::SpaceLow, AlarmCode::SpaceCritical];
                 alarms.set(&codes, alarm.into_iter().collect());
-                tokio::time::sleep(if is_low {
-                    LOW_SPACE_CHECK_INTERVAL
-                } else {
-                    DISK_CHECK_INTERVAL
-                })
-                .await;
+                let interval = if is_low { LOW_SPACE_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL };
+                tokio::time::sleep(BootClock.until_tick(interval)).await;
             }
         }
     }

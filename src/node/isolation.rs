@@ -20,7 +20,7 @@ use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_domain::protocol::primary_probe::PROBE_TIMEOUT;
 use quorate_domain::state::observation::MemberCondition;
 use quorate_domain::status::local_member::LocalMember;
-use quorate_host::clock::boot_now;
+use quorate_host::clock::{boot_now, next_tick};
 use quorate_proxy::daemon::isolation::{IsolationReport, PrimaryContact, SOCKET};
 use quorate_types::{BootTime, ClusterName, Epoch};
 use tokio::io::AsyncWriteExt as _;
@@ -231,7 +231,8 @@ async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
         let (mut statuses, mut probes) = (Primaries::new(), Vec::new());
         let awaits_lease = primaries.is_empty() && (agent.has_primary)();
         let is_starting = now.since(started) < STARTUP_PERIOD;
-        let mut pause = if awaits_lease || is_starting { POLL_INTERVAL } else { IDLE_INTERVAL };
+        let idle = next_tick(now, IDLE_INTERVAL).since(now);
+        let mut pause = if awaits_lease || is_starting { POLL_INTERVAL } else { idle };
         for primary in &primaries {
             let monitor = monitors.entry(primary.cluster.clone()).or_default();
             let mut status = monitor.status(primary, now);

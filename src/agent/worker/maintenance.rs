@@ -11,7 +11,7 @@ use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
 use quorate_domain::state::observation::ReloadResult;
-use quorate_host::clock::Clock;
+use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::Runtime;
 use quorate_types::disk_space::SpaceLevel;
 use quorate_types::{Epoch, Lsn, MemberName};
@@ -160,7 +160,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let is_copying = maintenance_duty.slot_source.is_some()
                     && slots.iter().any(|slot| slot.logical && !slot.copied);
                 let interval = if is_copying { SLOT_COPY_INTERVAL } else { MAINTENANCE_INTERVAL };
-                self.running.maintenance_at = now.plus(interval);
+                self.running.maintenance_at = next_tick(now, interval);
                 self.running.maintenance_inputs = Some(inputs);
                 let text = (!problems.is_empty()).then(|| problems.join("; "));
                 self.shared.set_problem("maintenance", text);
@@ -176,7 +176,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
             }
             Err(Error::NotReady(_)) if self.is_superseded() => return StepDelay::None,
-            Err(Error::NotReady(_)) => self.running.maintenance_at = now.plus(TICK_INTERVAL),
+            Err(Error::NotReady(_)) => self.running.maintenance_at = next_tick(now, TICK_INTERVAL),
             Err(error) => {
                 self.running.maintenance_at = now.plus(MAINTENANCE_INTERVAL);
                 self.shared.set_problem("maintenance", Some(error.to_string()));

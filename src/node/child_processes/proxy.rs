@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_config::{Config, Role};
 use quorate_host::atomic_file;
+use quorate_host::clock::{BootClock, Clock as _};
 use quorate_net::{NodeCertificates, NodeIdentity};
 use quorate_proxy::daemon;
 use tokio::time::{sleep, timeout};
@@ -63,7 +64,7 @@ impl ProxyCertIssuer {
 
     async fn run(self) {
         loop {
-            sleep(CERTIFICATE_CHECK_INTERVAL).await;
+            sleep(BootClock.until_tick(CERTIFICATE_CHECK_INTERVAL)).await;
             self.write().await;
         }
     }

@@ -55,7 +55,7 @@ pub(crate) async fn reload_loop(
             warn!(text = %alarm.text, "problem with the TLS certificate for clients");
         }
         alarms.set_about(AlarmCode::Credentials, ALARM_SUBJECT, alarm);
-        tokio::time::sleep(RELOAD_INTERVAL).await;
+        tokio::time::sleep(BootClock.until_tick(RELOAD_INTERVAL)).await;
     }
 }
 

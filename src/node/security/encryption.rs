@@ -87,7 +87,7 @@ pub(crate) async fn require_when_possible(
     clock: Arc<BootClock>,
 ) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(clock.until_tick(CHECK_INTERVAL)).await;
         let (current, Ok(part)) = (view.get(), part.get()) else { continue };
         let is_ready_leader = current.leadership.established
             && current.now.since(current.leadership.since) >= OBSERVATION_DELAY

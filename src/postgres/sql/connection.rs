@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use quorate_types::Lsn;
 use quorate_types::lock::MutexExt as _;
-use tokio::task::AbortHandle;
+use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{
@@ -198,7 +198,8 @@ impl LocalTarget {
 
 /// Handle of the task that drives a connection. Dropping it stops the task.
 pub struct ConnectionTask {
-    task: AbortHandle,
+    /// `None` only during the drop.
+    task: Option<JoinHandle<()>>,
     /// Number of statements awaiting a response. The connection is closed cleanly only if there are
     /// none.
     in_flight: AtomicUsize,
@@ -206,17 +207,17 @@ pub struct ConnectionTask {
 
 impl Drop for ConnectionTask {
     fn drop(&mut self) {
+        let Some(mut task) = self.task.take() else { return };
         match tokio::runtime::Handle::try_current() {
             // With its client gone, the task sends Terminate and shuts TLS down. Otherwise the
             // server logs "Connection reset by peer".
             Ok(runtime) if *self.in_flight.get_mut() == 0 => {
-                let task = self.task.clone();
                 runtime.spawn(async move {
-                    tokio::time::sleep(CLOSE_TIMEOUT).await;
+                    let _ = tokio::time::timeout(CLOSE_TIMEOUT, &mut task).await;
                     task.abort();
                 });
             }
-            _ => self.task.abort(),
+            _ => task.abort(),
         }
     }
 }
@@ -320,7 +321,7 @@ impl Connection {
                 }
             }
         });
-        let driver = ConnectionTask { task: task.abort_handle(), in_flight: AtomicUsize::new(0) };
+        let driver = ConnectionTask { task: Some(task), in_flight: AtomicUsize::new(0) };
         Ok(Self { client, notices, prepared: Mutex::default(), driver })
     }
 
