@@ -47,6 +47,7 @@ use crate::state::adoption::AdoptedData;
 use crate::state::alarm::Alarm;
 use crate::state::cluster_map::ClusterMap;
 use crate::state::clusters::RemovedCluster;
+use crate::state::cow::CowArc;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::history::EventHistory;
 use crate::state::membership::{MemberTombstone, PendingRemoval};
@@ -78,7 +79,7 @@ pub struct ControlState {
     pub nodes: Nodes,
     /// Clusters that were removed, oldest first.
     #[serde(default)]
-    pub removed_clusters: VecDeque<RemovedCluster>,
+    pub removed_clusters: CowArc<VecDeque<RemovedCluster>>,
     /// Version of the feature set that every controller and agent supports, and that may therefore
     /// be used.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]

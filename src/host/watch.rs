@@ -51,11 +51,22 @@ pub struct Sender<T>(Shared<T>);
 pub struct Receiver<T> {
     shared: Shared<T>,
     seen: u64,
+    refresh: Option<RefreshHook>,
+}
+
+/// Brings a channel's value up to date before it is read.
+#[derive(Clone)]
+struct RefreshHook(Arc<dyn Fn() + Send + Sync>);
+
+impl std::fmt::Debug for RefreshHook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("RefreshHook")
+    }
 }
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        Self { shared: self.shared.clone(), seen: self.seen }
+        Self { shared: self.shared.clone(), seen: self.seen, refresh: self.refresh.clone() }
     }
 }
 
@@ -102,7 +113,7 @@ impl<T> Sender<T> {
     /// Creates a receiver, with the current value marked as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         let seen = self.0.lock_unpoisoned().version;
-        Receiver { shared: self.0.clone(), seen }
+        Receiver { shared: self.0.clone(), seen, refresh: None }
     }
 
     /// Borrows the watch channel's current value.
@@ -144,8 +155,21 @@ impl<T> Sender<T> {
 }
 
 impl<T> Receiver<T> {
+    /// Makes this receiver and its clones call `refresh` before each read, while the channel is
+    /// not locked. A value that ages can then be renewed on demand instead of by a timer.
+    pub fn with_refresh(self, refresh: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { refresh: Some(RefreshHook(Arc::new(refresh))), ..self }
+    }
+
+    fn run_refresh(&self) {
+        if let Some(RefreshHook(refresh)) = &self.refresh {
+            refresh();
+        }
+    }
+
     /// Borrows the latest value without marking it as seen.
     pub fn borrow(&self) -> Ref<'_, T> {
+        self.run_refresh();
         Ref(self.shared.lock_unpoisoned())
     }
 
@@ -159,6 +183,7 @@ impl<T> Receiver<T> {
 
     /// Borrows the latest value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
+        self.run_refresh();
         let inner = self.shared.lock_unpoisoned();
         self.seen = inner.version;
         Ref(inner)

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::status::view::{ClusterView, NodeView};
 use quorate_pb::v1;
+use quorate_types::ClusterName;
 
 use crate::convert::{self, LeaderView};
 use crate::error::Error;
@@ -21,14 +22,15 @@ pub(crate) fn activity(
     request: &v1::GetActivityRequest,
 ) -> Result<v1::GetActivityResponse, Error> {
     require_leader(view)?;
-    let wanted: BTreeSet<&str> = request.clusters.iter().map(String::as_str).collect();
+    let wanted: BTreeSet<ClusterName> = match request.clusters.as_slice() {
+        [] => view.state.clusters.keys().cloned().collect(),
+        names => names.iter().filter_map(|name| ClusterName::new(name.as_str()).ok()).collect(),
+    };
     let mut proxies = proxies_by_cluster(&registry.recent(view.now));
     let mut pools = pools_by_cluster(registry.pool_usage(view.now));
     let mut clusters = Vec::new();
-    for (name, state) in &view.state.clusters {
-        if !wanted.is_empty() && !wanted.contains(name.as_str()) {
-            continue;
-        }
+    for name in &wanted {
+        let Some(state) = view.state.cluster(name) else { continue };
         let observed = view.clusters.get(name);
         let leader_view = observed.map(|observed| LeaderView {
             observations: &observed.observations,

@@ -12,6 +12,7 @@ use subtle::ConstantTimeEq;
 
 use crate::rule::Rule;
 use crate::state::command::{CommandReply, Rejection};
+use crate::state::cow::CowArc;
 
 /// Maximum number of API tokens. They are for operators and tools, not for an application's users.
 pub const KEYS_MAX: usize = 500;
@@ -52,7 +53,7 @@ pub struct AccessState {
     pub revision: u64,
     /// The audit log of requested changes, oldest first; bounded by [`AUDIT_LOG_MAX`].
     #[serde(default)]
-    pub log: VecDeque<AuditLogEntry>,
+    pub log: CowArc<VecDeque<AuditLogEntry>>,
     /// ID of the next audit log entry.
     #[serde(default)]
     pub next_entry: u64,
@@ -69,7 +70,7 @@ impl AccessState {
     /// needs.
     pub fn without_audit_log(&self) -> Self {
         let (keys, secret) = (self.keys.clone(), self.secret.clone());
-        Self { keys, secret, invitations: BTreeMap::new(), log: VecDeque::new(), ..*self }
+        Self { keys, secret, invitations: BTreeMap::new(), log: CowArc::default(), ..*self }
     }
 
     /// Checks whether `initial_access` still decides, because nobody has closed or opened the API.

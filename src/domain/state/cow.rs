@@ -54,6 +54,8 @@ impl<T: PartialEq> PartialEq for CowArc<T> {
     }
 }
 
+impl<T: Eq> Eq for CowArc<T> {}
+
 impl<T: fmt::Debug> fmt::Debug for CowArc<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_types::{NodeId, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
+use super::cow::CowArc;
+
 pub use planner::{LAG_ENTRIES_MAX, MembershipStep, RaftGroupView, next_step, wait_reason};
 pub use rules::{NodesRejection, apply};
 
@@ -53,7 +55,7 @@ pub struct Nodes {
     pub removed: BTreeMap<NodeId, RemovedNode>,
     /// Node events, oldest first; bounded by [`NODE_EVENTS_MAX`].
     #[serde(default)]
-    pub history: VecDeque<NodeEvent>,
+    pub history: CowArc<VecDeque<NodeEvent>>,
     /// ID of the next event in the history of control plane nodes.
     #[serde(default)]
     pub next_event: u64,

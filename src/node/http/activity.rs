@@ -6,12 +6,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_pb::v1;
+use quorate_types::ClusterName;
 use serde::Serialize;
 
 /// Time between two samples.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of samples kept per cluster: one hour, in about 14 kB.
 const SAMPLES_MAX: usize = 360;
+/// Maximum number of clusters that a node samples. Each sample is work for the Raft leader.
+const CLUSTERS_MAX: usize = 100;
 
 /// One sample of a cluster's lag and load, for the web UI's graphs. A value is `None` if it was
 /// unknown at the time.
@@ -51,9 +54,24 @@ pub(super) struct ClusterHistory {
 #[derive(Debug, Default)]
 pub(super) struct ActivityHistory {
     clusters: BTreeMap<String, ClusterHistory>,
+    /// The clusters that were opened in the web UI, most recent first.
+    opened: VecDeque<String>,
 }
 
 impl ActivityHistory {
+    /// Records that a cluster was opened in the web UI, so that it is sampled first.
+    pub(super) fn mark_opened(&mut self, name: &ClusterName) {
+        self.opened.retain(|other| other != name.as_str());
+        self.opened.push_front(name.to_string());
+        self.opened.truncate(CLUSTERS_MAX);
+    }
+
+    /// Returns the clusters to sample: the opened ones, then the first of `all`.
+    pub(super) fn to_sample<'a>(&self, all: impl Iterator<Item = &'a ClusterName>) -> Vec<String> {
+        let others = all.map(ToString::to_string).filter(|name| !self.opened.contains(name));
+        self.opened.iter().cloned().chain(others).take(CLUSTERS_MAX).collect()
+    }
+
     /// Adds a sample to each cluster in `response`, and forgets all other clusters.
     pub(super) fn record(&mut self, response: v1::GetActivityResponse) {
         let mut previous = std::mem::take(&mut self.clusters);
@@ -127,6 +145,17 @@ mod tests {
             ..Default::default()
         };
         v1::GetActivityResponse { at_unix_ms, clusters: vec![cluster] }
+    }
+
+    #[test]
+    fn opened_cluster_is_among_the_bounded_samples() {
+        let all: Vec<_> = (0..500).map(|n| ClusterName::new(format!("c{n}")).unwrap()).collect();
+        let mut history = ActivityHistory::default();
+        history.mark_opened(&all[0]);
+        history.mark_opened(&all[499]);
+        let sampled = history.to_sample(all.iter());
+        assert_eq!(sampled.len(), CLUSTERS_MAX);
+        assert_eq!(sampled[..3], ["c499", "c0", "c1"]);
     }
 
     #[test]

@@ -99,8 +99,8 @@ impl NodeWebUi {
     async fn fetch_activity(&self) -> Option<v1::GetActivityResponse> {
         // A node without a controller knows, and asks for, only its own clusters. The cost thus
         // grows with the number of members, not with nodes times clusters.
-        let clusters: Vec<String> =
-            self.view.get().state.clusters.keys().map(ToString::to_string).collect();
+        let state = self.view.get().state.clone();
+        let clusters = self.activity.lock_unpoisoned().to_sample(state.clusters.keys());
         if clusters.is_empty() {
             return None;
         }
@@ -124,6 +124,11 @@ impl NodeWebUi {
     }
 
     async fn details(self, cluster: String) -> Result<Value, WebUiError> {
+        let (name, state) =
+            (ClusterName::new(cluster.as_str()).ok(), self.view.get().state.clone());
+        if let Some(name) = name.filter(|name| state.clusters.contains_key(name)) {
+            self.activity.lock_unpoisoned().mark_opened(&name);
+        }
         let history = self.activity.lock_unpoisoned().cluster(&cluster);
         let details = UiDetails { history, events: self.fetch_events(cluster).await };
         serde_json::to_value(details).map_err(|error| ui_error(500, error.to_string(), ""))

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_domain::ControlState;
 use quorate_domain::status::summary::recent_failovers;
 use quorate_domain::status::view::NodeView;
 use quorate_host::watch::Receiver;
@@ -27,11 +28,13 @@ pub(crate) async fn export_loop(mut view: Receiver<Arc<NodeView>>) {
     };
     info!(url, "exporting failovers and switchovers as traces");
     let mut sent = BTreeSet::new();
+    let mut examined = Arc::<ControlState>::default();
     loop {
         let current = view.borrow_and_update().clone();
         let mut traces = Vec::new();
-        for (name, cluster) in &current.state.clusters {
-            for failover in recent_failovers(cluster) {
+        let before = std::mem::replace(&mut examined, current.state.clone());
+        for name in current.state.changed_since(&before) {
+            for failover in recent_failovers(&current.state.clusters[name]) {
                 let Some(duration_ms) = failover.active_ms else { continue };
                 let is_new = sent.insert((name.clone(), failover.closed));
                 let completed_at = WallMillis(failover.started.0.saturating_add(duration_ms));

@@ -88,14 +88,13 @@ impl SnapshotStore {
         Ok(Some(Snapshot { meta, snapshot: data.to_vec() }))
     }
 
-    /// Stores a snapshot and waits until it is durable. Does nothing if a newer one is stored.
+    /// Stores the snapshot that `to_batch` encoded, and waits until it is durable. Does nothing if
+    /// a newer one is stored.
     pub async fn save<RT: AsyncRuntime>(
         &self,
         meta: &SnapshotMeta,
-        data: &[u8],
+        batch: Batch,
     ) -> Result<(), Error> {
-        let mut batch = Batch::new();
-        put(&mut batch, meta, data)?;
         let done = {
             let mut newest = self.newest.lock_unpoisoned();
             if next_index(meta.last_log_id) < *newest {
@@ -107,6 +106,13 @@ impl SnapshotStore {
         };
         done.await.unwrap_or(Err(Error::Closed))
     }
+}
+
+/// Returns the write that replaces the stored snapshot. Copies and checksums all of `data`.
+pub(crate) fn to_batch(meta: &SnapshotMeta, data: &[u8]) -> Result<Batch, Error> {
+    let mut batch = Batch::new();
+    put(&mut batch, meta, data)?;
+    Ok(batch)
 }
 
 /// Adds a snapshot to `batch`, replacing the stored one.

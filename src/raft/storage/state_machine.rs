@@ -22,7 +22,7 @@ use crate::storage::identity::IdentityManager;
 use crate::storage::kv::{Error, KvEngine};
 use crate::storage::log_store::LogStore;
 use crate::storage::log_tail::next_index;
-use crate::storage::snapshot::{SnapshotStore, decode_level, decode_state, encode_state};
+use crate::storage::snapshot::{SnapshotStore, decode_level, decode_state, encode_state, to_batch};
 use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
@@ -30,6 +30,14 @@ use crate::types::{
 /// Maximum number of Raft entries applied before the state is published to subscribers, so that a
 /// long catch-up shows progress.
 const PUBLISH_ENTRIES_MAX: usize = 64;
+
+/// Minimum number of entries between two snapshots, per cluster. A snapshot costs time in
+/// proportion to the clusters, so this keeps its cost per entry constant.
+const SNAPSHOT_ENTRIES_PER_CLUSTER: u64 = 4;
+/// Largest state, in clusters or in serialized bytes, that is encoded or decoded on a runtime
+/// worker. A larger one gets a thread, so that it delays no heartbeat or lease renewal.
+const INLINE_CLUSTERS_MAX: usize = 16;
+const INLINE_BYTES_MAX: usize = 1 << 20;
 
 /// The control plane state as of the last applied Raft log entry.
 #[derive(Debug, Clone, Default)]
@@ -134,9 +142,32 @@ impl StateMachine {
         }
     }
 
+    /// Checks whether enough entries were applied to justify a snapshot of a state of this size.
+    fn is_snapshot_due(&self) -> bool {
+        let entries = next_index(self.last_applied).saturating_sub(self.snapshots.covered());
+        !is_large(&self.state)
+            || entries >= SNAPSHOT_ENTRIES_PER_CLUSTER * self.state.clusters.len() as u64
+    }
+
     fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() }
     }
+}
+
+fn is_large(state: &ControlState) -> bool {
+    state.clusters.len() > INLINE_CLUSTERS_MAX
+}
+
+/// Runs `work` on its own thread if `is_slow`, and otherwise inline.
+async fn offload<RT: AsyncRuntime, T: Send + 'static>(
+    is_slow: bool,
+    work: impl FnOnce() -> Result<T, io::Error> + Send + 'static,
+) -> Result<T, io::Error> {
+    if is_slow { RT::spawn_blocking(work).await? } else { work() }
+}
+
+fn invalid_data(error: serde_json::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 fn note_membership(state: &mut ControlState, membership: &Membership<u64, Peer>) {
@@ -187,6 +218,13 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
         Ok(())
     }
 
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder<RT>> {
+        if !force && !self.is_snapshot_due() {
+            return None;
+        }
+        Some(RaftStateMachine::<TypeConfig<RT>>::get_snapshot_builder(self).await)
+    }
+
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<RT> {
         SnapshotBuilder {
             state: self.state.clone(),
@@ -201,11 +239,20 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Vec<u8>,
     ) -> Result<(), io::Error> {
-        let invalid = |e| io::Error::new(io::ErrorKind::InvalidData, e);
+        let is_slow = snapshot.len() > INLINE_BYTES_MAX;
         // Check the level first: a state of an unknown level may not be parsable.
-        self.record_level::<RT>(decode_level(&snapshot).map_err(invalid)?).await?;
-        let mut state = decode_state(&snapshot).map_err(invalid)?;
-        self.snapshots.save::<RT>(meta, &snapshot).await?;
+        let (level, snapshot) = offload::<RT, _>(is_slow, move || {
+            Ok((decode_level(&snapshot).map_err(invalid_data)?, snapshot))
+        })
+        .await?;
+        self.record_level::<RT>(level).await?;
+        let stored_meta = meta.clone();
+        let (mut state, batch) = offload::<RT, _>(is_slow, move || {
+            let state = decode_state(&snapshot).map_err(invalid_data)?;
+            Ok((state, to_batch(&stored_meta, &snapshot)?))
+        })
+        .await?;
+        self.snapshots.save::<RT>(meta, batch).await?;
         if state.nodes.members.is_empty() {
             // The snapshot is from a version that did not store the nodes. Every node derives the
             // same ones from its membership.
@@ -219,7 +266,8 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.snapshots.load()?)
+        let snapshots = self.snapshots.clone();
+        offload::<RT, _>(is_large(&self.state), move || Ok(snapshots.load()?)).await
     }
 }
 
@@ -235,8 +283,13 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<RT>> for SnapshotBuilder<R
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let data = encode_state(&self.state)?;
-        self.snapshots.save::<RT>(&self.meta, &data).await?;
+        let (state, meta) = (self.state.clone(), self.meta.clone());
+        let (batch, data) = offload::<RT, _>(is_large(&state), move || {
+            let data = encode_state(&state)?;
+            Ok((to_batch(&meta, &data)?, data))
+        })
+        .await?;
+        self.snapshots.save::<RT>(&self.meta, batch).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: data })
     }
 }
@@ -245,11 +298,45 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<RT>> for SnapshotBuilder<R
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use quorate_domain::state::{ClusterSpec, ClusterState};
     use quorate_host::boot_runtime::BootRuntime;
 
     use super::*;
     use crate::storage::kv_mem::KvMem;
     use crate::types::log_id;
+
+    type Types = TypeConfig<BootRuntime>;
+
+    async fn builder_at(
+        machine: &mut StateMachine,
+        index: u64,
+    ) -> Option<SnapshotBuilder<BootRuntime>> {
+        machine.last_applied = Some(log_id(1, index));
+        RaftStateMachine::<Types>::try_create_snapshot_builder(machine, false).await
+    }
+
+    #[tokio::test]
+    async fn snapshot_interval_grows_with_the_clusters() {
+        let open = || StateMachine::open(Arc::new(KvMem::new())).unwrap();
+        let (mut machine, _) = open();
+        assert!(builder_at(&mut machine, 1).await.is_some());
+        let cluster = ClusterState::new(ClusterSpec::new(Vec::new()));
+        let names = (0..3000).map(|n| quorate_types::ClusterName::new(format!("c{n}")).unwrap());
+        let clusters = names.map(|name| (name, cluster.clone().into()));
+        Arc::make_mut(&mut machine.state).clusters.extend(clusters);
+
+        assert!(builder_at(&mut machine, 10_000).await.is_none());
+        let built = builder_at(&mut machine, 12_000).await.unwrap().build_snapshot().await.unwrap();
+        assert!(builder_at(&mut machine, 22_000).await.is_none());
+        assert!(builder_at(&mut machine, 24_000).await.is_some());
+
+        assert!(built.snapshot.len() > INLINE_BYTES_MAX);
+        let (mut follower, _) = open();
+        RaftStateMachine::<Types>::install_snapshot(&mut follower, &built.meta, built.snapshot)
+            .await
+            .unwrap();
+        assert!(follower.state.clusters == machine.state.clusters);
+    }
 
     #[tokio::test]
     async fn old_snapshot_derives_nodes_from_its_membership() {

@@ -20,8 +20,8 @@ use crate::types::Peer;
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Size of a snapshot chunk in bytes.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// Maximum snapshot size in bytes.
-pub const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
+/// Maximum snapshot size in bytes. The first releases accept 256 MiB.
+pub const SNAPSHOT_BYTES_MAX: u64 = 2 << 30;
 
 /// The RPCs between controllers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
